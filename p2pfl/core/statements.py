@@ -147,13 +147,20 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The digest of a chunk's sum over the certified survivors; without masks, of its average."""
+    """The digest of a chunk's sum over the certified survivors; without masks, of its average.
+
+    Attributes:
+        summands: the SHA-256 over the survivors and what each has signed of its upload of this chunk. So the signer
+            answers only for the sum of what it was given. Empty, and not encoded, below `averaging.protection = 3`
+            and where members never compare results with uploads.
+    """
 
     kind: ClassVar[int] = 8
     round: Round
     session: bytes
     chunk: int
     digest: bytes
+    summands: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -410,6 +417,20 @@ class Mismatch:
     members: tuple[int, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class FalseSum:
+    """The signer has added up the uploads that a result names, and the result is not their sum.
+
+    Attributes:
+        digest: of the signed result; see `Statement.digest`.
+    """
+
+    kind: ClassVar[int] = 27
+    round: Round
+    session: bytes
+    digest: bytes
+
+
 Content = (
     Advert
     | Enrollment
@@ -431,6 +452,7 @@ Content = (
     | Recount
     | Projection
     | Mismatch
+    | FalseSum
 )
 FIRST_KINDS: tuple[type[Content], ...] = (
     *(Advert, Enrollment, Ready, Commitments, Acknowledged, Proposal, Vote, Result),
@@ -446,7 +468,7 @@ KINDS: tuple[type[Content], ...] = (
 """The kinds that members sign with `averaging.protection = 2`."""
 ALL_KINDS: tuple[type[Content], ...] = (*KINDS, Projection, Mismatch)
 """All kinds: those that members sign in rounds in which they also prove the length of their updates."""
-_KINDS: dict[int, type[Content]] = {kind.kind: kind for kind in ALL_KINDS}
+_KINDS: dict[int, type[Content]] = {kind.kind: kind for kind in (*ALL_KINDS, FalseSum)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -477,7 +499,8 @@ def message_to_sign(charter: bytes, body: bytes) -> bytes:
 
 def encode_body(content: Content) -> bytes:
     """Return the body of a statement."""
-    body: bytes = msgpack.packb([content.kind, *(getattr(content, field.name) for field in fields(content))])
+    values = [content.kind, *(getattr(content, field.name) for field in fields(content))]
+    body: bytes = msgpack.packb(values[:-1] if isinstance(content, Result) and not content.summands else values)
     return body
 
 
@@ -498,6 +521,8 @@ def decode_statement(signer: int, body: bytes, signature: bytes) -> Statement:
         raise Malformed("the statement has an unknown kind")
     kind: Any = _KINDS[values[0]]
     names = [field.name for field in fields(kind)]
+    if kind is Result and len(values) == len(names):
+        values = (*values, b"")
     if len(values) != 1 + len(names):
         raise Malformed(f"the statement has {len(values) - 1} fields, but {kind.__name__} has {len(names)}")
     content: Content = kind(**{name: _CHECKS[name](name, value) for name, value in zip(names, values[1:], strict=True)})
@@ -521,7 +546,7 @@ def _short(name: str, value: object, maximum: int) -> tuple[bytes, ...]:
     return tuple(short_bytes(name, each, maximum) for each in items(name, value))
 
 
-def _base(name: str, value: object) -> bytes:
+def _digest_or_empty(name: str, value: object) -> bytes:
     return b"" if value == b"" else fixed_bytes(name, value, DIGEST_BYTES)
 
 
@@ -530,7 +555,8 @@ _CHECKS: dict[str, Callable[[str, object], object]] = {
     "attempt": lambda name, value: integer(name, value, MAX_ATTEMPTS - 1),
     "seconds": lambda name, value: finite(name, value, MAX_SECONDS),
     "keys": lambda name, value: short_bytes(name, value, MAX_KEYS_BYTES),
-    "base": _base,
+    "base": _digest_or_empty,
+    "summands": _digest_or_empty,
     "deals": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "of_seed": _digests,
     "of_key": _digests,

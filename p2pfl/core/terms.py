@@ -195,7 +195,8 @@ class AveragingTerms(Settings):
             that number. None to average the whole model in each round.
         audit: with masks, whether random inner products check each sum before anybody adopts it.
         protection: which protections against dishonest members are in force. 2: members that lie are found by proof and
-            excluded, and the last average is checked like all others. None for those of the first release.
+            excluded, and the last average is checked like all others. 3: also those that sign false sums. None for
+            the protections of the first release.
         defense: `group-median` lets each group announce its average to all members, and all take the median of each
             value over the groups. With `norm-check` members prove that no update is longer than `training.clip_norm`.
             None: each group takes its own average, and updates can have any length.
@@ -220,7 +221,7 @@ class AveragingTerms(Settings):
     change_clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] | None = None
     parts: Annotated[int, Field(ge=2, le=MOST_PARTS)] | None = None
     audit: Literal["full", "off"] = "full"
-    protection: Literal[2] | None = None
+    protection: Literal[2, 3] | None = None
     defense: Literal["group-median", "norm-check"] | None = None
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500
@@ -263,7 +264,7 @@ class AveragingTerms(Settings):
     def _check_norm_check(self) -> None:
         needed = {"masks": "on", "audit": "full", "protection": 2, "weights": "equal"}
         for key, value in needed.items():
-            if getattr(self, key) != value:
+            if getattr(self, key) != value and not (key == "protection" and self.protection):
                 raise ValueError(f"defense = norm-check needs {key} = {value}; set it, or remove defense")
         if self.colluders > 1:
             raise ValueError(

@@ -137,8 +137,13 @@ LIES: dict[str, Way] = {
     "two sets": Way("acknowledges, proposes and votes differently toward some members", agreeing.two_sets),
     # Uploads, sums and their check
     "header": Way("sends a wrong word in the masked header of each chunk", summing.break_header),
+    "overflow": Way("uploads words that lead the sum beyond its range", summing.overflow),
+    "starve": Way("keeps one chunk of its update from everybody", summing.starve),
+    "double": Way("signs other commitments to its uploads for each member", summing.commit_twice),
+    "abandon": Way("does not send its result, and keeps its own part from the deputy", summing.abandon),
     "withhold": Way("does not send its result", summing.withhold),
     "falsify": Way("signs a wrong masked sum", summing.falsify),
+    "misname": Way("signs a wrong masked sum as that of other uploads", summing.falsify_and_misname),
     "hush": Way("signs a wrong masked sum, and does not take part in its check", summing.falsify_and_hush),
     "hoard": Way("signs a wrong masked sum, and keeps its own part from the deputy", summing.falsify_and_hoard),
     "rival": Way("signs another sum of the chunk whose deputy it is", summing.contradict),
@@ -146,6 +151,9 @@ LIES: dict[str, Way] = {
     "overwrite": Way("writes 1e6 into its part of the last average", summing.overwrite),
     "products": Way("signs other products for one member than for the rest", summing.tell_other_products),
     "accuse": Way("tells false products of an honest aggregator, so that its sum seems wrong", summing.accuse),
+    "deny": Way("claims to lack the upload of the aggregator whose deputy it is", summing.deny),
+    "obstruct": Way("tells false products, and does not help to compare the sums with the uploads", summing.obstruct),
+    "frame": Way("signs that the right sum of an honest aggregator is false", summing.frame),
     # What was learned
     "poison": Way("trains to NaN", learn=updating.learn_nan),
     "clip": Way("contributes the largest values that a sum represents", learn=updating.learn_the_largest),

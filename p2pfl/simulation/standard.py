@@ -125,7 +125,7 @@ def charter_of(case: Case) -> Charter:
             settle_rounds=10 if topology == "groups" else 100,
             weights="samples" if case.weighted else "equal",
             samples_max=case.peers if case.weighted else None,
-            protection=2 if case.protection == 2 else None,
+            protection=3 if case.protection == 3 else 2 if case.protection == 2 else None,
         ),
         deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
         members=members,

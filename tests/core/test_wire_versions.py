@@ -23,6 +23,7 @@ from p2pfl.core.statements import (
     Content,
     Deal,
     Enrollment,
+    FalseSum,
     Headers,
     Mismatch,
     Opening,
@@ -97,6 +98,7 @@ CONTENTS: tuple[Content, ...] = (
     SecondRecount(ROUND, SESSION, (CHARTER, DIGEST), 0),
     Projection(ROUND, SESSION, (bytes(range(128)), bytes(range(128, 256)))),
     Mismatch(ROUND, SESSION, (0, 3, 200)),
+    FalseSum(ROUND, SESSION, bytes(range(32))),
 )
 
 
@@ -142,7 +144,7 @@ def test_every_stored_frame_is_read_and_written_as_it_was(version: int, name: st
 
 def test_every_kind_of_message_and_statement_is_stored_in_every_version_that_is_spoken() -> None:
     assert {type(message) for message in frames(VERSION).values()} == set(get_args(Message))
-    assert {type(content) for content in CONTENTS} == set(ALL_KINDS)
+    assert {type(content) for content in CONTENTS} == {*ALL_KINDS, FalseSum}
     for version in range(SPOKEN.lowest, SPOKEN.highest + 1):
         files = {file.stem for file in (FOLDER / f"wire-v{version}").iterdir()}
         assert files == set(frames(version)), "a frame that is stored stays"

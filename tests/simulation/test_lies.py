@@ -13,7 +13,7 @@ from p2pfl.core.errors import RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.ledger import Checkpoint, Uploading
 from p2pfl.core.machine import Disconnect, Effect, Emit, Finish, Persist, Started
-from p2pfl.core.trace import MemberConvicted, Note, Refused, RoundEnded
+from p2pfl.core.trace import MemberConvicted, Refused, RoundEnded
 from p2pfl.simulation.distance import NearHonestMean, Promise
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.hosts import stream
@@ -53,8 +53,13 @@ FOUND = {
     "shares": (MemberConvicted, "dealt shares that give no secret"),
     "slander": (MemberConvicted, "complained about a right deal"),
     "header": (MemberConvicted, "uploaded an impossible header"),
-    "falsify": (Note, "was refuted"),
-    "hoard": (Note, "nobody else has the signer's own part of it"),
+    "falsify": (MemberConvicted, "signed a false sum"),
+    "hoard": (MemberConvicted, "signed a false sum"),
+    "hush": (MemberConvicted, "signed a false sum"),
+    "dodge": (MemberConvicted, "signed a false sum"),
+    "wreck": (MemberConvicted, "signed a false sum"),
+    "double": (MemberConvicted, "signed two statements"),
+    "products": (MemberConvicted, "signed two statements"),
 }
 """What honest members find if somebody tells these lies: the event, and words in it."""
 

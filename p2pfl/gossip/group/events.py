@@ -71,7 +71,16 @@ def refutations(plan: GroupPlan, session: Session) -> list[Note]:
 
 def why(conviction: Conviction) -> str:
     """Return why a member is excluded."""
-    return f"{conviction.lie} in round {conviction.round}, which its own signatures prove"
+    whose = "the signatures of several members" if conviction.needs_witnesses else "its own signatures"
+    return f"{conviction.lie} in round {conviction.round}, which {whose} prove"
+
+
+def paused(round: Round, name: str, sums: int) -> Note:
+    """Return a note that this peer leaves a member out of some sums."""
+    return Note(
+        f"round {round}: again a sum was lost that depended on {name}, so this peer leaves its updates out of the next "
+        f"{sums} sums; if this goes on, ask its operator to run p2pfl doctor"
+    )
 
 
 def own_lie(conviction: Conviction) -> str:

@@ -96,6 +96,7 @@ from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.deals import WrongKeys
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.pauses import Pauses
 from p2pfl.gossip.round.release import Keyring, verified_release
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
@@ -174,7 +175,7 @@ class GroupMachine:
         self._past, self._early = PastRounds(plan, self._members), EarlyStatements()
         self._ending = Ending(plan, self._members)
         self._excluded = Excluded(plan, self._members)
-        self._elimination = Elimination()
+        self._elimination, self._pauses = Elimination(), Pauses()
         self._median = GroupMedian(plan, self._members, keyring, masks)
         self._announced = Announcements(plan, self._members)
 
@@ -387,8 +388,11 @@ class GroupMachine:
             self._keyring.verify(signer, statement.body, statement.signature)
             self._ending.note_adopted(signer, statement.content)
         session = self._session
+        if (ended := self._session_of(round)) is not None and ended.outcome is not None:
+            ended.compare(statement)
+            return self._convict(ended.convictions[signer]) if signer in ended.convictions else []
         if session is not None and round == self._round:
-            if session.outcome is None and session.take_statement(statement, now):
+            if session.take_statement(statement, now):
                 self._latest[signer] = statement
                 return self._pass_on(session, statement)
         elif self._round < round <= self._round + ROUNDS_AHEAD or (session is None and round == self._round):
@@ -487,7 +491,9 @@ class GroupMachine:
         self._session = session
         for conviction in self._excluded.convictions:
             session.convict(conviction)
+            self._elimination.exclude(conviction.who)
         session.rest(self._elimination.resting(self._round))
+        session.pause(self._pauses.paused)
         effects += self._announced.end_round(Round(self._round - 1), None)
         effects += map(self._ping, self._members.linked())
         if self._round < plan.rounds:
@@ -662,8 +668,10 @@ class GroupMachine:
             self._trained,
         )
         self._trained = None
+        if pause := self._pauses.note(session.acknowledged_for, session.causes_of_loss()):
+            effects.append(Emit(events.paused(self._round, self._plan.names[pause[0]], pause[1])))
         self._elimination.note(self._round, session.mismatches)
-        if proof := self._elimination.proof():
+        if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._convict(convict((session.terms,), self._keyring, None, proof))
         for who in session.terms.group:
             if who != self._plan.me:

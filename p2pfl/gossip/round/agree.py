@@ -52,7 +52,9 @@ class Agree:
         deadlines.set(Wait.CERTIFY, others + (min(len(members), 4) + 3) * deadlines.longest_stage)
         if context.terms.me not in self.enrolled.aggregators:
             return []
-        uploaders = tuple(sorted(set(members) - missing))
+        whole = set(members) - missing
+        spare = max(0, len(whole) - self.enrolled.min_survivors)
+        uploaders = tuple(sorted(whole.difference([who for who in context.paused if who in whole][:spare])))
         return [
             *self._show_signed(missing & context.suspects),
             *context.state(Acknowledged(context.terms.round, self.enrolled.id, uploaders)),
@@ -162,8 +164,7 @@ class Agree:
         votes = context.statements.of(Vote, session).items()
         others = {who for who, vote in votes if vote.survivors != self.voted} - self._compared
         self._compared |= others
-        told = (context.statements.signed(kind, session).values() for kind in (Acknowledged, Proposal, Vote))
-        return context.pass_on([each for signed in told for each in signed], others) if others else []
+        return context.show((Acknowledged, Proposal, Vote), session, others)
 
     def are_votes_missing(self) -> bool:
         """Return whether too few members for a certificate are left, and have been for as long as a vote takes."""

@@ -75,6 +75,10 @@ class Check:
         """By chunk whose result products did not settle, its signer and the run; `recount` decides on these."""
         self.contradicted: set[int] = set()
         """The chunks among them whose result products or another result contradict: somebody has lied."""
+        self.withheld: set[int] = set()
+        """The chunks among them whose check lacks only the signer's own part."""
+        self._of_results: dict[tuple[int, int], bytes] = {}
+        """By run and chunk, the product of the result, in case the survivors' products come late."""
         self._evidence: dict[int, list[Statement]] = {}
         """By chunk, the results that were refuted or contradicted, for members that hold another one."""
 
@@ -281,7 +285,7 @@ class Check:
     def multiplied(self, step: str, chunk: int, products: tuple[bytes, bytes, bytes]) -> None:
         """Take the products of a chunk, unless the run that needed them is over."""
         if step == MULTIPLY[self._run] and chunk in self.pending:
-            self._products[chunk] = products
+            self._products[chunk], self._of_results[self._run, chunk] = products, products[2]
 
     def _tell_products(self) -> list[Effect]:
         """Sign the products once all are computed, or those that are when the time is over."""
@@ -337,10 +341,20 @@ class Check:
                 effects += self._refute(chunk)
         return effects
 
+    def passes_late(self, chunk: int) -> bool:
+        """Return whether products that came after the deadline show that a result in doubt is the sum."""
+        signer, run = self.doubts[chunk]
+        said, other = (
+            self.context.statements.of(PRODUCTS[run], self.enrolled.id),
+            self.enrolled.other_holder(chunk, signer),
+        )
+        judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, self._of_results.get((run, chunk)))
+        return judged == (Verdict.PASSED, True) and chunk in self.holdings.unchecked
+
     def give_up(self, chunk: int) -> list[Effect]:
         """Give up a result that nobody found to be the sum of the uploads; its deputy may sum the chunk again."""
-        if chunk in self.contradicted and chunk not in self.holdings.refuted:
-            return self._refute(chunk, is_first=True)
+        if chunk in self.contradicted | self.withheld and chunk not in self.holdings.refuted:
+            return self._refute(chunk, is_unchecked=chunk not in self.contradicted, is_first=True)
         self.close(chunk, Verdict.LOST)
         return []
 
@@ -366,15 +380,17 @@ class Check:
         The result does not count if its signer may have prevented the check; then the chunk's deputy sums it again.
         Neither does a result that replaces a refuted one: somebody may have refuted the first one by a lie, to get this
         one adopted. Where another survivor's products are missing, it died, or it is itself the one that lies. With
-        `averaging.protection = 2`, members then compare the result with the uploads; see `recount`.
+        `averaging.protection = 2`, members compare all such results with the uploads instead; see `recount`.
         """
         refuted = self.holdings.refuted.get(chunk)
         is_replacement = refuted is not None and not refuted.is_proven
-        if is_signers_fault or (is_replacement and not self.context.is_recounted):
-            return self._refute(chunk, is_unchecked=is_signers_fault)
         if self.context.is_recounted:
             signed = self.context.statements.signed(Result, self.enrolled.id)[chunk]
             self.doubts[chunk] = self._signers.get(chunk, signed.signer), self._run
+            if is_signers_fault:
+                self.withheld.add(chunk)
+        elif is_signers_fault or is_replacement:
+            return self._refute(chunk, is_unchecked=is_signers_fault)
         else:
             self.close(chunk, Verdict.INCOMPLETE)
         return []
@@ -456,7 +472,8 @@ class Check:
         """The worst verdict, after `refuted` if a result was refuted."""
         found = set(self.holdings.verdicts.values())
         if not self.is_over:
-            found.add(Verdict.INCOMPLETE)
+            is_replaced = self.holdings.refuted.keys() <= self.holdings.verdicts.keys()
+            found.add(Verdict.LOST if self.context.is_recounted and not is_replaced else Verdict.INCOMPLETE)
         worst = next(each for each in reversed(Verdict) if each in found)
         is_refuted = any(not each.is_unchecked for each in self.holdings.refuted.values())
         return f"refuted, {worst}" if is_refuted else str(worst)

@@ -68,6 +68,7 @@ class Context:
         suspects: members that broke the protocol; no session that this peer proposes or joins has them.
         convictions: those of them that are proven to have lied, in this round or before.
         resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
+        paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
         linked: the members of the group that have a link to this peer, and this peer.
         heard_at: when a member last gave a sign of life in this round; minus infinity if it is in a later round.
     """
@@ -92,6 +93,7 @@ class Context:
         self.suspects: set[int] = set()
         self.convictions: dict[int, Conviction] = {}
         self.resting: frozenset[int] = frozenset()
+        self.paused: tuple[int, ...] = ()
         self.linked = frozenset(terms.group)
         self.heard_at: Callable[[int], float] = dict.fromkeys(terms.group, math.inf).__getitem__
         self._keyring = keyring
@@ -177,10 +179,18 @@ class Context:
         """
         self.convict(convict((self.terms,), self._keyring, self.masks, proof))
 
+    @property
+    def self_convicted(self) -> set[int]:
+        """The members that their own signatures convict. Only these may be taken out of a certified sum.
+
+        That shows their vectors, so the word of witnesses is not enough for it.
+        """
+        return {who for who, each in self.convictions.items() if not each.needs_witnesses}
+
     def vote_again(self, certificate: Certificate) -> list[Effect]:
         """Vote for the certified survivors without those that are convicted, unless these are too few for a sum."""
         session = certificate.enrolled.id
-        remaining = tuple(who for who in certificate.survivors if who not in self.convictions)
+        remaining = tuple(who for who in certificate.survivors if who not in self.self_convicted)
         is_useful = certificate.enrolled.min_survivors <= len(remaining) < len(certificate.survivors)
         if not is_useful or self.terms.me in self.statements.of(SecondVote, session):
             return []
@@ -257,6 +267,11 @@ class Context:
             for who in others
             for each in kept
         ]
+
+    def show(self, kinds: Iterable[type[Content]], session: bytes, members: Collection[int]) -> list[Effect]:
+        """Send members all statements of these kinds, so that they notice if somebody has signed others for them."""
+        held = (each for kind in kinds for each in self.statements.signed(kind, session).values())
+        return self.pass_on(held, members) if members else []
 
     def send_chunk(self, who: int, session: bytes, part: Part, chunk: int, payload: Payload) -> list[Effect]:
         """Send a chunk or a result to a member; nothing if that is this peer, as its own deputy in a group of one."""

@@ -1,15 +1,19 @@
 """Proof that a member has lied, which everybody can check and nobody can forge.
 
-A proof is a list of signed statements. Whatever it opens was committed to by the accused member itself, so an honest
-member cannot be convicted, no matter how many others lie, which messages got lost, or who restarted.
+A proof is a list of signed statements. Most proofs open only what the accused member has committed to itself, so they
+convict no honest member, no matter how many others lie, which messages got lost, or who restarted:
 
     complaint   a member was dealt something wrong. It shows its private keys of that attempt, with which everybody
                 opens the same deal. If nothing is wrong with it, the member that complained has lied
     shares      a member dealt shares that match its commitments, and give none of the secrets that it had committed to
     header      the headers of a member's chunks, which it signed, are impossible without their masks
     length      the projection that a member signed is that of an update beyond `training.clip_norm`
-    mismatch    updates were longer than their members said in so many sessions that only one member explains them all
     twice       a member signed two different statements where the protocol allows one
+
+Two proofs would need whole vectors. They have the signatures of more witnesses than may collude instead:
+
+    sum         a member signed a result, and the witnesses found that it is not the sum of the uploads that it names
+    mismatch    updates were longer than their members said in so many sessions that only one member explains them all
 
 Only statements that no honest member signs twice, even after a crash, count as `twice`: those that follow the record
 that its update is spent (`p2pfl.gossip.round.upload`), and under masks also others of a session. A session is named by
@@ -29,17 +33,22 @@ from p2pfl.core.statements import (
     Acknowledged,
     Adopted,
     Advert,
+    Challenge,
     Commitments,
     Complaint,
     Content,
     Deal,
     Enrollment,
+    FalseSum,
     Headers,
     Mismatch,
     Opening,
+    Products,
     Projection,
     Proposal,
     Ready,
+    Recount,
+    Result,
     ReturnedShares,
     Statement,
     Vote,
@@ -63,6 +72,8 @@ SIGNED_ONCE = Commitments, Headers, Vote, Projection
 """Statements that no honest member signs twice with other contents."""
 SIGNED_ONCE_MASKED = *SIGNED_ONCE, Deal, Ready, Acknowledged, Proposal
 """The same under masks."""
+SIGNED_ONCE_CHECKED = *SIGNED_ONCE_MASKED, Result, Challenge, Products, Recount
+"""The same with `averaging.protection = 3`. Members with an older program would refuse such proofs."""
 
 
 class Lie(StrEnum):
@@ -74,6 +85,7 @@ class Lie(StrEnum):
     HEADER = "uploaded an impossible header"
     LENGTH = "contributed an update that is longer than the charter allows"
     MISMATCH = "lied about the length of its update"
+    SUM = "signed a false sum"
     TWICE = "signed two statements that contradict each other"
 
 
@@ -93,10 +105,20 @@ class Conviction:
     round: Round
     proof: tuple[Statement, ...]
 
+    @property
+    def needs_witnesses(self) -> bool:
+        """Whether the proof rests on what other members have signed, so that too many colluders could forge it."""
+        return self.lie in (Lie.SUM, Lie.MISMATCH)
+
     def is_about(self, attempt: int) -> bool:
         """Return whether the lie was told in this attempt to enroll."""
         enrollment = self.proof[0].content
         return isinstance(enrollment, Enrollment) and enrollment.attempt == attempt
+
+
+def witnesses_needed(terms: Terms) -> int:
+    """Return how many members must find a sum false to convict its signer: half of the group, and more than c."""
+    return max(2, terms.colluders + 1, (len(terms.group) + 1) // 2)
 
 
 def is_accusation(statements: Sequence[Statement]) -> bool:
@@ -130,12 +152,16 @@ def convict(
 def _convict(sessions: Sequence[Terms], masks: MaskTerms | None, statements: tuple[Statement, ...]) -> Conviction:
     contents = [statement.content for statement in statements]
     if contents and all(isinstance(content, Mismatch) for content in contents):
+        if not any(terms.max_update and terms.colluders < SIGNERS for terms in sessions):
+            raise Malformed("sent a proof about the length of updates, which this round does not check")
         return _always_there(statements)
     if len({content.round for content in contents}) != 1:
         raise Malformed("sent a proof with statements of several rounds, or none")
+    if isinstance(contents[0], Result) and isinstance(contents[-1], FalseSum):
+        return _false_sum(sessions, statements)
     is_of_length = isinstance(contents[0], Projection) and isinstance(contents[-1], Enrollment)
     if len(statements) == 2 and not is_of_length:
-        return _signed_twice(statements, SIGNED_ONCE if masks is None else SIGNED_ONCE_MASKED)
+        return _signed_twice(statements, SIGNED_ONCE if masks is None else SIGNED_ONCE_CHECKED)
     enrollment = contents[-1 if is_of_length else 0]
     terms = next((each for each in sessions if isinstance(enrollment, Enrollment) and _is_of(each, enrollment)), None)
     if terms is None or masks is None or not isinstance(enrollment, Enrollment):
@@ -162,11 +188,24 @@ def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]
     one, other = proof
     content, again = one.content, other.content
     is_same_place = type(content) is type(again) and isinstance(content, kinds) and one.signer == other.signer
-    if not is_same_place or getattr(content, "session", None) != getattr(again, "session", None):
+    about = [(getattr(each, "session", None), getattr(each, "chunk", None)) for each in (content, again)]
+    if not is_same_place or about[0] != about[1]:
         raise Malformed("sent two statements that do not contradict each other")
     if one.body == other.body:
         raise Malformed("sent the same statement twice as a contradiction")
     return Conviction(one.signer, Lie.TWICE, content.round, proof)
+
+
+def _false_sum(sessions: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
+    """Convict the signer of a result that enough members of its group have found to be false."""
+    signed, *found = proof
+    result, witnesses = said_as(Result, signed), {each.signer for each in found} - {signed.signer}
+    if any(each.content != FalseSum(result.round, result.session, signed.digest()) for each in found):
+        raise Malformed("sent a proof with statements about another sum")
+    terms = next((each for each in sessions if each.round == result.round and signed.signer in each.group), None)
+    if terms is None or not result.summands or len(witnesses.intersection(terms.group)) < witnesses_needed(terms):
+        raise Malformed("sent a sum that too few members of its group have found to be false")
+    return Conviction(signed.signer, Lie.SUM, result.round, proof)
 
 
 def _always_there(proof: tuple[Statement, ...]) -> Conviction:

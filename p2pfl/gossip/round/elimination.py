@@ -48,6 +48,11 @@ class Elimination:
             if len(given) >= SIGNERS and (not before or not before <= set(members)):
                 self._found[round] = frozenset(members), tuple(given[:SIGNERS])
 
+    def exclude(self, who: int) -> None:
+        """Forget the void rounds that a convicted member explains, so that nobody rests because of it any more."""
+        if who in self._suspects:
+            self._found = {}
+
     def resting(self, round: Round) -> frozenset[int]:
         """Return the member that rests in a round; nobody if nobody is suspected, or one is convicted."""
         possible = sorted(self._suspects)

@@ -387,8 +387,7 @@ class Enroll:
         if self._are_deals_shown or context.terms.protection == 1 or len({each.deals for each in ready.values()}) < 2:
             return []
         self._are_deals_shown = True
-        shown = (context.statements.signed(kind, enrolled.id).values() for kind in (Deal, Ready))
-        return context.pass_on([each for signed in shown for each in signed], context.terms.group)
+        return context.show((Deal, Ready), enrolled.id, context.terms.group)
 
     def _is_hopeless(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> bool:
         """Return whether a member has complained about a deal, and so will never be ready."""

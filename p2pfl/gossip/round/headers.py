@@ -62,7 +62,7 @@ class HeaderCheck:
         if context.terms.me not in context.statements.of(Opening, session):
             effects += context.state(self._secrets.open_headers())
             # A member may have signed other headers for others.
-            effects += context.pass_on(context.statements.signed(Headers, session).values(), context.terms.group)
+            effects += context.show((Headers,), session, context.terms.group)
         return effects + self._judge(headers)
 
     def _is_sum_possible(self, headers: Sequence[Headers], masks: Sequence[Mask]) -> bool:

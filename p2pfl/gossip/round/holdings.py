@@ -1,7 +1,10 @@
 """The chunks and results that a peer holds in one session, and which of them it still needs."""
 
+import hashlib
+
 import numpy as np
 
+from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.errors import Malformed, TooLarge
 from p2pfl.core.machine import Block, Compute, Effect, Payload
 from p2pfl.core.statements import DIGEST_BYTES, Commitments, Headers, Result
@@ -35,6 +38,7 @@ class Holdings:
         verdicts: by chunk, how the check of its result ended. Only what others adopted can still change `LOST`.
         recounting: the chunks whose result this peer compares with the uploads, so that it needs all of these.
         settled: by chunk, the digest of the result that counts because enough others have adopted it.
+        differing: members that signed a result of other uploads than this peer knows, and are not answered yet.
         are_held_back: whether results stay in `unchecked` after their check, because the lengths of the updates in them
             are not known yet; see `p2pfl.gossip.round.lengths`.
         is_closed: whether this peer has acknowledged its uploads, so that only those of survivors are still needed.
@@ -58,6 +62,7 @@ class Holdings:
         self.verdicts: dict[int, Verdict] = {}
         self.recounting: set[int] = set()
         self.settled: dict[int, bytes] = {}
+        self.differing: set[int] = set()
         self.are_held_back = False
         self.is_closed = False
         self.is_deputy = False
@@ -134,6 +139,20 @@ class Holdings:
             self.context.suspects.add(uploader)
         return is_right
 
+    def summands(self, chunk: int) -> bytes | None:
+        """Return the `summands` that a `Result` of this chunk must have; None while statements for it are missing."""
+        if not self.context.is_recounted or self.context.terms.protection < 3:
+            return b""
+        statements, session = self.context.statements, self.enrolled.id
+        roots, headers = statements.of(Commitments, session), statements.of(Headers, session)
+        if self.certificate is None or not roots.keys() & headers.keys() >= set(self.certificate.survivors):
+            return None
+        part = slice(chunk, chunk + 1)
+        signed: list[Value] = [
+            [who, *roots[who].digests[part], *headers[who].headers[part]] for who in self.certificate.survivors
+        ]
+        return hashlib.sha256(canonical(signed)).digest()
+
     def takes_result_of(self, content: Result, signer: int) -> bool:
         """Return whether a signed result counts: the aggregator's, or its deputy's once the aggregator is late."""
         chunk = content.chunk
@@ -142,6 +161,10 @@ class Holdings:
         if chunk in self.settled:
             return content.digest == self.settled[chunk] and signer in self.enrolled.holders(chunk)
         if (chunk, signer) in self.rejected or self.is_lost(chunk):
+            return False
+        if self.is_member and content.summands != (known := self.summands(chunk)):
+            if known:
+                self.differing.add(signer)
             return False
         aggregator, deputy = self.enrolled.holders(chunk)
         if signer == deputy != aggregator and self.is_member:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.ledger import SESSION_BYTES
 from p2pfl.core.machine import Bytes, Payload, Vector
-from p2pfl.core.statements import Mismatch, Proposal, Statement
+from p2pfl.core.statements import Acknowledged, Mismatch, Proposal, Statement
 from p2pfl.crypto.sum_header import WEIGHT_ONE, Totals
 from p2pfl.gossip.round.adopt import Adopt
 from p2pfl.gossip.round.agree import Agree
@@ -23,6 +23,7 @@ from p2pfl.gossip.round.headers import HeaderCheck
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.lengths import Lengths
 from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.pauses import causes_of_loss
 from p2pfl.gossip.round.pull import Pull
 from p2pfl.gossip.round.recount import Recount
 from p2pfl.gossip.round.reduce import Reduce
@@ -170,6 +171,15 @@ class Progress:
             held = self._shared.holders
             return {who: "enroll: no advert of the common base" for who in self.terms.group if who not in held}
         return absent(statements, self.terms.group, self.attempt, enrolled, self.survivors or ())
+
+    @property
+    def acknowledged_for(self) -> tuple[int, ...]:
+        """The session's members, if this peer has said whose uploads it holds; else nobody."""
+        return self.enrolled if self.terms.me in self._context.statements.of(Acknowledged, self.id) else ()
+
+    def causes_of_loss(self) -> set[int]:
+        """Return the members of which one has cost the round a chunk, unless a bad link did."""
+        return set() if self._holdings is None else causes_of_loss(self._context, self._holdings)
 
     # The own update
 

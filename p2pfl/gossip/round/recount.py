@@ -1,9 +1,13 @@
 """Recount: compare a result with the uploads, if products did not show that it is the sum.
 
 Products are missing if a survivor dies, and the signer's own product proves little if nobody else has its upload. An
-aggregator that lies could wait for that. So the next member after the signer requests all uploads of the chunk. They
+aggregator that lies could wait for that. So the next members after the signer request all uploads of the chunk. They
 must add up to the result. If one upload is gone with its sender, the result less the others must be what that sender
 had committed to. A result counts once more members than may collude, its signer among them, stand for it.
+
+With `averaging.protection = 3`, a member that finds a result false signs that (`FalseSum`). Then all survivors compare
+this result, and enough such signatures convict its signer. A result names the commitments of its summands, and members
+compare it with no others. So an honest signer is safe from a member that uploads one thing to it, and another to them.
 """
 
 from collections.abc import Callable
@@ -12,16 +16,18 @@ from functools import partial
 import numpy as np
 
 from p2pfl.core.machine import Compute, Effect
-from p2pfl.core.statements import DIGEST_BYTES, Adopted, Commitments, Result
+from p2pfl.core.statements import DIGEST_BYTES, Adopted, Commitments, FalseSum, Result, Statement
 from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.masks import Mask
 from p2pfl.gossip.round.audit import CHALLENGES, PRODUCTS, RECOUNTS, Verdict, is_named
 from p2pfl.gossip.round.check import Check
 from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.rules import Certificate
 from p2pfl.gossip.round.secure_sum import is_sum
+from p2pfl.gossip.round.statement_store import said_as
 
 
 class Recount:
@@ -35,7 +41,8 @@ class Recount:
         self._check = check
         self._found: dict[tuple[int, int], bool | None] = {}
         """By run and chunk that this peer compares, whether the result is right; None while that is computed."""
-
+        self._false: set[tuple[int, int]] = set()
+        """The same for results that this peer has found not to be the sum."""
         self._unchecked: set[tuple[int, int]] = set()
         """The same for results that this peer could not compare; see `p2pfl.core.statements.Recount`."""
 
@@ -54,38 +61,59 @@ class Recount:
             stage = self.context.deadlines.stage
             self.context.set_for_transfer(Wait.RECOUNT, self.enrolled, 4 * stage, 2, run)
             self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, 6 * stage, 2, run)
+            if self._check.contradicted and self.context.traffic.may_answer(
+                (self.context.terms.me, "products"), self.context.deadlines.now, stage
+            ):
+                effects += self.context.show((*CHALLENGES, *PRODUCTS), self.enrolled.id, self.survivors)
             if masks is not None:
                 mine = [chunk for chunk in signers if self.context.terms.me in self._recounters(chunk, run)]
-                for chunk in mine:
-                    effects += self._compare(chunk, run, masks, own_chunk)
+                for chunk in signers:
+                    if chunk in mine or self._witnesses(chunk):
+                        effects += self._compare(chunk, run, masks, own_chunk) + self._testify(chunk, run)
                 effects += self._tell(mine, run)
             for chunk in signers:
                 effects += self._decide(chunk, run)
+        self.holdings.recounting &= self._check.doubts.keys()
         return effects
 
     def _silent(self, chunk: int, run: int) -> set[int]:
-        """Return the survivors but for the signer that did not do their part in the check of a result.
-
-        If a challenge is missing, nobody can tell a product.
-        """
+        """Return the survivors but for the signer that took no part in the check of a result."""
         statements, session, (signer, _) = self.context.statements, self.enrolled.id, self._check.doubts[chunk]
         result, said = statements.of(Result, session)[chunk], statements.of(PRODUCTS[run], session)
         challenges = statements.of(CHALLENGES[run], session).items()
-        told = {who for who, each in said.items() if any(each.products[chunk : chunk + 1])} or set(said)
-        told &= {who for who, each in challenges if is_named(each.digests, result)}
+        told = {who for who, each in challenges if who in said and is_named(each.digests, result)}
         return set(self.survivors) - told - {signer}
 
     def _recounters(self, chunk: int, run: int) -> tuple[int, ...]:
-        """Return who compares a result: the next survivors after its signer that are there, as many as may collude.
+        """Return who compares a result: the next survivors after its signer that are there.
 
-        If products contradict it, that may be the word of the chunk's other holder, which is then no judge.
+        They are twice as many as may collude, so that liars among them cannot keep a right result from counting. If
+        somebody is silent, which is usually a death, one less is enough.
         """
-        signer, _ = self._check.doubts[chunk]
+        signer, silent = self._signed(chunk).signer, self._silent(chunk, run)
         members, place = self.enrolled.members, self.enrolled.members.index(signer)
-        other = self.enrolled.other_holder(chunk, signer) if chunk in self._check.contradicted else None
-        able = set(self.survivors) - self._silent(chunk, run) - {signer, other}
+        able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
-        return tuple(following[: self._needed])
+        return tuple(following[: 2 * self._needed - bool(silent)])
+
+    def _signed(self, chunk: int) -> Statement:
+        return self.context.statements.signed(Result, self.enrolled.id)[chunk]
+
+    def _witnesses(self, chunk: int) -> list[Statement]:
+        """Return the statements of those who have found a chunk's result false."""
+        result, found = self._signed(chunk), self.context.statements.signed(FalseSum, self.enrolled.id).items()
+        return [
+            each for who, each in found if who != result.signer and said_as(FalseSum, each).digest == result.digest()
+        ]
+
+    def _testify(self, chunk: int, run: int) -> list[Effect]:
+        """Sign that a result is false, if this peer has found so; once in a session."""
+        context, session, signed = self.context, self.enrolled.id, self._signed(chunk)
+        if (run, chunk) not in self._false or context.terms.me in context.statements.of(FalseSum, session):
+            return []
+        if not (named := said_as(Result, signed).summands) or named != self.holdings.summands(chunk):
+            return []
+        return context.state(FalseSum(context.terms.round, session, signed.digest()))
 
     @property
     def _needed(self) -> int:
@@ -97,7 +125,7 @@ class Recount:
     ) -> list[Effect]:
         """Request the uploads of a chunk, and compare its result with them once they are here."""
         context, holdings, enrolled = self.context, self.holdings, self.enrolled
-        if (run, chunk) in self._found or context.masks is None:
+        if (run, chunk) in self._found or context.masks is None or self._signed(chunk).signer == context.terms.me:
             return []
         if chunk not in holdings.recounting:
             holdings.recounting.add(chunk)
@@ -110,32 +138,36 @@ class Recount:
         # Members that have adopted an average have written it over what they uploaded.
         have_adopted = context.statements.of(Adopted, enrolled.id)
         is_awaited = any(context.is_here(who) and who not in have_adopted for who in missing)
-        if is_awaited and not context.deadlines.is_over(Wait.RECOUNT, run):
+        if len(missing) > 1 and is_awaited and not context.deadlines.is_over(Wait.RECOUNT, run):
             return []
-        self._found[run, chunk] = None
         committed = context.statements.of(Commitments, enrolled.id)
         if len(missing) > 1 or not missing <= committed.keys():
             if self._check.doubts[chunk][0] not in missing:
                 self._unchecked.add((run, chunk))
-            self.compared(chunk, is_right=False)
+            self._end(chunk, run, is_right=False)
             return []
+        self._found[run, chunk] = None
         terms = context.masks.of(enrolled.base)
         layout = Layout(context.terms.parameters, len(enrolled.aggregators), terms.bits)
         result = np.asarray(holdings.unchecked[chunk], np.uint8)
         uploads = [
             np.asarray(holdings.uploads[chunk, who][0], np.uint8) for who in self.survivors if who not in missing
         ]
-        lacking = b"".join(committed[who].digests[chunk] for who in missing)
+        lacking = b"".join(each for who in missing for each in committed[who].digests[chunk : chunk + 1])
         task = partial(is_sum, terms, terms.ring(len(enrolled.members)), layout, chunk, result, uploads, masks, lacking)
-        return [Compute(context.key(Step.RECOUNT, chunk), task, (len(uploads) + 1) * result.nbytes)]
+        return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
 
-    def compared(self, chunk: int, *, is_right: bool) -> None:
+    def compared(self, chunk: int, run: int, *, is_right: bool) -> None:
         """Take what a comparison found."""
-        for run in range(len(RECOUNTS)):
-            if self._found.get((run, chunk), is_right) is None:
-                self._found[run, chunk] = is_right
-                self.holdings.recounting.discard(chunk)
-                self.holdings.forget_uploads(chunk)
+        if not is_right:
+            self._false.add((run, chunk))
+        self._end(chunk, run, is_right=is_right)
+
+    def _end(self, chunk: int, run: int, *, is_right: bool) -> None:
+        self._found[run, chunk] = is_right
+        self.holdings.recounting.discard(chunk)
+        if is_right or chunk not in self.enrolled.own_chunks:  # else this peer may have to sum them
+            self.holdings.forget_uploads(chunk)
 
     def _tell(self, mine: list[int], run: int) -> list[Effect]:
         """Sign which results are right, once all of this peer's part are compared, or the others wait no longer."""
@@ -155,16 +187,28 @@ class Recount:
         If the uploads of two other survivors are gone, nobody can compare it. No single liar brings that about beside a
         death. So the result counts, unless something contradicts it, or it replaces a refuted one.
         """
-        context, session, (signer, _) = self.context, self.enrolled.id, self._check.doubts[chunk]
+        context, session = self.context, self.enrolled.id
         said, digest = context.statements.of(RECOUNTS[run], session), self.holdings.result_digests()[chunk]
-        others = {who: each for who, each in said.items() if who in self.enrolled.members and who != signer}
+        judges = set(self.enrolled.members) - {self._signed(chunk).signer}
+        others = {who: each for who, each in said.items() if who in judges}
         agree = {who for who, each in others.items() if each.digests[chunk : chunk + 1] == (digest,)}
         unsure = {who for who, each in others.items() if each.unchecked >> chunk & 1}
+        witnesses, is_over = self._witnesses(chunk), context.deadlines.is_over(Wait.RECOUNTED, run)
+        is_suspect = run > 0 or chunk in self._check.contradicted | self._check.withheld
+        if len(witnesses) >= witnesses_needed(context.terms):
+            context.accuse((self._signed(chunk), *witnesses))
+            self._check.contradicted.add(chunk)
+            return self._check.give_up(chunk)
+        is_answered = said.keys() >= set(self._recounters(chunk, run)) and not witnesses
+        if (run, chunk) in self._false:  # Others that compare it still need this peer's upload.
+            return self._check.give_up(chunk) if is_over or is_answered else []
         if len(agree) >= self._needed:
             is_first = chunk in self._check.contradicted and chunk not in self.holdings.refuted
             self._check.close(chunk, Verdict.AGREED if is_first else Verdict.COMPARED)
-        elif len(agree | unsure) >= self._needed and run == 0 and chunk not in self._check.contradicted:
+        elif chunk not in self._check.contradicted and self._check.passes_late(chunk):
+            self._check.close(chunk, Verdict.PASSED)
+        elif len(agree | unsure) >= self._needed and not is_suspect and not witnesses:
             self._check.close(chunk, Verdict.INCOMPLETE)
-        elif said.keys() >= set(self._recounters(chunk, run)) or context.deadlines.is_over(Wait.RECOUNTED, run):
+        elif is_over or is_answered:
             return self._check.give_up(chunk)
         return []

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Bytes, Compute, Effect, Payload, Vector
-from p2pfl.core.statements import Result, ReturnedShares, Reveal
+from p2pfl.core.statements import Commitments, Headers, Result, ReturnedShares, Reveal
 from p2pfl.core.wire import Part
 from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.masks import Mask
@@ -56,7 +56,7 @@ class Reduce:
             own_chunk: puts this peer's own chunk of this number among the uploads, for the deputy's sum.
         """
         holdings, context, chunks = self.holdings, self.context, self.enrolled.own_chunks
-        effects = self._sum(chunks[0], masks) if chunks else []
+        effects = self._show_summands() + (self._sum(chunks[0], masks) if chunks else [])
         if len(chunks) < 2:
             return effects
         before = chunks[1]
@@ -72,6 +72,15 @@ class Reduce:
         if (before, context.terms.me) not in holdings.uploads and not holdings.is_summed(before):
             effects += own_chunk(before)
         return effects + self._sum(before, masks)
+
+    def _show_summands(self) -> list[Effect]:
+        """Show members that summed other uploads what the survivors signed for this peer: one may have signed twice."""
+        context, deadlines = self.context, self.context.deadlines
+        differing, self.holdings.differing = sorted(self.holdings.differing), set()
+        due = [
+            who for who in differing if context.traffic.may_answer((who, "summands"), deadlines.now, deadlines.stage)
+        ]
+        return context.show((Commitments, Headers), self.enrolled.id, due)
 
     def _sum(self, chunk: int, masks: tuple[Mask, ...] | None) -> list[Effect]:
         """Sum a chunk, if this peer has not yet and holds all that it takes."""
@@ -112,7 +121,8 @@ class Reduce:
         self.holdings.arrived[chunk] = (result, commitment)
         effects = list[Effect]()
         if signed is None:
-            effects += context.state(Result(context.terms.round, session, chunk, commitment))
+            summands = self.holdings.summands(chunk) or b""
+            effects += context.state(Result(context.terms.round, session, chunk, commitment, summands))
         for who in context.terms.group:
             effects += context.send_chunk(who, session, Part.RESULT, chunk, result)
         return effects

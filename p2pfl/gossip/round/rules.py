@@ -12,13 +12,24 @@ import hashlib
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.errors import LocalError, Malformed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
-from p2pfl.core.statements import ALL_KINDS, FIRST_KINDS, KINDS, Content, Enrollment, Ready, SecondVote, Vote
+from p2pfl.core.statements import (
+    ALL_KINDS,
+    FIRST_KINDS,
+    KINDS,
+    Complaint,
+    Content,
+    Enrollment,
+    FalseSum,
+    Ready,
+    SecondVote,
+    Vote,
+)
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.chunks import Format, pair
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -49,6 +60,13 @@ def min_masked(colluders: int) -> int:
 def tolerates(members: int, colluders: int) -> bool:
     """Return whether a masked sum of so many members stays private and certain against so many colluders."""
     return members >= min_masked(colluders) and max_colluders(members) >= colluders
+
+
+@cache
+def _kinds(protection: int, *, are_measured: bool) -> tuple[type[Content], ...]:
+    kinds = FIRST_KINDS if protection == 1 else ALL_KINDS if are_measured else KINDS
+    # Complaints are sent only inside proofs. So their place in a `Have` is free, and its format stays the same.
+    return tuple(FalseSum if kind is Complaint and protection > 2 else kind for kind in kinds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +113,7 @@ class Terms:
     @property
     def kinds(self) -> tuple[type[Content], ...]:
         """The kinds of statements that members sign."""
-        return FIRST_KINDS if self.protection == 1 else ALL_KINDS if self.max_update else KINDS
+        return _kinds(self.protection, are_measured=bool(self.max_update))
 
     def allows(self, members: Collection[int]) -> bool:
         """Return whether these members may begin a session."""

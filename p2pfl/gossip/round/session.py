@@ -32,7 +32,7 @@ from p2pfl.gossip.round.adopt import Adopt
 from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.check import Check
 from p2pfl.gossip.round.context import Step
-from p2pfl.gossip.round.conviction import SIGNED_ONCE, SIGNED_ONCE_MASKED, Conviction
+from p2pfl.gossip.round.conviction import SIGNED_ONCE, SIGNED_ONCE_CHECKED, SIGNED_ONCE_MASKED, Conviction
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.headers import HeaderCheck
 from p2pfl.gossip.round.holdings import Holdings
@@ -106,6 +106,7 @@ class Session(Progress):
             raise Malformed(f"sent a statement of kind {content.kind}, which the charter does not use")
         if signer not in self.terms.group:
             raise Malformed(f"passed on a statement of member {signer}, which is not in this round's group")
+        self.compare(statement)
         if isinstance(content, Result) and check is not None:
             if check.contradicts(content, signer):
                 context.verify(statement)
@@ -120,7 +121,6 @@ class Session(Progress):
             if signer not in context.suspects:
                 context.verify(statement)
                 context.suspects.add(signer)
-                self._convict_of_two(statement)
             return False
         if isinstance(content, Enrollment) and not set(content.members) <= set(self.terms.group):
             raise Malformed("sent an enrollment of members that are not in this round's group")
@@ -141,12 +141,27 @@ class Session(Progress):
             self._enroll.measure(now)
         return True
 
-    def _convict_of_two(self, statement: Statement) -> None:
-        """Convict a member that signed another statement than the one that is held, if no honest member would."""
-        content, kinds = statement.content, SIGNED_ONCE if self._context.masks is None else SIGNED_ONCE_MASKED
-        if self.terms.protection > 1 and isinstance(content, kinds):
-            held = self._context.statements.signed(type(content), content.session)[statement.signer]
-            self._context.accuse((held, statement))
+    def compare(self, statement: Statement) -> None:
+        """Convict a member that signed another statement than the one that is held, if no honest member would.
+
+        This also works after the round, when others find that they were told something else.
+
+        Raises:
+            BadSignature: the statement contradicts the one that is held, and its signature is wrong.
+        """
+        context, content, signer = self._context, statement.content, statement.signer
+        masked = SIGNED_ONCE_CHECKED if self.terms.protection > 2 else SIGNED_ONCE_MASKED
+        kinds = SIGNED_ONCE if context.masks is None else masked
+        if self.terms.protection == 1 or not isinstance(content, kinds) or signer in context.convictions:
+            return
+        place = content.chunk if isinstance(content, Result) else signer
+        held = context.statements.signed(type(content), content.session).get(place)
+        if held is not None and held.signer == signer and held.body != statement.body:
+            context.accuse((held, statement))
+
+    def pause(self, members: tuple[int, ...]) -> None:
+        """Acknowledge no uploads of these members, as far as enough are left; see `p2pfl.gossip.round.pauses`."""
+        self._context.paused = members
 
     def rest(self, members: frozenset[int]) -> None:
         """Go on without these members, so that it becomes clear who lies; see `p2pfl.gossip.round.elimination`."""
@@ -195,7 +210,7 @@ class Session(Progress):
         elif key.step == Step.DECODE and self._reduce is not None:
             self._reduce.decoded(chunk, result)
         elif key.step == Step.RECOUNT and self._recount is not None:
-            self._recount.compared(chunk, is_right=result is True)
+            self._recount.compared(chunk, key.peer or 0, is_right=result is True)
         if holdings is None or not isinstance(result, tuple):
             return []
         match key.step:
@@ -240,7 +255,8 @@ class Session(Progress):
             result = holdings.results[chunk] if chunk in holdings.results else holdings.unchecked[chunk]
             may_answer = self._pull.may_answer_want(sender, want, holdings, now)
             return self._context.send_chunk(sender, self.id, Part.RESULT, chunk, result) if may_answer else []
-        holders = holdings.enrolled.members if is_doubted else holdings.enrolled.holders(chunk)
+        is_compared = is_doubted or (self._context.is_recounted and chunk in holdings.refuted)
+        holders = holdings.enrolled.members if is_compared else holdings.enrolled.holders(chunk)
         is_upload = want.part is Part.UPLOAD and sender in holders
         if not is_upload or not self._upload.can_send_again(holdings, chunk):
             return []
@@ -306,12 +322,12 @@ class Session(Progress):
 
     def _certificate_of(self, enrolled: Enrolled) -> Certificate | None:
         """Return the latest certificate of a session; a member takes a second one only if it knows why."""
-        votes, convictions = self._context.statements.of, self._context.convictions
+        votes = self._context.statements.of
         first = Certificate.find(enrolled, votes(Vote, enrolled.id))
         second = Certificate.find(enrolled, votes(SecondVote, enrolled.id)) if self.terms.protection > 1 else None
         if second is None or first is None or not self.is_member:
             return second or first
-        return second if set(first.survivors).difference(second.survivors) <= convictions.keys() else first
+        return second if set(first.survivors).difference(second.survivors) <= self._context.self_convicted else first
 
     def _run_stages(self) -> list[Effect]:
         """Run the stages after enrolling, as far as the session has come."""
@@ -380,7 +396,7 @@ class Session(Progress):
             effects += self._check.advance(masked, self._decode, reduce.is_hopeless)
             if self._check.doubts:
                 self._recount = self._recount or Recount(self._context, holdings, certificate, self._check)
-                known = None if self._unmask is None or not is_in_sum else self._unmask.masks
+                known = masks if is_in_sum else None
                 effects += self._recount.advance(known, lambda chunk: upload.give_to_deputy(holdings, chunk))
                 effects += self._decode()
             if self._lengths is not None and self._lengths.is_open:

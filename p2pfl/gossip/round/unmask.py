@@ -25,7 +25,7 @@ class Unmask:
     """
 
     def __init__(self, context: Context, certificate: Certificate, secrets: Secrets) -> None:
-        secrets.certify(certificate, context.convictions)
+        secrets.certify(certificate, context.self_convicted)
         self.context = context
         self.certificate = certificate
         self.masks: tuple[Mask, ...] | None = None

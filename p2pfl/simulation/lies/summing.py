@@ -8,7 +8,17 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.machine import Compute, Effect, Payload, Send, SendBulk, WorkKey
-from p2pfl.core.statements import DIGEST_BYTES, Challenge, Content, Products, Result
+from p2pfl.core.statements import (
+    DIGEST_BYTES,
+    Acknowledged,
+    Challenge,
+    Commitments,
+    Content,
+    FalseSum,
+    Products,
+    Recount,
+    Result,
+)
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.crypto.products import add_up, products, words_of
 from p2pfl.crypto.sum_header import HEADER_BYTES
@@ -71,6 +81,53 @@ def break_header(liar: Liar, effects: list[Effect]) -> list[Effect]:
     return _change_computed(liar, effects, ("cut", "again"), change)
 
 
+def overflow(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Upload words that no values within the clip give, so that the right sum is beyond its range."""
+
+    def change(payload: Payload) -> Payload:
+        wrong = payload.copy()
+        if payload.dtype == np.uint8:
+            wrong[HEADER_BYTES + 3 :: 4] += 128
+        return wrong
+
+    return _change_computed(liar, effects, ("cut", "again"), change)
+
+
+def _chunk(liar: Liar, offset: int = 0) -> int | None:
+    """Return the number of the chunk that the peer sums, or that of a later member; None without a session."""
+    return (liar.members.index(liar.place) + offset) % len(liar.members) if liar.place in liar.members else None
+
+
+def _without_upload(effects: list[Effect], chunk: int | None) -> list[Effect]:
+    def change(effect: Send | SendBulk) -> list[Effect]:
+        message = effect.message
+        return [] if isinstance(message, Chunk) and message.part is Part.UPLOAD and message.chunk == chunk else [effect]
+
+    return each_message(effects, change)
+
+
+def starve(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Upload all chunks but that of the next member, so that nobody can sum it."""
+    return _without_upload(effects, _chunk(liar, 1))
+
+
+def commit_twice(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Sign other commitments for each member, which are right only for the uploads that this member holds."""
+
+    def change(effect: Send | SendBulk) -> list[Effect]:
+        message, session = effect.message, liar.session
+        if not isinstance(effect, Send) or not isinstance(message, StatementMessage) or session is None:
+            return [effect]
+        content, receiver = message.statement.content, session.terms.roster.index(effect.peer)
+        if not isinstance(content, Commitments) or message.statement.signer != liar.place:
+            return [effect]
+        held = {chunk for chunk, who in enumerate(liar.members) if who in (receiver, liar.place)}
+        digests = tuple(each if chunk in held else bytes(DIGEST_BYTES) for chunk, each in enumerate(content.digests))
+        return [Send(effect.peer, resigned(liar, message, replace(content, digests=digests)))]
+
+    return each_message(effects, change)
+
+
 # Sums
 
 
@@ -87,6 +144,11 @@ def withhold(liar: Liar, effects: list[Effect]) -> list[Effect]:
     return each_message(effects, change)
 
 
+def abandon(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Send no result, and keep the own part of that chunk from its deputy, so that nobody can sum it."""
+    return _without_upload(withhold(liar, effects), _chunk(liar))
+
+
 def _off(payload: Payload) -> Payload:
     wrong = payload.copy()
     if payload.dtype == np.uint8:
@@ -97,6 +159,15 @@ def _off(payload: Payload) -> Payload:
 def falsify(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum."""
     return _change_computed(liar, effects, ("reduce",), _off)
+
+
+def falsify_and_misname(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Sign a wrong masked sum as that of uploads that nobody knows, so that nobody can prove it false."""
+
+    def change(content: Content) -> Content:
+        return replace(content, summands=bytes(len(content.summands))) if isinstance(content, Result) else content
+
+    return each_own(liar, falsify(liar, effects), change)
 
 
 def falsify_and_cover(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -133,14 +204,7 @@ def falsify_and_hush(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 def falsify_and_hoard(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum, and keep the own part of that chunk from its deputy, who could show that it is wrong."""
-    own = liar.members.index(liar.place) if liar.place in liar.members else None
-
-    def change(effect: Send | SendBulk) -> list[Effect]:
-        message = effect.message
-        is_own = isinstance(message, Chunk) and message.part is Part.UPLOAD and message.chunk == own
-        return [] if is_own else [effect]
-
-    return each_message(_change_computed(liar, effects, ("reduce",), _off, chunk=own), change)
+    return _without_upload(_change_computed(liar, effects, ("reduce",), _off, chunk=_chunk(liar)), _chunk(liar))
 
 
 def contradict(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -201,3 +265,51 @@ def accuse(liar: Liar, effects: list[Effect]) -> list[Effect]:
         return replace(content, witnessed=_other(content.witnessed)) if isinstance(content, Products) else content
 
     return each_own(liar, effects, change)
+
+
+def _confirm_nothing(content: Content) -> Content:
+    return replace(content, digests=(), unchecked=0) if isinstance(content, Recount) else content
+
+
+def deny(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """As a deputy, claim to lack the aggregator's upload, and neither confirm nor replace its sum."""
+    before = _chunk(liar, -1)
+
+    def change(content: Content) -> Content | None:
+        match content:
+            case Acknowledged() if before is not None:
+                return replace(
+                    content, uploaders=tuple(who for who in content.uploaders if who != liar.members[before])
+                )
+            case Products():
+                return replace(content, witnessed=())
+            case Result() if content.chunk == before:
+                return None
+        return _confirm_nothing(content)
+
+    return each_own(liar, effects, change)
+
+
+def obstruct(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Tell false products, then send no upload again, and confirm no sum."""
+    is_certified = liar.session is not None and liar.session.survivors is not None
+    for chunk in range(len(liar.members) if is_certified else 0):
+        effects = _without_upload(effects, chunk)
+    return each_own(liar, tell_other_products(liar, effects), _confirm_nothing)
+
+
+def frame(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Make the right sum of an honest aggregator seem wrong, and sign that it is not the sum of the uploads."""
+
+    def change(effect: Send | SendBulk) -> list[Effect]:
+        message, session = effect.message, liar.session
+        if not isinstance(effect, Send) or not isinstance(message, StatementMessage) or session is None:
+            return [effect]
+        result = session._context.statements.signed(Result, session.id).get(_chunk(liar, -1) or 0)
+        if result is None or message.statement.signer != liar.place or session.terms.protection < 3:
+            return [effect]
+        false = FalseSum(message.round, session.id, result.digest())
+        is_time = isinstance(message.statement.content, Products)
+        return [Send(effect.peer, resigned(liar, message, false)), effect] if is_time else [effect]
+
+    return each_message(each_own(liar, accuse(liar, effects), _confirm_nothing), change)

@@ -86,24 +86,25 @@ class MatrixDirector:
         left = [place for place in range(self.plan.members) if place not in hit]
         if strike.role == "anybody":
             return left[strike.member % len(left)]
-        charter = plans_of(self.case)[0][0].charter
         if strike.role == "enroller":
-            return min(left, key=lambda place: leader_rank(charter, round, 0, place))
+            return min(left, key=lambda place: leader_rank(self.case, round, 0, place))
         if not sessions:
             return None
         session, members = sessions[0][0], sessions[0][1].members
         present = [place for place in members if place not in hit] or left
         if strike.role == "proposer":
-            return min(present, key=lambda place: leader_rank(charter, round, session, place))
+            return min(present, key=lambda place: leader_rank(self.case, round, session, place))
         if strike.role == "last" or not hit or hit[0] not in members:
             return present[-1]
         step = 1 if strike.role == "deputy" else -1
         return members[(members.index(hit[0]) + step) % len(members)]
 
 
-def leader_rank(charter: bytes, round: Round, context: bytes | int, place: int) -> bytes:
+def leader_rank(case: Case, round: Round, context: bytes | int, place: int) -> bytes:
     """Return what orders leaders, the lowest first. The context is the enrollment's attempt, or the session."""
-    return hashlib.sha256(canonical([charter, round, context, place])).digest()
+    plan = plans_of(case)[0][0]
+    lot = plan.charter if case.protection == 1 else plan.beacon
+    return hashlib.sha256(canonical([lot, round, context, place])).digest()
 
 
 def _find_stage(stage: str, place: int, round: int, effects: Sequence[Effect]) -> tuple[int, int]:

@@ -156,15 +156,16 @@ class Judge:
         right = integer_average([self.witness.contributions[session, each] for each in survivors], len(members))
         lost = {victim.place for victim in self.victims} | self.network.faults.liars
         too_many_lost = len(members) - len(lost & set(members)) < votes_needed(len(members))
-        may_be_partial = place in lost or self.plan.lie in TO_HALF or too_many_lost
+        may_be_partial = place in lost or self.plan.lie in (*TO_HALF, "double") or too_many_lost
         for chunk in range(len(members)):
             part = slice(*bounds(len(base), len(members), chunk))
             if base[part].tobytes() == right[part].tobytes():
                 continue
             # The deputy of a dead aggregator may be too late, and nobody replaces a signed result that is wrong. Who
             # contradicts an aggregator is its deputy, whose sum of the chunk does not count either.
-            is_contradicted = self.plan.lie in ("accuse", "rival")
+            is_contradicted = self.plan.lie in ("accuse", "rival", "deny", "frame")
             holders = {members[chunk], *([members[(chunk + 1) % len(members)]] if is_contradicted else [])}
+            holders |= {members[chunk - 1]} if self.plan.lie == "starve" else set()
             if record.outcome != "partial" or not (may_be_partial or holders & lost):
                 raise InvariantViolated(f"{who}: chunk {chunk} is not the survivors' sum")
 

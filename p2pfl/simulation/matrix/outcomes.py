@@ -33,8 +33,12 @@ LIARS_OUTCOMES = {
     "equivocate": {"full", "void"},
     "two sets": {"full", "void", "partial"},
     "header": {"full"},
+    "starve": {"partial"},
+    "double": {"full", "partial"},
+    "abandon": {"partial"},
     "withhold": {"full"},
     "falsify": {"full"},
+    "misname": {"full"},
     "hush": {"full", "partial"},
     "hoard": {"partial"},
     "rival": {"full"},
@@ -42,6 +46,9 @@ LIARS_OUTCOMES = {
     "overwrite": {"full"},
     "products": {"full"},
     "accuse": {"full"},
+    "deny": {"full"},
+    "obstruct": {"full"},
+    "frame": {"full"},
     "clip": {"full"},
     "far": {"void"},
     "short": {"void"},
@@ -51,6 +58,7 @@ LIARS_OUTCOMES = {
 
 NEED_PROTECTION = frozenset(
     {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
+    | {"starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
 )
 """Lies that cost more under charters without `averaging.protection`."""
 

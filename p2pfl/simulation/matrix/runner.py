@@ -19,7 +19,7 @@ from p2pfl.simulation.matrix.outcomes import NEED_LENGTHS
 from p2pfl.simulation.replay import trace_lines
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.soak import worker_pool
-from p2pfl.simulation.standard import Case, plans_of, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 
 ROUNDS = 3
 """Rounds with local training. Further rounds follow, which bring all members to one model."""
@@ -72,17 +72,17 @@ def _case(plan: Plan) -> Case:
     """Return the network of a plan, without its faults."""
     size = plan.members
     case = Case(
-        plan.seed, "none", Schedule(), size, size, ROUNDS, masked=True, protection=2 if plan.lie and plan.role else 1
+        plan.seed, "none", Schedule(), size, size, ROUNDS, masked=True, protection=3 if plan.lie and plan.role else 1
     )
-    return replace(case, measured=True, clip_norm=1.0, protection=2) if plan.lie in NEED_LENGTHS else case
+    return replace(case, measured=True, clip_norm=1.0, protection=3) if plan.lie in NEED_LENGTHS else case
 
 
 def _place_of(plan: Plan, drawn: int) -> int:
     """Return the place of the member that lies; `drawn` if its role only says who dies."""
-    charter = plans_of(_case(plan))[0][0].charter
+    case = _case(plan)
     match plan.role:
         case "enroller":
-            return min(range(plan.members), key=lambda place: leader_rank(charter, Round(plan.round), 0, place))
+            return min(range(plan.members), key=lambda place: leader_rank(case, Round(plan.round), 0, place))
         case "proposer":
             return _first_proposer(plan)
         case "last":
@@ -107,8 +107,7 @@ def _first_proposer(plan: Plan) -> int:
     director = _EndsAtEnrollment(replace(plan, lie="", strikes=()), case)
     standard_network(case, strict=False, director=director).run(PATIENCE)
     session, enrollment = next(iter(director.witness.enrollments.items()))
-    charter = plans_of(case)[0][0].charter
-    return min(enrollment.members, key=lambda place: leader_rank(charter, Round(plan.round), session, place))
+    return min(enrollment.members, key=lambda place: leader_rank(case, Round(plan.round), session, place))
 
 
 def _run(judge: Judge) -> str:

@@ -93,7 +93,8 @@ class Witness:
         """Return how many of LEVELS a member had reached in a session, as far as the receivers `by` knew at `until`."""
         others = set(by)
         for level in range(len(LEVELS), 0, -1):
-            heard = self.heard.get((session, who, LEVELS[level - 1]), {})
+            is_again = level == len(LEVELS) and self.certificate(session, is_second=True) is not None
+            heard = self.heard.get((session, who, "SecondReveal" if is_again else LEVELS[level - 1]), {})
             if any(at <= until for place, at in heard.items() if place in others):
                 return level
         return 0

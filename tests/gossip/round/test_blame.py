@@ -57,7 +57,7 @@ class Protected(Federation):
     """A federation whose charter has the protection."""
 
     def plan(self, place: int) -> GroupPlan:
-        return replace(super().plan(place), protection=2)
+        return replace(super().plan(place), protection=3)
 
     def convicted(self, *liars: int) -> set[tuple[str, str]]:
         """Return whom the honest members convicted of what; all of them must have found the same."""

@@ -27,6 +27,7 @@ from p2pfl.gossip.round.conviction import convict
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.longest_update import shortened
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.simulation.faults import Crash, Fault, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.enrolling import OfFew
@@ -34,7 +35,7 @@ from p2pfl.simulation.lies.liar import Liar, Way, each_own
 from p2pfl.simulation.lies.updating import Overlong, learn_the_largest
 from p2pfl.simulation.simnet import Network, SimulatedKeyring
 from p2pfl.simulation.soak import PATIENCE
-from p2pfl.simulation.standard import SECRET, Case, standard_network
+from p2pfl.simulation.standard import SECRET, Case, plans_of, standard_network
 
 LIAR = 1
 
@@ -43,7 +44,7 @@ def run(*faults: Fault, rounds: int = 7, peers: int = 4) -> Network:
     """Run peers whose updates have at most the length 1. `NearHonestMean` checks each average."""
     case = Case(
         seed=1, mix="none", faults=Schedule(faults), peers=peers, group=8, rounds=rounds, masked=True,
-        protection=2, clip_norm=1.0, measured=True,
+        protection=3, clip_norm=1.0, measured=True,
     )  # fmt: skip
     network = standard_network(case, strict=True)
     network.run(PATIENCE)
@@ -79,7 +80,7 @@ def test_a_survivor_that_dies_costs_no_round() -> None:
 def test_a_lost_chunk_costs_no_more_than_itself() -> None:
     """An aggregator signs a wrong sum, and keeps its own upload from its deputy."""
     network = run(Lie(0.0, LIAR, "hoard"), rounds=2)
-    assert outcomes(network, 0) == ["partial", "partial", "full"]
+    assert outcomes(network, 0) == ["partial", "full", "full"]
 
 
 def test_late_updates_are_shortened_to_what_a_round_allows() -> None:
@@ -183,6 +184,18 @@ def mismatches(round: int, members: tuple[int, ...], signers: tuple[int, ...]) -
     }
 
 
+def measured(max_update: float = 1.0, colluders: int = 1) -> list[Terms]:
+    terms = plans_of(Case(1, peers=5, group=5, masked=True))[0][0].terms(Round(0))
+    return [replace(terms, max_update=max_update, colluders=colluders)]
+
+
+@pytest.mark.parametrize(("max_update", "colluders"), [(0.0, 1), (0.0, 2), (1.0, 2)])
+def test_two_signatures_accuse_nobody_under_other_charters(max_update: float, colluders: int) -> None:
+    proof = tuple(mismatches(0, (1,), (0, 2)).values())
+    with pytest.raises(RemoteError, match="does not check"):
+        convict(measured(max_update, colluders), SimulatedKeyring(SECRET, 0, 5), None, proof)
+
+
 def test_members_rest_in_turns_until_one_is_left() -> None:
     known = Elimination()
     assert known.resting(Round(0)) == frozenset()
@@ -191,7 +204,7 @@ def test_members_rest_in_turns_until_one_is_left() -> None:
     for round, resting in ((1, 0), (2, 2), (3, 3)):
         assert known.proof() == ()
         known.note(Round(round), mismatches(round, tuple({0, 1, 2, 3} - {resting}), (LIAR, 2 if resting != 2 else 3)))
-    found = convict((), SimulatedKeyring(SECRET, 0, 5), None, known.proof())
+    found = convict(measured(), SimulatedKeyring(SECRET, 0, 5), None, known.proof())
     assert (found.who, found.lie) == (1, Found.MISMATCH)
     assert known.resting(Round(9)) == frozenset()
 
@@ -203,4 +216,4 @@ def test_one_signature_accuses_nobody() -> None:
     ring = SimulatedKeyring(SECRET, 0, 5)
     for proof in (mismatches(0, (1,), (0,)), mismatches(0, (0, 1, 2), (0, 2))):
         with pytest.raises(RemoteError, match="sent"):
-            convict((), ring, None, tuple(proof.values()))
+            convict(measured(), ring, None, tuple(proof.values()))

@@ -37,7 +37,7 @@ def test_a_false_sum_beside_a_death_costs_its_chunk_and_nothing_else(covers: boo
     pump.start()
     pump.run_rounds(1, LIAR)
     for node in pump.honest(LIAR):
-        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.PARTIAL, "lost")
+        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.PARTIAL, "refuted, lost")
         wrong = node.adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
         assert np.abs(np.delete(wrong, range(2, 4))).max() < 1e-2, "only that chunk is lost"
 
@@ -50,7 +50,9 @@ def test_a_false_sum_whose_deputy_was_left_out_is_not_adopted() -> None:
     pump.start()
     pump.run_rounds(1, LIAR)
     for node in pump.honest(LIAR):
-        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.PARTIAL, "lost")
+        outcome = Outcome.LATE if node is pump.nodes[2] else Outcome.FULL
+        assert (node.rounds[0].outcome, node.rounds[0].audit) == (outcome, "refuted, compared")
+        assert pump.holds(node, 0, 1, 3, 4, 5, 6, 7)
 
 
 def test_false_products_cost_no_chunk() -> None:

@@ -1,0 +1,80 @@
+"""Pauses: leave a member out of some sums if chunks get lost because of it, again and again.
+
+A member can be in a sum although an aggregator lacks its upload, or else each aggregator could leave out whom it likes.
+If that member then never sends the upload, the chunk is lost. Silence cannot be proven, and a bad link looks the same.
+So nobody is accused. Instead, each peer that has seen this twice stops acknowledging the member's uploads for a while.
+The member still adopts the averages. Peers need not agree on this: survivors follow from the signed acknowledgements.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.survivors import acknowledged
+
+LENGTHS = 0, 4, 16, 64
+"""For how many sums a member pauses after its first loss, its second, and so on. A guess: an accident costs nothing,
+and a member that always withholds costs one round in 65 a chunk."""
+FORGIVEN = 64
+"""After so many sums without a loss or a pause, a member's losses are forgotten."""
+
+
+def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
+    """Return the members of which one has cost a session a chunk; nobody if two deaths explain the loss."""
+    terms, enrolled = context.terms, holdings.enrolled
+    survivors = set(() if holdings.certificate is None else holdings.certificate.survivors)
+    lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
+    if terms.protection == 1 or not lost or not holdings.is_member:
+        return set()
+    if terms.center is not None:
+        # The center knows that its sum is right. So one of the leaves has signed false products.
+        is_refuted = any(not each.is_unchecked for each in holdings.refuted.values())
+        return survivors - {terms.me} if terms.center == terms.me and is_refuted else set()
+    if len(set(enrolled.members) - context.linked) > 1:
+        return set()
+    lists, found = acknowledged(context.statements, enrolled.id), set[int]()
+    for aggregator, deputy in map(enrolled.holders, lost):
+        found |= survivors - lists.get(aggregator, survivors)
+        found |= (survivors & {aggregator}) - lists.get(deputy, survivors)
+    return found - {terms.me}
+
+
+@dataclass
+class _Record:
+    losses: int = 0
+    left: int = 0
+    """How many sums the pause still lasts; below zero, how many there were since."""
+
+
+class Pauses:
+    """Whom one peer leaves out, and for how long."""
+
+    def __init__(self) -> None:
+        self._records: dict[int, _Record] = {}
+
+    @property
+    def paused(self) -> tuple[int, ...]:
+        """The members that pause now, the latest first."""
+        return tuple(who for who, record in reversed(self._records.items()) if record.left > 0)
+
+    def note(self, members: Collection[int], causes: Collection[int]) -> tuple[int, int] | None:
+        """Count a sum. If several members can have caused a loss, they take turns, until the losses end.
+
+        Args:
+            members: of the session, if this peer has acknowledged uploads in it.
+            causes: what `causes_of_loss` returned.
+
+        Returns:
+            The member whose pause begins, and for how many sums; None if none does.
+        """
+        for member in self._records.keys() & members:
+            self._records[member].left -= 1
+        self._records = {who: record for who, record in self._records.items() if record.left > -FORGIVEN}
+        if not causes:
+            return None
+        who = min(sorted(causes), key=lambda each: self._records.get(each, _Record()).losses)
+        losses = self._records.pop(who, _Record()).losses
+        sums = LENGTHS[min(losses, len(LENGTHS) - 1)]
+        self._records[who] = _Record(losses + 1, sums)
+        return (who, sums) if sums else None

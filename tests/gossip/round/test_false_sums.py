@@ -1,0 +1,92 @@
+"""A member that signs a false sum is excluded, and nobody can make an honest aggregator look like one."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pfl.core.errors import Malformed
+from p2pfl.core.ids import Round
+from p2pfl.core.machine import Received
+from p2pfl.core.statements import Content, FalseSum, Result, SecondVote, Statement, decode_statement, encode_body
+from p2pfl.core.wire import Proof, StatementMessage
+from p2pfl.gossip.round.conviction import Lie, convict
+from p2pfl.gossip.round.session import Outcome
+from tests.gossip.group.test_group_machine import chain, says
+from tests.gossip.round.test_audit import added
+from tests.gossip.round.test_blame import LIAR, Protected, send_wrong_header
+from tests.gossip.round.test_one_liar import Federation
+from tests.pump import FastKeyring
+
+RESULT = Result(Round(0), bytes(32), 0, b"d" * 32, b"s" * 32)
+
+
+def signed(who: int, content: Content) -> Statement:
+    body = encode_body(content)
+    return decode_statement(who, body, FastKeyring(who).sign(body))
+
+
+def proof(result: Statement, *witnesses: int) -> tuple[Statement, ...]:
+    return result, *(signed(who, FalseSum(Round(0), bytes(32), result.digest())) for who in witnesses)
+
+
+@pytest.mark.parametrize(
+    ("members", "colluders", "change_clip"), [(4, 1, None), (4, 1, 64.0), (8, 1, None), (6, 2, None)]
+)
+def test_the_signer_is_excluded_and_the_round_is_full(members: int, colluders: int, change_clip: float | None) -> None:
+    kind = type("Sums", (Protected,), {"change_clip": change_clip, "covers": True})
+    honest, pump = (kind(members, rounds=2, colluders=colluders, lies=lies) for lies in ({}, {LIAR: added(4, 1)}))
+    for each in (honest, pump):
+        each.start()
+        each.run_rounds(2, LIAR)
+    assert pump.convicted(LIAR) == {(f"m{LIAR}", str(Lie.SUM))}
+    for node in pump.honest(LIAR):
+        assert [record.outcome for record in node.rounds[:2]] == [Outcome.FULL] * 2
+        assert node.checkpoints[0].base.tobytes() == honest.nodes[0].checkpoints[0].base.tobytes()
+        assert f"m{LIAR}" not in node.rounds[1].enrolled
+
+
+def test_under_an_earlier_charter_nobody_says_what_an_earlier_program_would_refuse() -> None:
+    pump, sent = type("Sums", (Federation,), {"protection": 2})(4, rounds=1, lies={LIAR: added(4, 1)}), []
+    chain(pump, lambda s, r, m: bool(sent.append(m)))
+    pump.finish_round()
+    said = [each.statement.content for each in sent if isinstance(each, StatementMessage)]
+    assert {each.summands for each in said if isinstance(each, Result)} == {b""}
+    assert not any(isinstance(each, FalseSum | Proof) for each in (*said, *sent))
+    assert all(pump.holds(node, 0, 1, 2, 3) for node in pump.honest(LIAR))
+
+
+@pytest.mark.parametrize(("members", "colluders", "needed"), [(3, 1, 2), (4, 1, 2), (6, 3, 4), (8, 1, 4)])
+def test_too_few_witnesses_convict_nobody(members: int, colluders: int, needed: int) -> None:
+    terms, result = Protected(members, colluders=colluders).plan(0).all_terms(Round(0)), signed(0, RESULT)
+    enough = proof(result, *range(1, needed + 1))
+    assert convict(terms, FastKeyring(0), None, enough).who == 0
+    for last in (0, 1, members):  # the accused, a witness again, a member of another group
+        with pytest.raises(Malformed, match="too few"):
+            convict(terms, FastKeyring(0), None, proof(result, *range(1, needed), last))
+    with pytest.raises(Malformed, match="another sum"):
+        convict(terms, FastKeyring(0), None, (signed(0, replace(RESULT, chunk=1)), *enough[1:]))
+
+
+def test_two_results_convict_only_if_they_are_of_one_chunk() -> None:
+    pump = Protected(4)
+    known = pump.plan(0).all_terms(Round(0)), FastKeyring(0), pump.masks(0)
+    other = replace(RESULT, digest=bytes(32))
+    assert convict(*known, (signed(1, RESULT), signed(1, other))).lie is Lie.TWICE
+    with pytest.raises(Malformed, match="do not contradict"):
+        convict(*known, (signed(1, RESULT), signed(1, replace(other, chunk=1))))
+
+
+def test_false_witnesses_take_nobody_out_of_a_certified_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That would show its vector. More members collude here than the charter tolerates."""
+    send_wrong_header(monkeypatch, 0, lambda index: True)
+    pump, votes = Protected(8, rounds=1), set()
+    chain(pump, lambda s, r, m: bool(says(m, SecondVote) and votes.add(m.statement.content.survivors)))
+    pump.start()
+    machines = [node.machine for node in pump.nodes.values()]
+    pump.run(until=lambda: all(each.session is not None and each.session.survivors for each in machines))
+    forged = Proof(pump.charter.hash(), Round(0), proof(signed(0, RESULT), 1, 2, 3, 4))
+    for place in range(2, 8):
+        pump.feed(place, Received(pump.roster[LIAR], forged))
+    pump.run_rounds(1, 0, LIAR)
+    assert ("m0", str(Lie.SUM)) in pump.convicted(0, LIAR)
+    assert votes == {(0, 2, 3, 4, 5, 6, 7)}

@@ -1,0 +1,58 @@
+"""A member that costs chunks by silence is left out of ever more sums, and nobody is accused."""
+
+import pytest
+
+from p2pfl.core.trace import MemberConvicted, Note
+from p2pfl.gossip.round.pauses import FORGIVEN, Pauses
+from p2pfl.simulation.faults import Lie, Schedule
+from p2pfl.simulation.standard import Case, standard_network
+from tests.gossip.round.test_blame import ProtectedStar
+from tests.gossip.round.test_lengths import outcomes
+
+
+def run(lie: str, members: int, rounds: int):
+    faults = Schedule((Lie(0.0, 1, lie),))
+    network = standard_network(Case(1, "none", faults, members, members, rounds, masked=True, protection=3))
+    network.run(1000)
+    return network
+
+
+@pytest.mark.parametrize("lie", ["starve", "abandon"])
+def test_after_two_lost_chunks_the_sums_are_whole_again(lie: str) -> None:
+    network = run(lie, 4, 4)
+    for place in (0, 2, 3):
+        events = [event for _, event in network.peers[place].events]
+        assert outcomes(network, place)[:4] == ["partial", "partial", "full", "full"]
+        assert any(isinstance(event, Note) and "depended on m1" in event.text for event in events)
+        assert not any(isinstance(event, MemberConvicted) for event in events)
+
+
+@pytest.mark.parametrize("lie", ["deny", "obstruct", "frame", "misname", "rival"])
+def test_a_member_that_hinders_the_check_costs_no_chunk(lie: str) -> None:
+    network = run(lie, 4, 5)
+    assert all(outcomes(network, place) == ["full"] * 6 for place in (0, 2, 3))
+
+
+def test_the_center_of_a_star_gets_around_a_leaf_with_false_products(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.gossip.group.plan.stars", lambda *_: ((0, (0, 1, 2, 3)),))
+    pump = ProtectedStar(4, rounds=8)
+    pump.slanders = frozenset({2})
+    pump.start()
+    pump.run_rounds(8, 2)
+    assert [record.outcome for record in pump.nodes[0].rounds[:8]] == ["void"] * 5 + ["full"] * 3
+
+
+def test_a_member_that_always_withholds_costs_few_rounds() -> None:
+    pauses, lost = Pauses(), []
+    for round in range(200):
+        causes = {1} - set(pauses.paused)
+        lost += [round] if causes else []
+        pauses.note(range(4), causes)
+    assert lost == [0, 1, 6, 23, 88, 153]
+
+
+def test_rare_accidents_cost_nothing() -> None:
+    pauses = Pauses()
+    for round in range(5 * FORGIVEN):
+        pauses.note(range(4), {1} if round % FORGIVEN == 0 else ())
+        assert not pauses.paused
