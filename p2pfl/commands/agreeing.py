@@ -42,12 +42,11 @@ def join_draft(home: "Home", desk: "DraftDesk") -> bool:
 def meet(home: "Home", desk: "DraftDesk", awaited: "Callable[[Charter], Sequence[str]]", wait: float) -> "Charter":
     """Pass the draft on until nobody is missing; end the command if that takes longer than `wait` seconds.
 
-    If this member's peer runs, it passes the draft on, and this only waits.
+    While this member's peer runs, it passes the draft on, and this only waits.
     """
     import trio
 
-    from p2pfl.node.disk.store import is_held
-    from p2pfl.node.operations.meeting import Meeting, unwrapped, watch
+    from p2pfl.node.operations.meeting import attend, unwrapped
 
     until = (datetime.now() + timedelta(seconds=wait)).strftime("%Y-%m-%d %H:%M")
 
@@ -55,10 +54,7 @@ def meet(home: "Home", desk: "DraftDesk", awaited: "Callable[[Charter], Sequence
         say(f"{line} (until {until}; you can interrupt this and run it again)")
 
     with unwrapped():
-        if is_held(home.run_path):
-            draft: Charter = trio.run(watch, desk, awaited, wait, tell)
-        else:
-            draft = trio.run(Meeting(home, home.identity(), desk, awaited, tell).hold, wait)
+        draft: Charter = trio.run(attend, home, desk, awaited, wait, tell)
     if missing := awaited(draft):
         say(f"still missing: {', '.join(missing)}")
         say("next: run this command again, at a time when they are online too")
@@ -86,7 +82,7 @@ def compare_and_sign(home: "Home", desk: "DraftDesk", code: str | None, wait: fl
     from p2pfl.crypto.charter_signatures import member_faults
     from p2pfl.crypto.comparison_code import comparison_code, is_code
     from p2pfl.node.disk.signing import sign_draft, verify_terms
-    from p2pfl.node.disk.store import is_held
+    from p2pfl.node.disk.turns import has_peer
     from p2pfl.node.operations.meeting import awaits_signatures
 
     draft = desk.read()
@@ -98,12 +94,20 @@ def compare_and_sign(home: "Home", desk: "DraftDesk", code: str | None, wait: fl
             raise InvalidConfig(NOT_SIGNED)
         verify_terms(desk.path, draft)  # takes seconds, in which others must be able to change the draft
         with desk.changing():
-            draft = sign_draft(home, desk.path, desk.read())
+            draft = desk.read()
+            if not is_code(code, draft):
+                raise InvalidConfig(f"not signed: the draft has changed meanwhile; run p2pfl sign {quoted(home.path)}")
+            sign_draft(home, desk.path, draft)
         say(f"{home.config.name} has signed")
     draft = meet(home, desk, awaits_signatures, wait)
     say(f"all {len(draft.members)} members have signed: the charter is in force")
-    if is_held(home.run_path):
-        say("next: nothing to do: the running peer changes to it at the end of a round")
+    if has_peer(home):
+        if desk.path.resolve() == home.charter_path.resolve():
+            say("next: nothing to do: the peer runs")
+        elif draft.continues is None:
+            say(f"next: p2pfl peer --config {quoted(home.path)}, once the running peer has ended")
+        else:
+            say("next: nothing to do: the running peer changes to it at the end of a round")
     elif home.config.name in draft.names():
         say(f"next: p2pfl doctor {quoted(home.path)}, then p2pfl peer --config {quoted(home.path)}")
 

@@ -193,10 +193,10 @@ def change(
 
 def _under_present_charter(home: "Home") -> "Home":
     """Return a member under the charter in force, also if its peer has not run since that was signed."""
-    from p2pfl.node.disk.store import is_held
+    from p2pfl.node.disk.turns import has_peer
     from p2pfl.node.following import take_up
 
-    return home if is_held(home.run_path) else take_up(home)
+    return home if has_peer(home) else take_up(home)
 
 
 def _missed_change(home: "Home") -> "DraftDesk | None":
@@ -206,11 +206,11 @@ def _missed_change(home: "Home") -> "DraftDesk | None":
     from p2pfl.node.disk.change import keep_change, pending
     from p2pfl.node.disk.charter_file import load_charter, parse_charter
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.store import is_held
+    from p2pfl.node.disk.turns import has_peer
     from p2pfl.node.operations.meeting import ask_for_change, unwrapped
     from p2pfl.node.operations.succession import PERIOD
 
-    if is_held(home.run_path):  # the running peer will have it soon
+    if has_peer(home):  # the running peer will have it soon
         until = time.monotonic() + 2 * PERIOD
         while (desk := pending(open_home(home.path / home.file))) is None and time.monotonic() < until:
             time.sleep(PERIOD / 10)

@@ -90,6 +90,8 @@ def peer(
     Ctrl-C or SIGTERM stops the peer at the end of the current round; a second one stops it at once.
     """
     from p2pfl.node.disk.home import open_home
+    from p2pfl.node.disk.store import privately
+    from p2pfl.node.disk.turns import peers_turn
     from p2pfl.node.following import begin_charter
     from p2pfl.node.operations.status import lost_key
     from p2pfl.node.peer import Peer
@@ -99,15 +101,17 @@ def peer(
     if not home.identity_path.exists():
         raise InvalidConfig(f"{home.identity_path}: the private key is missing; {lost_key(home)}")
     is_followed, absent = True, frozenset[str]()
-    while is_followed:
-        home = begin_charter(open_home(config), (lambda _: None) if quiet else say, absent)
-        prepared = Peer.prepare(home)
-        if quiet:
-            is_training, is_followed, absent = run_charter(prepared)
-        else:
-            is_training, is_followed, absent = _run_shown(prepared)
-        if is_training:
-            _leave(begin_again=is_followed)
+    tell = (lambda _: None) if quiet else say
+    with privately(), peers_turn(home, tell):
+        while is_followed:
+            home = begin_charter(open_home(config), tell, absent)
+            prepared = Peer.prepare(home)
+            if quiet:
+                is_training, is_followed, absent = run_charter(prepared)
+            else:
+                is_training, is_followed, absent = _run_shown(prepared)
+            if is_training:
+                _leave(begin_again=is_followed)
     if not quiet:
         say(f"the model is in {home.run_path / 'model.safetensors'}")
         say(f"next: p2pfl evaluate {quoted(home.path)}")

@@ -9,10 +9,9 @@ from p2pfl.node.disk.home import Home, begin_next, has_run, upcoming
 from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.start_file import carry_over
 from p2pfl.node.disk.store import exclusive, make_folder
+from p2pfl.node.disk.turns import RUNNING
 from p2pfl.node.operations.handover import agreed_start
 from p2pfl.node.operations.logs import log_event, logging_to
-
-RUNNING = "a peer runs in this folder already; stop it first"
 
 
 def take_up(home: Home) -> Home:

@@ -1,6 +1,5 @@
 """One run of a peer, from its start or restart until the last round, a signal, or an error."""
 
-import os
 import signal
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -25,8 +24,9 @@ from p2pfl.learning.vector import assign, notes, save_model, share_the_rest
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.run_files import FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
-from p2pfl.node.disk.store import FOLDER_MODE, exclusive, read_text, write_atomic
+from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.disk.turns import RUNNING
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.memory import mapped, return_large_blocks
@@ -77,7 +77,7 @@ def run_charter(peer: Peer) -> Ended:
     with (
         _private(home.run_path),
         _restoring_signal_handlers(),
-        exclusive(home.run_path, "a peer runs in this folder already; stop it first"),
+        exclusive(home.run_path, RUNNING),
         logging_to(home.config.logging, home.path),
         ExitStack() as files,
     ):
@@ -364,14 +364,11 @@ async def _stop_on_signal(driver: Driver, patience: float, asked: trio.Event) ->
 @contextmanager
 def _private(run: Path) -> Iterator[None]:
     """Write all files so that only their owner can read them: traces and models tell something about the data."""
-    before = os.umask(0o077)
-    try:
+    with privately():
         if run.is_dir() and run.stat().st_mode & 0o077:  # of an earlier release
             with suppress(PermissionError):  # it belongs to another user, who lets this one write there
                 run.chmod(FOLDER_MODE)
         yield
-    finally:
-        os.umask(before)
 
 
 @contextmanager

@@ -7,6 +7,7 @@ import getpass
 import hashlib
 import os
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -27,6 +28,8 @@ from p2pfl.crypto.sm2_signature import Sm2SigningKey
 
 KEY_MODE, FOLDER_MODE = 0o600, 0o700
 LOCK_FILE = ".lock"
+LOCK_SECONDS = 5.0
+"""How long `exclusive` waits for processes that only look at the lock. A guess: each takes microseconds."""
 PASSPHRASE_VARIABLE = "P2PFL_PASSPHRASE"  # noqa: S105 - the name of a variable
 PASSPHRASE_FILE_VARIABLE = "P2PFL_PASSPHRASE_FILE"  # noqa: S105 - likewise
 CREDENTIALS_VARIABLE, CREDENTIAL = "CREDENTIALS_DIRECTORY", "p2pfl-passphrase"
@@ -128,32 +131,37 @@ def _sync_folder(folder: Path) -> None:
 
 
 @contextmanager
-def exclusive(folder: Path, otherwise: str) -> Iterator[None]:
+def exclusive(folder: Path, otherwise: str, name: str = LOCK_FILE) -> Iterator[None]:
     """Lock a folder for this process while the context lasts. The lock ends with the process, however it dies.
 
     Raises:
         InvalidConfig: another process holds the lock, with `otherwise` as the reason; or the folder cannot be created.
     """
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        file = (folder / LOCK_FILE).open("w")
+        folder.mkdir(FOLDER_MODE, parents=True, exist_ok=True)
+        file = os.fdopen(os.open(folder / name, os.O_WRONLY | os.O_CREAT, KEY_MODE), "w")
     except OSError as error:
         raise InvalidConfig(f"{folder}: cannot be used: {error.strerror}") from error
     with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            raise InvalidConfig(f"{folder}: {otherwise}") from error
+        until = time.monotonic() + LOCK_SECONDS
+        while True:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except OSError as error:
+                if is_held(folder, name) or time.monotonic() > until:
+                    raise InvalidConfig(f"{folder}: {otherwise}") from error
+            time.sleep(0.01)
         yield
 
 
-def is_held(folder: Path) -> bool:
+def is_held(folder: Path, name: str = LOCK_FILE) -> bool:
     """Return whether a process has locked a folder with `exclusive`.
 
-    This takes a shared lock for some microseconds. A process that calls `exclusive` at that moment is refused.
+    This takes a shared lock for some microseconds, for which `exclusive` waits.
     """
     try:
-        with (folder / LOCK_FILE).open() as file:
+        with (folder / name).open() as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
@@ -292,6 +300,16 @@ def store_failed(path: Path, error: OSError) -> StoreFailed:
     full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
     advice = "make room" if full else "check the disk and the folder's permissions"
     return StoreFailed(f"{path}: cannot be written: {error.strerror}; {advice}, and start again")
+
+
+@contextmanager
+def privately() -> Iterator[None]:
+    """Create all files and folders so that only their owner can read them, while the context lasts."""
+    before = os.umask(0o077)
+    try:
+        yield
+    finally:
+        os.umask(before)
 
 
 def make_folder(path: Path) -> None:

@@ -20,6 +20,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import Home, open_home, upcoming
 from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.store import is_held
+from p2pfl.node.disk.turns import commands_turn, has_peer
 from p2pfl.node.operations import own_checks
 from p2pfl.node.operations.findings import Environment, Finding, Level, failed
 from p2pfl.node.operations.member_checks import member_findings
@@ -116,12 +117,13 @@ def _visit_members(
     wait: float,
     tell: Callable[[str], None],
 ) -> list[Finding]:
-    runs = is_held(home.run_path)
-    # If a port is taken, `port_findings` reports it. The others are visited all the same, but cannot dial back.
-    listens = not runs and all(own_checks.bind_fault(address) is None for address in home.config.listen)
     try:
-        visits = Visits(home, charter, identity, environment, listens=listens, peer_runs=runs)
-        trio.run(visits.make, wait, tell)
+        with commands_turn(home) as is_free:
+            runs = not is_free
+            # If a port is taken, `port_findings` reports it. The others are visited all the same, but cannot dial back.
+            listens = is_free and all(own_checks.bind_fault(address) is None for address in home.config.listen)
+            visits = Visits(home, charter, identity, environment, listens=listens, peer_runs=runs)
+            trio.run(visits.make, wait, tell)
     except P2pflError as error:
         return [failed("reach", error)]
     except BaseExceptionGroup as group:
@@ -140,4 +142,4 @@ def _next(home: Home, charter: Charter | None, findings: list[Finding]) -> str:
         return f"p2pfl status {quoted(home.path)} shows who has not signed the charter"
     if is_finished(home, charter):
         return f"p2pfl evaluate {quoted(home.path)}"
-    return "nothing to do: the peer runs" if is_held(home.run_path) else f"p2pfl peer --config {quoted(home.path)}"
+    return "nothing to do: the peer runs" if has_peer(home) else f"p2pfl peer --config {quoted(home.path)}"

@@ -27,7 +27,10 @@ LONGEST_NAME, LONGEST_REASON = 255, 500
 
 @dataclass(frozen=True)
 class DraftRequest:
-    """Asks for the member's draft, unless it is in the state `known` (32 bytes); see `state_of`."""
+    """Asks for the member's draft, unless it is in the state `known` (32 bytes); see `state_of`.
+
+    If `known` is the hash of the charter under which the member's peer runs, the answer is that charter.
+    """
 
     kind: ClassVar[int] = 0
     known: bytes

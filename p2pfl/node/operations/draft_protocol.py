@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, StreamReset, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.charter_merge import state_of
@@ -63,13 +64,19 @@ class DraftServer:
     Args:
         desk: returns the draft; None if there is none at the moment.
         start: the file with the model that this member begins with, if its charter continues an earlier one.
+        in_force: the charter under which this member's peer runs, for members who lack its last signatures.
 
     Attributes:
         states: the state in which each member's draft was last known to be; see `state_of`.
     """
 
-    def __init__(self, desk: Callable[[], DraftDesk | None], start: Callable[[], Path | None] = lambda: None) -> None:
-        self._desk, self._start = desk, start
+    def __init__(
+        self,
+        desk: Callable[[], DraftDesk | None],
+        start: Callable[[], Path | None] = lambda: None,
+        in_force: Charter | None = None,
+    ) -> None:
+        self._desk, self._start, self._in_force = desk, start, in_force
         self._allowances: dict[PeerId, Allowance] = {}
         self.states: dict[PeerId, bytes] = {}
 
@@ -87,8 +94,10 @@ class DraftServer:
                 await self._answer(stream, decode_draft_question(body, stream.peer), allowance)
 
     async def _answer(self, stream: DuplexStream, question: DraftQuestion, allowance: Allowance) -> None:
-        desk = self._desk()
+        desk, charter = self._desk(), self._in_force
         match question:
+            case DraftRequest(known) if charter and known == charter.hash() and stream.peer in charter.roster():
+                await write_frame(stream, encode_draft(render_charter(charter)), LENGTH_BYTES)
             case DraftRequest(known):
                 self.states[stream.peer] = known
                 await write_frame(stream, encode_draft(_unless_known(desk, known)), LENGTH_BYTES)

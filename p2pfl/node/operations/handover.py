@@ -81,7 +81,8 @@ class _Handover:
     async def agree(self) -> None:
         run, failure = self._home.run_path, None
         async with self._transport.run(self._home.config.listen, ignore_lane, ignore_refusal):
-            self._transport.set_stream_handler(PROTOCOL, DraftServer(lambda: None, lambda: start_path(run)).serve)
+            server = DraftServer(lambda: None, lambda: start_path(run), self._charter)
+            self._transport.set_stream_handler(PROTOCOL, server.serve)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 try:

@@ -4,9 +4,10 @@ Each of them dials the others and listens, over the encrypted channel that their
 ask the one who invited them, with a key from the invitation; see `p2pfl.crypto.seats`.
 """
 
+import math
 import os
 import random
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
@@ -20,14 +21,16 @@ from p2pfl.crypto.charter_merge import state_of
 from p2pfl.crypto.charter_signatures import member_faults
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.seats import SEATS, seat, seats
+from p2pfl.node.disk.charter_file import parse_charter
 from p2pfl.node.disk.draft_desk import DraftDesk
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.turns import LOOK, commands_turn, has_peer
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
 from p2pfl.node.network.addresses import relay_ids
 from p2pfl.node.network.proxies import proxy_from
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import DuplexStream, IncomingLane, LaneKind
-from p2pfl.node.operations.draft_protocol import PROTOCOL, DraftServer, exchange, fetch_draft
+from p2pfl.node.operations.draft_protocol import NOTHING, PROTOCOL, DraftServer, exchange, fetch_draft
 
 DIAL_SECONDS = Seconds(10.0)
 """Time-out for reaching a member. A guess."""
@@ -35,6 +38,8 @@ RETRY = 2.0
 """Seconds between two rounds of visits, or two attempts. A guess."""
 LINGER = 20.0
 """How long to stay for members who do not have the result yet, in seconds. A guess: some rounds of visits."""
+ASK_AGAIN = 15.0
+"""Seconds between two questions whether a draft is in force already. A guess."""
 
 Result = TypeVar("Result")
 Tell = Callable[[str], None]
@@ -106,20 +111,34 @@ async def _ask_once(invitation: Invitation, use: Callable[[DuplexStream], Awaita
             await stream.reset()
 
 
-async def watch(desk: DraftDesk, awaited: Callable[[Charter], Sequence[str]], wait: float, tell: Tell) -> Charter:
-    """Wait until nobody is awaited in a draft that this member's running peer passes on, or for `wait` seconds.
+async def attend(
+    home: Home, desk: DraftDesk, awaited: Callable[[Charter], Sequence[str]], wait: float, tell: Tell
+) -> Charter:
+    """Wait until nobody is awaited in a draft, or for `wait` seconds; return it.
+
+    While this member's peer runs, it has the port and passes the draft on. At all other times a `Meeting` does.
 
     Raises:
-        InvalidConfig: the draft cannot be read.
+        InvalidConfig: the draft or the key cannot be read, or an address cannot be bound.
+        TransportError: the network cannot be used at all.
     """
+    until, identity = trio.current_time() + wait, None
     told: Sequence[str] = ()
-    with trio.move_on_after(wait):
-        while missing := awaited(desk.read()):
-            if missing != told:
-                tell(f"waiting for {', '.join(missing)}")
-                told = missing
-            await trio.sleep(RETRY / 2)
-    return desk.read()
+    while True:
+        if not has_peer(home):
+            identity = identity or home.identity()  # may ask for a passphrase, which the peer must not wait for
+            with commands_turn(home) as is_free:
+                if is_free:
+                    left = max(0.0, until - trio.current_time())
+                    told = awaited(await Meeting(home, identity, desk, awaited, tell).hold(left))
+        draft = desk.read()
+        missing = awaited(draft)
+        if not missing or trio.current_time() >= until:
+            return draft
+        if missing != told:
+            tell(f"waiting for {', '.join(missing)}")
+            told = missing
+        await trio.sleep(RETRY / 2)
 
 
 def transport_under(home: Home, charter: Charter, identity: Identity) -> Libp2pTransport:
@@ -141,22 +160,66 @@ async def ask_for_change(home: Home, charter: Charter, identity: Identity) -> st
     Raises:
         TransportError: the network cannot be used at all.
     """
-    transport, found = transport_under(home, charter, identity), list[str]()
+    found = await _ask_under(home, charter, identity, charter.roster(), NOTHING)
+    return next(iter(found.values()), "")
+
+
+async def _ask_under(
+    home: Home, charter: Charter, identity: Identity, peers: Collection[PeerId], known: bytes
+) -> dict[PeerId, str]:
+    """Return what those of `peers` that run under a charter answer to `fetch_draft`, as far as it is not empty."""
+    transport, found = transport_under(home, charter, identity), dict[PeerId, str]()
 
     async def ask(member: Member) -> None:
         with suppress(RemoteError, TransportError):  # it does not run
             await transport.connect(PeerId(member.peer_id), member.addresses, DIAL_SECONDS)
             stream = await transport.open_stream(PeerId(member.peer_id), PROTOCOL)
             try:
-                found.append(await fetch_draft(stream))
+                if text := await fetch_draft(stream, known):
+                    found[stream.peer] = text
             finally:
                 await stream.reset()
 
     async with transport.run((), ignore_lane, ignore_refusal), trio.open_nursery() as nursery:
         for member in charter.members:
-            if member.peer_id != identity.peer_id:
+            if member.peer_id != identity.peer_id and member.peer_id in peers:
                 nursery.start_soon(ask, member)
-    return next(filter(None, found), "")
+    return found
+
+
+class MissedSignatures:
+    """Gets the last signatures of a draft that came into force while this member was away.
+
+    The others then run under it, and no longer accept the connections over which it was passed on.
+    """
+
+    def __init__(self, home: Home, identity: Identity) -> None:
+        self._home, self._identity, self._due = home, identity, -math.inf
+
+    async def fetch(self, desk: DraftDesk, peers: Collection[PeerId]) -> bool:
+        """Ask these members, if this one has signed and others have not; at most once in `ASK_AGAIN` seconds.
+
+        Returns:
+            Whether one of them had all signatures.
+
+        Raises:
+            InvalidConfig: the draft cannot be read.
+            TransportError: the network cannot be used at all.
+        """
+        if not peers or trio.current_time() < self._due:
+            return False
+        draft = desk.read()
+        if self._home.config.name not in draft.signatures or not awaits_signatures(draft):
+            return False
+        is_found = False
+        for peer, text in (await _ask_under(self._home, draft, self._identity, peers, draft.hash())).items():
+            with suppress(InvalidConfig):  # another member may have a good copy
+                theirs = parse_charter(text, f"the copy of {peer}")
+                if theirs.hash() == draft.hash() and not awaits_signatures(theirs):
+                    await trio.to_thread.run_sync(desk.take, theirs, peer)
+                    is_found = True
+        self._due = trio.current_time() + ASK_AGAIN
+        return is_found
 
 
 class Meeting:
@@ -190,10 +253,11 @@ class Meeting:
             site=Site.of(home.config, home.path),
         )
         self._server = DraftServer(lambda: desk)
+        self._signatures, self._own_channel = MissedSignatures(home, identity), own_channel
         self._told: dict[str, str] = {}
 
     async def hold(self, wait: float) -> Charter:
-        """Pass the draft on until nobody is awaited, or for `wait` seconds; return it.
+        """Pass the draft on until nobody is awaited, until the peer needs the port, or for `wait` seconds; return it.
 
         Raises:
             InvalidConfig: the draft cannot be read or written, or an address cannot be bound.
@@ -205,7 +269,8 @@ class Meeting:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 try:
-                    with trio.move_on_after(wait):
+                    with trio.move_on_after(wait) as scope:
+                        nursery.start_soon(self._give_way, scope)
                         await self._pass_on()
                 except P2pflError as error:  # raised below, outside the nursery, which would put it into a group
                     failure = error
@@ -214,6 +279,13 @@ class Meeting:
             raise failure
         return self._desk.read()
 
+    async def _give_way(self, scope: trio.CancelScope) -> None:
+        """End the meeting when this member's peer starts; but let it pass a result on, which the peer may not do."""
+        with suppress(InvalidConfig):  # `_pass_on` reads the draft too
+            while not (has_peer(self._home) and self._awaited(self._desk.read())):
+                await trio.sleep(LOOK)
+            scope.cancel()
+
     async def _pass_on(self) -> None:
         done_at = None
         while True:
@@ -221,6 +293,10 @@ class Meeting:
             async with trio.open_nursery() as nursery:
                 for peer, (name, addresses) in others.items():
                     nursery.start_soon(self._visit, peer, name, addresses)
+            # With libp2p's own channel, a connection does not show under which charter a member runs.
+            away = [peer for peer in others if not (self._own_channel and self._transport.is_connected(peer))]
+            if await self._signatures.fetch(self._desk, away):
+                return  # whoever else lacks signatures gets them in the same way
             draft = self._desk.read()
             missing = self._awaited(draft)
             if missing:

@@ -24,6 +24,7 @@ from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.start_file import start_path
 from p2pfl.node.network.transport import PeerTransport
 from p2pfl.node.operations.draft_protocol import PROTOCOL, DraftServer, exchange, fetch_draft
+from p2pfl.node.operations.meeting import MissedSignatures
 
 PERIOD = 5.0
 """Seconds between two looks at the draft, and at the others' copies. A guess: each costs milliseconds."""
@@ -58,13 +59,15 @@ class Succession:
     ) -> None:
         self._home, self._charter, self._signer = home, charter, signer
         self._transport, self._sought, self._stop, self._note = transport, sought, stop, note
+        self._signatures = MissedSignatures(home, signer.identity)
         self._noted, self._is_over = "", False
         self.is_followed = False
         self.absent: frozenset[str] = frozenset()
 
     async def keep(self) -> None:
         """Look after the next charter until cancelled, or until the peer was stopped for it."""
-        self._transport.set_stream_handler(PROTOCOL, DraftServer(self._desk, self._start).serve, to_guests=True)
+        server = DraftServer(self._desk, self._start, self._charter)
+        self._transport.set_stream_handler(PROTOCOL, server.serve, to_guests=True)
         while not self._is_over:
             try:
                 await self._look()
@@ -85,6 +88,8 @@ class Succession:
         desk = self._desk()
         if desk is None:
             return
+        away = [peer for peer in self._sought if not self._transport.is_connected(peer)]
+        await self._signatures.fetch(desk, away)
         draft, name = desk.read(), self._home.config.name
         if name in draft.awaited() and name in {member.name for member in draft.members}:
             with desk.changing():

@@ -16,6 +16,7 @@ from p2pfl.core.wire import MAX_ADDRESSES
 from p2pfl.crypto.identity import Identity
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.turns import LOOK, has_peer
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
 from p2pfl.node.network.addresses import relay_ids
@@ -114,9 +115,17 @@ class Visits:
                     nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 await self._visit_all(self._others)
                 if wait:
-                    with trio.move_on_after(wait):
+                    with trio.move_on_after(wait) as scope:
+                        if self._listens:
+                            nursery.start_soon(self._give_way, scope, tell)
                         await self._wait_for_missing(tell)
                 nursery.cancel_scope.cancel()
+
+    async def _give_way(self, scope: trio.CancelScope, tell: Callable[[str], None]) -> None:
+        while not has_peer(self._home):
+            await trio.sleep(LOOK)
+        tell("waiting no longer: this member's peer starts, and needs the port")
+        scope.cancel()
 
     async def _wait_for_missing(self, tell: Callable[[str], None]) -> None:
         reported: list[str] = []

@@ -1,8 +1,11 @@
 """Members who reach each other pass a draft, joins and signatures on, and nobody else gets in."""
 
 import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from queue import Queue
 
 import pytest
 import trio
@@ -20,19 +23,24 @@ from p2pfl.node.disk.draft_desk import DraftDesk
 from p2pfl.node.disk.home import Home, create_home, open_home
 from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.signing import sign_draft
+from p2pfl.node.disk.turns import peers_turn
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.node.operations import meeting as module
+from p2pfl.node.operations.doctor import examine
 from p2pfl.node.operations.draft_protocol import PROTOCOL, DraftServer, exchange, fetch_draft, fetch_file
 from p2pfl.node.operations.meeting import (
     Meeting,
     ask_for_change,
     ask_inviter,
+    attend,
     awaits_joins,
     awaits_signatures,
     ignore_lane,
     ignore_refusal,
     transport_under,
 )
+from p2pfl.node.operations.own_checks import bind_fault
+from p2pfl.node.operations.succession import Succession
 from tests.node.homes import make_folders
 
 NAMES = ("ant", "bee", "cat")
@@ -163,3 +171,64 @@ def test_who_missed_a_change_gets_the_draft_from_those_who_run(tmp_path: Path) -
             return await ask_for_change(bee, charter, bee.identity())
 
     assert keep_change(bee, parse_charter(trio.run(main), "the draft")).read() == desk.read()
+
+
+def test_a_waiting_command_leaves_the_port_to_the_peer_and_takes_it_back(members: list[Member]) -> None:
+    ant = members[0]
+
+    async def is_free() -> bool:
+        return await trio.to_thread.run_sync(bind_fault, ant.home.config.listen[0]) is None
+
+    async def main() -> None:
+        told, lines = trio.open_memory_channel[str](10)
+        async with told, lines, trio.open_nursery() as nursery:
+            nursery.start_soon(attend, ant.home, ant.desk, awaits_joins, 600.0, told.send_nowait)
+            await lines.receive()
+            assert not await is_free()
+            with ExitStack() as peer:
+                await trio.to_thread.run_sync(lambda: peer.enter_context(peers_turn(ant.home, ant.told.append)))
+                assert await is_free()
+            await lines.receive()
+            assert not await is_free()
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+    assert ant.told == ["waiting at most 60 s for another command of ant to leave the port"]
+
+
+def test_a_waiting_doctor_leaves_the_port_to_the_peer(tmp_path: Path) -> None:
+    ant = make_folders(tmp_path / "f", "quadratics", free_ports(1)[0]).homes["ant"]
+    lines = Queue[str]()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(examine, ant.path, wait=90.0, tell=lines.put)
+        assert lines.get() == "waiting for bee, cat.example"
+        with peers_turn(ant, lambda _: None):
+            assert bind_fault(ant.config.listen[0]) is None
+    assert lines.get_nowait().startswith("waiting no longer")
+
+
+@pytest.mark.parametrize("who", ["command", "peer"])
+def test_who_signed_and_went_away_gets_the_last_signatures_from_those_who_run(tmp_path: Path, who: str) -> None:
+    folders = make_folders(tmp_path / "f", "quadratics", free_ports(1)[0])
+    ant, bee, cat = folders.homes.values()
+    present, desk = folders.charter(), begin_change(ant, rounds=7)
+    for home in (ant, bee, cat):
+        save_charter(desk.path, join_charter(desk.read(), home.member(desk.read())))
+    own = keep_change(bee, sign_draft(bee, desk.path, desk.read()))
+    signed = sign_draft(cat, desk.path, sign_draft(ant, desk.path, desk.read()))
+
+    async def main() -> None:
+        transport = transport_under(ant, signed, ant.identity())
+        async with transport.run(ant.config.listen, ignore_lane, ignore_refusal):
+            transport.set_stream_handler(PROTOCOL, DraftServer(lambda: None, in_force=signed).serve)
+            if who == "command":
+                await attend(bee, own, awaits_signatures, 30.0, lambda _: None)
+                return
+            earlier = transport_under(bee, present, bee.identity())
+            async with earlier.run((), ignore_lane, ignore_refusal):
+                with trio.move_on_after(30.0) as scope:
+                    sought = {ant.identity().peer_id}
+                    await Succession(bee, present, bee.signer("aes"), earlier, sought, scope.cancel, print).keep()
+
+    trio.run(main)
+    assert charter_faults(own.read()) == []
