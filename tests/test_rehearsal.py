@@ -16,6 +16,7 @@ import pytest
 from p2pfl.core.trace import Event, PeerFinished, RoundEnded
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
+from p2pfl.report.own_model import OWN_MODEL_FILE
 from tests.test_demo import running_in_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
@@ -96,6 +97,7 @@ def test_every_bank_is_better_together_than_alone(rehearsal: Rehearsal) -> None:
     banks = json.loads((rehearsal.run / "report.json").read_text())["banks"]
     assert tuple(banks) == BANKS
     for bank, figures in banks.items():
+        assert figures["applicants"] > 19_000, "not the few held-out rows, which are of the bank's own kind"
         assert figures["auc_together"] >= figures["auc_alone"], bank
         assert 0 < figures["ks_alone"] < 1
         assert 0 < figures["ks_together"] < 1
@@ -104,3 +106,10 @@ def test_every_bank_is_better_together_than_alone(rehearsal: Rehearsal) -> None:
 def test_a_lost_key_gets_the_right_next_step(rehearsal: Rehearsal) -> None:
     assert "the private key is missing: restore it from your backup; without one, another member runs" in rehearsal.said
     assert "verify-wire: passed" in rehearsal.said
+
+
+def test_only_the_owner_can_read_what_peers_write(rehearsal: Rehearsal) -> None:
+    folders = list(rehearsal.run.glob("bank-?/bank-?/run*"))
+    assert len(folders) > len(BANKS)
+    paths = [path for folder in folders for path in (folder, *folder.rglob("*")) if path.name != OWN_MODEL_FILE]
+    assert [path for path in paths if path.stat().st_mode & 0o077] == []

@@ -24,27 +24,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
-import torch
 from safetensors.numpy import load_file
 
-from p2pfl.learning.baselines import Training, alone
 from p2pfl.learning.credit import SEGMENTS, draw_credits
-from p2pfl.learning.task import make_model, read_data
-from p2pfl.learning.vector import flatten, load_model
-from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
 
 ROWS = {"bank-a": 1200, "bank-b": 800, "bank-c": 1600, "bank-d": 1000, "bank-e": 900}
 """Past credits of each bank. A guess at the size of small banks."""
-APPLICANTS = 2000
-"""Next year's applicants at each bank; enough to measure an AUC to about 0.01."""
+APPLICANTS = 20_000
+"""Next year's applicants at each bank; many, because the AUCs to compare differ by less than 0.01."""
 OWN_KIND = 0.9
 """The share of a bank's past customers that are of its own kind."""
 FOUNDERS, JOINS, LEAVES, LOSES_KEY = tuple(ROWS)[:4], "bank-e", "bank-d", "bank-c"
 MANY, ROUNDS = 100_000, 10
 """Rounds of the first charter, which last as long as the members change; and those of the last one."""
-TERMS = {"training.local_steps": 200, "training.batch_size": 256, "task.table.hidden": [128]}
-"""Ten rounds must be enough, so each has many steps."""
+TERMS = {"training.local_steps": 20, "training.batch_size": max(ROWS.values()), "task.table.hidden": []}
+"""Logistic regression, each step on all rows. It converges within ten rounds and then stays where it is. So the result
+does not depend on how many rounds this machine completes while the members change; hidden layers would overfit."""
 RANGES = {"age": 100, "income": 500_000, "amount": 200_000, "months": 120, "late_payments": 50}
 """The largest values of columns at any bank."""
 PATIENCE = 300
@@ -333,28 +329,14 @@ def measure(banks: Sequence[Bank]) -> dict[str, dict[str, float]]:
     """Measure the common model on each bank's applicants, and a model that the bank trains alone."""
     banks[0].types("p2pfl", "status", banks[0].name)
     together([(bank, ("export", bank.name, "model.safetensors")) for bank in banks], shown=[banks[0].name])
-    texts = together([(bank, ("evaluate", bank.name)) for bank in banks], shown=[banks[0].name])
+    together([(bank, ("alone", bank.name)) for bank in banks], shown=[banks[0].name])
+    texts = together([(bank, ("evaluate", bank.name, "next-year.csv")) for bank in banks], shown=[banks[0].name])
     found = {}
     for bank, text in zip(banks, texts, strict=True):
-        together_auc, together_ks = map(float, re.findall(r"(?:AUC|KS) (\d\.\d+)", text))
-        own = train_alone(bank)
-        found[bank.name] = {
-            "auc_alone": own["auc"], "auc_together": together_auc, "ks_alone": own["ks"], "ks_together": together_ks,
-        }  # fmt: skip
+        figures = map(float, re.findall(r"(?:AUC|KS) (\d\.\d+)", text))
+        found[bank.name] = dict(zip(("auc_together", "ks_together", "auc_alone", "ks_alone"), figures, strict=True))
+        found[bank.name]["applicants"] = int(re.findall(r"model on (\d+)", text)[0])
     return found
-
-
-def train_alone(bank: Bank) -> dict[str, float]:
-    """Train on this bank's table only, with the charter's settings and initial model; return the metrics."""
-    home = open_home(bank.folder / bank.name)
-    federation = open_federation(home.charter_path)
-    charter, task = federation.charter, federation.task.task
-    model = make_model(task)
-    load_model(federation.model_path, model)
-    terms = charter.training
-    training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, home.config.seed)
-    torch.set_num_threads(1)
-    return alone(task, read_data(task, home.data), flatten(model), charter.rounds, training)[-1]
 
 
 def farthest(banks: Sequence[Bank]) -> float:
