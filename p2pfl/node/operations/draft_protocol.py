@@ -68,6 +68,7 @@ class DraftServer:
 
     Attributes:
         states: the state in which each member's draft was last known to be; see `state_of`.
+        know_start: the members who were told with which model this one begins.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class DraftServer:
         self._desk, self._start, self._in_force = desk, start, in_force
         self._allowances: dict[PeerId, Allowance] = {}
         self.states: dict[PeerId, bytes] = {}
+        self.know_start: set[PeerId] = set()
 
     async def serve(self, stream: DuplexStream) -> None:
         """Answer the questions on one stream until it ends.
@@ -110,6 +112,7 @@ class DraftServer:
                 await _send_file(stream, path, allowance)
             case StartRequest():
                 await write_frame(stream, encode_start(start_in(self._start())), LENGTH_BYTES)
+                self.know_start.add(stream.peer)
 
 
 def _unless_known(desk: DraftDesk | None, known: bytes) -> str:

@@ -30,6 +30,8 @@ RETRY = 0.5
 PATIENCE = 30.0
 """How long to wait for members who do not answer, in seconds, once enough have the same model. A guess: the others
 change to the new charter at the end of the same round."""
+LINGER = 5.0
+"""How long to stay for members who have answered and not yet asked, in seconds. A guess: running peers never ask."""
 
 
 def agreed_start(
@@ -87,6 +89,7 @@ class _Handover:
                 nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 try:
                     await self._settle(start_in(start_path(run)))
+                    await self._linger(server)
                 except P2pflError as error:  # raised below, outside the nursery, which would put it into a group
                     failure = error
                 nursery.cancel_scope.cancel()
@@ -119,6 +122,14 @@ class _Handover:
                 self._note(waiting=tuple(names), waits_until=time.time() + patience)
             await trio.sleep(RETRY)
         await self._take(own, chosen)
+
+    async def _linger(self, server: DraftServer) -> None:
+        """Stay until the others have asked too. Else they wait while this peer loads its data, and miss rounds."""
+        with trio.move_on_after(LINGER):
+            is_known = False
+            while not is_known:
+                is_known = self._starts.keys() <= server.know_start
+                await trio.sleep(RETRY)  # also for the last answer to arrive
 
     def _note(self, **values: object) -> None:
         """Write the status file, as the running peer will."""
