@@ -61,7 +61,7 @@ AmbientCapabilities=
 ProtectSystem=strict
 ProtectHome=read-only
 ReadWritePaths={written}
-{tmp}PrivateDevices=yes
+{tmp}PrivateDevices={no_devices}
 ProtectKernelTunables=yes
 ProtectKernelModules=yes
 ProtectKernelLogs=yes
@@ -122,7 +122,7 @@ def install(
     control = "systemctl" if is_system else "systemctl --user"
     if not is_system:
         say(f"to keep it running after you log out: loginctl enable-linger {quoted(getpass.getuser())}")
-    say(f"next: {control} daemon-reload && {control} enable --now {name}")
+    say(f"next: {control} daemon-reload && {control} enable --now {quoted(path.absolute()) if output else name}")
 
 
 def unit_for(home: "Home", *, is_system: bool) -> str:
@@ -130,11 +130,15 @@ def unit_for(home: "Home", *, is_system: bool) -> str:
     folder = home.path.resolve()
     files = [name for name in (home.config.run, home.config.logging.file) if name]
     written = {folder, *((folder / name).parent.resolve() for name in files)}
-    used = [folder, *(Path(str(home.data[key])) for key in ("path", "test_path") if key in home.data)]
+    read = [home.config.identity, home.config.charter, home.config.passphrase_file, _program()[0]]
+    read += [str(home.data[key]) for key in ("path", "test_path") if key in home.data]
+    used = [*written, *((folder / name).resolve() for name in read if name)]
     # Its own /tmp would hide what lies there.
     has_own_tmp = not any(path.is_relative_to(tmp) for path in used for tmp in ("/tmp", "/var/tmp"))  # noqa: S108
     hardening = HARDENING.format(
-        written=" ".join(map(_word, sorted(written))), tmp="PrivateTmp=yes\n" if has_own_tmp else ""
+        written=" ".join(map(_word, sorted(written))),
+        tmp="PrivateTmp=yes\n" if has_own_tmp else "",
+        no_devices="yes" if home.config.device == "cpu" else "no",  # it would hide the GPU
     )
     return UNIT.format(
         member=home.config.name,

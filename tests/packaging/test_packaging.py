@@ -131,3 +131,20 @@ def test_an_image_is_built_from_all_files_of_the_package() -> None:
     data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["data-files"]
     for pattern in (pattern for patterns in data.values() for pattern in patterns):
         assert all(found & {path, *path.parents} for path in ROOT.glob(pattern)), pattern
+
+
+@pytest.mark.parametrize("device", ["auto", "cuda"])
+def test_the_unit_hides_no_gpu_that_the_peer_may_use(home: Home, device: str) -> None:
+    changed = Home(home.path, home.config.model_copy(update={"device": device}))
+    assert service(unit_for(changed, is_system=True))["PrivateDevices"] == "no"
+
+
+def test_the_unit_hides_no_passphrase() -> None:
+    config = PeerConfig(name="ant", passphrase_file="/var/tmp/secret")  # noqa: S106, S108 - never opened
+    assert "PrivateTmp" not in service(unit_for(Home(Path("/usr"), config), is_system=True))
+
+
+def test_a_unit_outside_systemds_folder_is_enabled_by_its_path(home: Home, tmp_path: Path) -> None:
+    unit = tmp_path / "my units" / "ant.service"
+    ended = CliRunner().invoke(app, ["service", "install", str(home.path), "--output", str(unit)])
+    assert shlex.split(ended.output.splitlines()[-1])[-1] == str(unit)
