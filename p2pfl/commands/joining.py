@@ -1,9 +1,11 @@
 """`p2pfl invite | join | sign | change`: how members who can reach each other bring a charter into force."""
 
+import os
 import shutil
 import tempfile
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,8 +19,10 @@ from p2pfl.commands.new_member import (
     MemberOptions,
     answered,
     open_member,
+    verify_announced,
     verify_table,
     with_member_options,
+    with_table,
 )
 from p2pfl.core.errors import InvalidConfig
 
@@ -53,13 +57,21 @@ def invite(
     """Invite members: write the charter, print the invitation, and wait until all have joined.
 
     If a charter is in force, its peers go on training, and change to the new one when all have signed it. Run the
-    command again after an interruption; it goes on where it was.
+    command again after an interruption; it goes on where it was. Until somebody has signed the first charter, you can
+    also run it again with other members or --set.
     """
     from p2pfl.node.disk.change import begin_change, draft_folder, pending
     from p2pfl.node.disk.charter_file import CHARTER_FILE
     from p2pfl.node.disk.draft_desk import DraftDesk
-    from p2pfl.node.disk.home import remember_charter
+    from p2pfl.node.disk.home import CONFIG_FILE, open_home, remember_charter
 
+    if (folder / CONFIG_FILE).exists() and _is_in_force(known := open_home(folder)):
+        _verify_key(known)
+        if changes or charter:
+            raise InvalidConfig(
+                f"{known.charter_path}: is in force, so --set and --charter do not apply; leave them out, or draft "
+                "other settings with p2pfl charter next"
+            )
     home = _under_present_charter(open_member(folder, given))
     if _is_in_force(home):
         desk = pending(home)
@@ -67,12 +79,17 @@ def invite(
             desk = begin_change(home, _rounds_left(home), invite=member)
     else:
         desk = DraftDesk(draft_folder(home, 1) / CHARTER_FILE)
-        if not desk.path.exists():
-            invited = sorted({home.config.name, *member})
+        invited = sorted({home.config.name, *member})
+        if desk.path.exists():
+            _redraft(desk, invited, changes or ())
+        else:
+            home = home if charter else with_table(home)
             _draft(desk.path.parent, charter, home, target, {"name": name, "invited": invited}, changes or ())
+        if "path" in home.data:
+            verify_table(home, desk.path, "widen the ranges with --set")
         remember_charter(home, desk.path)
     join_draft(home, desk)
-    invitation = desk.invitation or _invitation(home, desk)
+    invitation = _invitation(home, desk)
     say("send this line to those whom you invite; whoever has it can ask to join:")
     say("")
     say(str(invitation))
@@ -102,7 +119,7 @@ def join(
     from p2pfl.node.disk.home import remember_charter
     from p2pfl.node.disk.store import read_text
 
-    is_file = len(invitation) < 1000 and Path(invitation).is_file()
+    is_file = os.path.isfile(invitation)  # noqa: PTH113 - `Path` raises if the line is too long for a name
     line = read_text(Path(invitation), "the invitation") if is_file else invitation
     invited = read_invitation(line, invitation if is_file else "the invitation")
     folder.mkdir(parents=True, exist_ok=True)
@@ -111,11 +128,17 @@ def join(
         draft = _receive(invited, received, wait)
         say(f"{draft.name}, version {draft.version}: {draft.task.source}, {counted(draft.rounds, 'round')}")
         name = answered(name, "which member are you", "--name", draft.awaited() or draft.names())
+        if name not in _all_in(draft):
+            raise InvalidConfig(
+                f"--name {name}: is not invited; choose one of {', '.join(draft.awaited() or draft.names())}"
+            )
+        _verify_may_join(folder / name, draft)
         home = open_member(folder / name, given)
-        verify_table(home, received, "the member who invites")
+        verify_table(home, received, "ask the member who invites for wider ranges")
         target = draft_folder(home, draft.version)
-        shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(made, target)
+        if not _is_signed(target / received.name):
+            shutil.rmtree(target, ignore_errors=True)
+            shutil.copytree(made, target)
     desk = DraftDesk(target / "charter.toml")
     desk.keep(invited)
     if join_draft(home, desk):
@@ -140,6 +163,7 @@ def sign(folder: MemberFolder = Path(), code: Code = None, wait: Wait = DAY) -> 
     from p2pfl.node.operations.meeting import awaits_joins
 
     home = _under_present_charter(open_home(folder))
+    _verify_key(home)
     desk = pending(home) or (_missed_change(home) if _is_in_force(home) else None) or DraftDesk(home.charter_path)
     draft = desk.read()
     if home.config.name in draft.awaited():
@@ -167,6 +191,7 @@ def change(
     All peers go on training. They change to the new charter at the end of a round, once all members have signed it. To
     add a member, or to replace a lost key, use p2pfl invite.
     """
+    from p2pfl.node.disk.addresses import check_address
     from p2pfl.node.disk.change import begin_change, pending
     from p2pfl.node.disk.home import change_settings, open_home
     from p2pfl.node.operations.meeting import awaits_signatures
@@ -174,15 +199,19 @@ def change(
     home = _under_present_charter(open_home(folder))
     if not _is_in_force(home):
         raise InvalidConfig(f"{home.charter_path}: is not in force, so there is nothing to change; edit the draft")
+    _verify_key(home)
+    verify_announced(announce or ())
+    for address in listen or ():
+        check_address(address, "--listen")
     gone = {*(remove or ()), *([home.config.name] if leave else ())}
     desk = pending(home)
     if not (desk or announce or gone or rounds is not None):
         raise InvalidConfig("nothing to change; name --announce, --leave, --remove or --rounds")
-    if addresses := {key: value for key, value in {"announce": announce, "listen": listen}.items() if value}:
-        home = change_settings(home, addresses)
     draft = None if desk is None else desk.read()
     if desk is None or draft is None or gone & _all_in(draft) or rounds not in (None, draft.training.rounds):
         desk = begin_change(home, _rounds_left(home) if rounds is None else rounds, without=gone)
+    if addresses := {key: value for key, value in {"announce": announce, "listen": listen}.items() if value}:
+        home = change_settings(home, addresses)
     if leave:
         meet(home, desk, awaits_signatures, wait)
         say(f"{home.config.name} has left {desk.read().name}")
@@ -220,16 +249,43 @@ def _missed_change(home: "Home") -> "DraftDesk | None":
     return keep_change(home, parse_charter(text, "the draft")) if text else None
 
 
+def _verify_key(home: "Home") -> None:
+    """End the command if this member has lost its key: only the others can let a new one in."""
+    from p2pfl.node.operations.status import lost_key
+
+    if not home.identity_path.exists():
+        raise InvalidConfig(f"{home.identity_path}: the private key is missing; {lost_key(home)}")
+
+
+def _verify_may_join(folder: Path, draft: "Charter") -> None:
+    """End the command if a draft would take the place of a charter in force in a member's folder."""
+    from p2pfl.node.disk.change import draft_folder
+    from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+    from p2pfl.node.disk.home import CONFIG_FILE, open_home
+
+    if not (folder / CONFIG_FILE).exists():
+        return
+    path = draft_folder(open_home(folder), draft.version) / CHARTER_FILE
+    if _is_signed(path) and load_charter(path).hash() != draft.hash():
+        raise InvalidConfig(
+            f"{path}: is another charter, which all its members have signed; join with another --folder"
+        )
+
+
 def _all_in(draft: "Charter") -> set[str]:
     """Return the names of all who are in a draft or are to join it."""
     return {*draft.names(), *draft.awaited()}
 
 
 def _is_in_force(home: "Home") -> bool:
+    return _is_signed(home.charter_path)
+
+
+def _is_signed(path: Path) -> bool:
     from p2pfl.crypto.charter_signatures import charter_faults
     from p2pfl.node.disk.charter_file import load_charter
 
-    return home.charter_path.exists() and not charter_faults(load_charter(home.charter_path))
+    return path.exists() and not charter_faults(load_charter(path))
 
 
 def _rounds_left(home: "Home") -> int:
@@ -247,6 +303,7 @@ def _draft(
     """Write the draft into `folder`: a copy of a given one, or one for this member's table."""
     from p2pfl.learning.tabular.draft import draft_table
     from p2pfl.learning.tabular.reading import reading_of
+    from p2pfl.node.disk.change import verify_enough
     from p2pfl.node.disk.charter_file import load_charter, save_charter
     from p2pfl.node.disk.draft import change_draft, draft_charter
     from p2pfl.node.disk.draft_desk import files_of
@@ -259,25 +316,60 @@ def _draft(
             shutil.copy(path.parent / name, folder / name)
         values = {"invited": values["invited"]}
     else:
-        table = home.data.get("path")
-        if not isinstance(table, str):
-            raise InvalidConfig("--data is missing; name this member's table, or a draft with --charter")
         column = answered(target, "the column to predict", "--target")
         with reading_of(home.data):
-            drafted = draft_table(Path(table), column)
+            drafted = draft_table(Path(home.data["path"]), column)
         draft = draft_charter(folder, str(values["name"]), "tabular", {}, table=drafted.terms)
         for line in drafted.review:
             say(f"- {line}")
         say("these columns come from your file, with rounded ranges; all whom you invite will see them")
-    save_charter(folder / "charter.toml", change_draft(folder, draft, values, changes))
+    changed = change_draft(folder, draft, values, changes)
+    verify_enough(changed)
+    _say_lost_patience(draft, changed)
+    save_charter(folder / "charter.toml", changed)
+
+
+def _redraft(desk: "DraftDesk", invited: Sequence[str], changes: Sequence[str]) -> None:
+    """Give a first draft other members or settings, if these differ. Then everybody has to join it again."""
+    from p2pfl.node.disk.change import verify_enough
+    from p2pfl.node.disk.charter_file import save_charter
+    from p2pfl.node.disk.draft import change_draft
+
+    with desk.changing(), tempfile.TemporaryDirectory(prefix=".draft-", dir=desk.path.parent) as made:
+        draft = desk.read()
+        for path in desk.files().values():  # a change that is refused must leave the initial model as it is
+            shutil.copy(path, made)
+        empty = draft.model_copy(update={"members": (), "signatures": {}, "salts": {}})
+        changed = change_draft(Path(made), empty, {"invited": invited}, changes)
+        if changed.hash() == empty.hash():
+            return
+        if draft.signatures:
+            raise InvalidConfig(
+                f"{desk.path}: {min(draft.signatures)} has signed it, so its members and settings stay; sign it too, "
+                "or begin again in new folders"
+            )
+        verify_enough(changed)
+        Path(made, changed.model.file).replace(desk.path.parent / changed.model.file)
+        save_charter(desk.path, changed)
+    _say_lost_patience(draft, changed)
+    say("the draft has changed: whoever has joined it runs p2pfl join again, with the same invitation")
+
+
+def _say_lost_patience(before: "Charter", after: "Charter") -> None:
+    if before.training.patience and not after.training.patience:
+        say("these settings do not allow training.patience: every round trains, also if the model overfits")
 
 
 def _invitation(home: "Home", desk: "DraftDesk") -> "Invitation":
-    """Make the invitation to a draft, and keep it beside the draft."""
-    import os
-
+    """Return the invitation to a draft. It is made once, and kept beside the draft."""
     from p2pfl.core.invitation import CHANNEL_BYTES, SECRET_BYTES, Invitation
 
+    if (known := desk.invitation) is not None:
+        own = desk.read().member(home.config.name)
+        if own is not None and own.peer_id == known.peer:  # its address may have been corrected
+            known = replace(known, addresses=tuple(home.config.announce))
+            desk.keep(known)
+        return known
     draft = desk.read()
     # Peers that run accept only connections under their charter.
     channel = os.urandom(CHANNEL_BYTES) if draft.continues is None else bytes.fromhex(draft.continues)

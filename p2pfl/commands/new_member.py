@@ -83,9 +83,10 @@ def answered(given: str | None, question: str, option: str, choices: Sequence[st
         raise InvalidConfig(f"{option} is missing; {': '.join([question, *filter(None, [', '.join(choices)])])}")
     if not choices:
         return str(typer.prompt(question)).strip()
-    import click
-
-    return str(typer.prompt(question, type=click.Choice(list(choices))))
+    answer = ""
+    while answer not in choices:
+        answer = str(typer.prompt(f"{question} ({', '.join(choices)})")).strip()
+    return answer
 
 
 def create_member(path: Path, given: MemberOptions) -> "tuple[Home, Identity]":
@@ -133,8 +134,12 @@ def open_member(path: Path, given: MemberOptions) -> "Home":
     from p2pfl.node.disk.home import CONFIG_FILE, change_settings, open_home
     from p2pfl.node.disk.store import create_identity
 
-    if (path / CONFIG_FILE).exists():
-        home = open_home(path)
+    home = open_home(path) if (path / CONFIG_FILE).exists() else None
+    if not given.announce and (home is None or not home.config.announce):
+        question = "address at which the others reach this peer, e.g. /dns/peer.bank-a.example/tcp/4001"
+        given = replace(given, announce=[answered(None, question, "--announce")])
+    verify_announced(given.announce or ())
+    if home is not None:
         if not home.identity_path.exists():  # it was lost: the member joins again with a new one
             create_identity(home.identity_path, _secret(path, given))
         changes: dict[str, Any] = {"listen": given.listen, "announce": given.announce}
@@ -142,19 +147,48 @@ def open_member(path: Path, given: MemberOptions) -> "Home":
             changes["data"] = {**home.config.data, "path": data_path(path, given.data)}
         changes = {key: value for key, value in changes.items() if value}
         return change_settings(home, changes) if changes else home
-    if not given.announce:
-        question = "address at which the others reach this peer, e.g. /dns/peer.bank-a.example/tcp/4001"
-        given = replace(given, announce=[answered(None, question, "--announce")])
     return create_member(path, given)[0]
 
 
-def verify_table(home: "Home", charter: Path, inviter: str) -> None:
+def verify_announced(addresses: Sequence[str]) -> None:
+    """Check addresses before they get into an invitation or a draft.
+
+    Raises:
+        InvalidConfig: nobody can dial one of them.
+    """
+    from p2pfl.node.disk.addresses import check_address, is_unspecified
+
+    for address in addresses:
+        if is_unspecified(check_address(address, "--announce")):
+            raise InvalidConfig(
+                f"--announce: {address} stands for all addresses of a machine, so nobody can dial it; announce the name "
+                "or the address at which the others reach this peer"
+            )
+
+
+def with_table(home: "Home") -> "Home":
+    """Return a member whose settings name its table; on a terminal, ask for the file if they do not.
+
+    Raises:
+        InvalidConfig: none is named, and there is no terminal.
+    """
+    from p2pfl.node.disk.home import change_settings
+
+    if isinstance(home.data.get("path"), str):
+        return home
+    table = Path(answered(None, "the file with this member's table", "--data")).expanduser()
+    if not table.exists():
+        raise InvalidConfig(f"{table}: there is no such file; run the same command again")
+    return change_settings(home, {"data": {**home.config.data, "path": data_path(home.path, table)}})
+
+
+def verify_table(home: "Home", charter: Path, remedy: str) -> None:
     """Check a member's table against a draft, and print what does not fit.
 
     Args:
         home: the member.
         charter: the draft's file.
-        inviter: whom to ask for wider ranges.
+        remedy: how to get wider ranges.
 
     Raises:
         InvalidConfig: the table does not fit, or none is named.
@@ -167,9 +201,8 @@ def verify_table(home: "Home", charter: Path, inviter: str) -> None:
     table = load_charter(charter).task.table
     if table is None:
         return
-    path = home.data.get("path")
-    if not isinstance(path, str):
-        raise InvalidConfig("--data is missing; name this member's table")
+    home = with_table(home)
+    path = home.data["path"]
     with reading_of(home.data):
         found = check_table(Path(path), table)
     for fault in found.faults:
@@ -177,6 +210,6 @@ def verify_table(home: "Home", charter: Path, inviter: str) -> None:
     if found.faults:
         raise InvalidConfig(
             f"{quoted(path)}: does not fit the charter: {counted(len(found.faults), 'problem')}; correct the table, or "
-            f"ask {inviter} for wider ranges, and run the same command again"
+            f"{remedy}, and run the same command again"
         )
     say(f"{path}: fits the charter: {found.rows} rows")

@@ -5,9 +5,10 @@ from pathlib import Path
 import pytest
 
 from p2pfl import cli
+from p2pfl.commands.agreeing import join_draft
 from p2pfl.demo.launcher import free_ports
 from p2pfl.node.disk.change import begin_change, pending
-from p2pfl.node.disk.home import open_home
+from p2pfl.node.disk.home import change_settings, open_home
 from tests.node.homes import Folders, make_folders
 
 NEW = "/ip4/127.0.0.1/tcp/{}"
@@ -49,3 +50,51 @@ def test_a_second_change_is_refused_and_the_same_one_goes_on(
     run("change", ant, "--rounds", "7", "--wait", "0", code=1)
     run("change", ant, "--remove", "bee", code=2)
     assert "another change is under way" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("change --announce 0.0.0.0:4001", "nobody can dial it"),
+        ("change --announce 127.0.0.1:4001 --remove dog", "dog is not a member"),
+        ("change --remove bee --remove cat.example", "at least two members"),
+        ("invite --member dog --set training.rounds=7", "--set and --charter do not apply"),
+    ],
+)
+def test_a_refused_change_leaves_the_settings_as_they_are(
+    folders: Folders, capsys: pytest.CaptureFixture[str], words: str, said: str
+) -> None:
+    ant = open_home(folders.homes["ant"].path)
+    run(*words.split(), ant.path, "--wait", "0", code=2)
+    assert said in capsys.readouterr().err
+    assert open_home(ant.path) == ant
+
+
+@pytest.mark.parametrize("words", ["sign", "change --rounds 7", "invite --member ant"])
+def test_without_its_key_a_member_begins_nothing(
+    folders: Folders, capsys: pytest.CaptureFixture[str], words: str
+) -> None:
+    ant = folders.homes["ant"]
+    ant.identity_path.unlink()
+    run(*words.split(), ant.path, "--wait", "0", code=2)
+    assert "another member runs p2pfl invite" in capsys.readouterr().err
+    assert not ant.identity_path.exists()
+    assert pending(open_home(ant.path)) is None
+
+
+def test_only_the_draft_whose_code_was_compared_is_signed(
+    folders: Folders, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ant, bee, _ = folders.homes.values()
+    desk = begin_change(ant, rounds=7)
+    for home in folders.homes.values():
+        join_draft(home, desk)
+
+    def confirm(_: str) -> bool:
+        join_draft(change_settings(bee, {"announce": [NEW.format(*free_ports(1))]}), desk)
+        return True
+
+    monkeypatch.setattr("typer.confirm", confirm)
+    run("sign", ant.path, "--wait", "0", code=2)
+    assert "the draft has changed meanwhile" in capsys.readouterr().err
+    assert not desk.read().signatures

@@ -1,7 +1,9 @@
 """Checks the addresses in `peer.toml` and in charters."""
 
+import ipaddress
+
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.network.addresses import as_multiaddress
+from p2pfl.node.network.addresses import as_multiaddress, parse
 
 
 def check_address(address: str, where: str) -> str:
@@ -21,3 +23,9 @@ def check_address(address: str, where: str) -> str:
         return as_multiaddress(address)
     except InvalidConfig as error:
         raise InvalidConfig(f"{where}: {error}") from error
+
+
+def is_unspecified(address: str) -> bool:
+    """Return whether a multiaddress stands for all addresses of a machine."""
+    parsed = parse(address)
+    return parsed.is_ip and ipaddress.ip_address(parsed.host).is_unspecified

@@ -9,6 +9,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.text import quoted
+from p2pfl.gossip.group.feasibility import averaging_faults
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
 from p2pfl.node.disk.draft_desk import DraftDesk, files_of
 from p2pfl.node.disk.home import Home, change_settings
@@ -38,7 +39,7 @@ def begin_change(
         terms: further settings at the top of the charter.
 
     Raises:
-        InvalidConfig: another change is under way, a name is wrong, or a file cannot be written.
+        InvalidConfig: another change is under way, a name is wrong, too few stay, or a file cannot be written.
     """
     if home.config.next:
         raise InvalidConfig(
@@ -49,6 +50,8 @@ def begin_change(
     unknown = sorted(set(without) - set(present.names()))
     if unknown:
         raise InvalidConfig(f"{unknown[0]} is not a member; the members are {', '.join(present.names())}")
+    if len({*present.names(), *invite} - set(without)) < 2:
+        raise InvalidConfig("a federation needs at least two members; invite another one first, or stop the peers")
     gone = {*without, *invite}
     # Nobody keeps its commitment: each version needs new salts. The keys stay, so nobody can take another's name.
     members = [member.model_dump() | {"salt_commitment": None} for member in present.members if member.name not in gone]
@@ -63,7 +66,19 @@ def begin_change(
     }
     values["training"] |= {"rounds": rounds}
     draft = validate(Charter, values, "draft")
+    verify_enough(draft)
     return keep_change(home, draft)
+
+
+def verify_enough(draft: Charter) -> None:
+    """Check that those who are invited to a draft can average as it says. Otherwise none of them could sign it.
+
+    Raises:
+        InvalidConfig: they cannot.
+    """
+    if draft.averaging.topology == "groups":  # a graph is known only when all have joined
+        for fault in averaging_faults(len(draft.invited or ()), draft.averaging):
+            raise InvalidConfig(fault)
 
 
 def keep_change(home: Home, draft: Charter) -> DraftDesk:

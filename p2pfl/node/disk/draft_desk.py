@@ -10,6 +10,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.invitation import Invitation, read_invitation
+from p2pfl.core.text import quoted
 from p2pfl.crypto.charter_merge import merge_charters
 from p2pfl.learning.tasks import BUILT_IN
 from p2pfl.node.disk.charter_file import load_charter, save_charter
@@ -86,3 +87,10 @@ def files_of(draft: Charter) -> tuple[str, ...]:
     """Return the names of the files that a draft refers to: the initial model, and the task's own file."""
     source = draft.task.source
     return (draft.model.file,) if source in BUILT_IN else (draft.model.file, source.rpartition(":")[0])
+
+
+def invited_step(draft: Path, folder: Path | str) -> str:
+    """Return how the member in `folder` brings a draft into force; empty if the draft did not come by invitation."""
+    if not (draft.parent / INVITATION_FILE).exists():
+        return ""
+    return f"p2pfl sign {quoted(folder)}, which waits until all have joined and signed"

@@ -33,8 +33,10 @@ from p2pfl.learning.task import Data, Task, load_agreed_task, read_data
 from p2pfl.learning.trainer import Trainer
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
+from p2pfl.node.disk.addresses import is_unspecified
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.checkpoints import KEEP
+from p2pfl.node.disk.draft_desk import invited_step
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.store import is_held
@@ -145,6 +147,12 @@ def charter_findings(home: Home, charter: Charter, identity: Identity | None) ->
 
 def _signature_findings(home: Home, charter: Charter) -> Iterator[Finding]:
     name = home.config.name
+    if charter_faults(charter) and (todo := invited_step(home.charter_path, home.path)):
+        level = Level.WARN if charter.awaited() or name in charter.signatures else Level.FAIL
+        yield Finding(
+            "signatures", level, ", ".join(fault.partition("; ")[0] for fault in charter_faults(charter)), todo
+        )
+        return
     if len(charter.members) < 2:
         yield Finding("signatures", Level.WARN, "nobody else has joined", "pass the charter's folder on")
         return
@@ -233,7 +241,7 @@ def announce_finding(home: Home, charter: Charter | None) -> Finding:
     member = None if charter is None else charter.member(home.config.name)
     others = [] if charter is None else [each for each in charter.members if each.name != home.config.name]
     addresses = [address for each in others for address in each.addresses]
-    everywhere = [address for address in announce if _is_unspecified(address)]
+    everywhere = [address for address in announce if is_unspecified(address)]
     if everywhere:
         what = f"{file}: {', '.join(everywhere)}: stands for all addresses of a machine, so nobody can dial it"
         return Finding(
@@ -247,11 +255,6 @@ def announce_finding(home: Home, charter: Charter | None) -> Finding:
         todo = "the running peer tells the others its new address, if it still reaches one of them at theirs"
         return Finding("announce", Level.WARN, what, todo)
     return Finding("announce", Level.OK, ", ".join(announce))
-
-
-def _is_unspecified(address: str) -> bool:
-    parsed = parse(address)
-    return parsed.is_ip and ipaddress.ip_address(parsed.host).is_unspecified
 
 
 def _is_loopback(address: str) -> bool:

@@ -19,11 +19,13 @@ from p2pfl.core.trace import State
 from p2pfl.crypto.charter_signatures import charter_faults, member_faults
 from p2pfl.gossip.group.contribution import min_survivors
 from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.draft_desk import invited_step
 from p2pfl.node.disk.home import Home, upcoming
 from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE, STATE_FOLDER
 from p2pfl.node.disk.spending import Spendings, spendings
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.disk.tracefile import TRACE_FILE, trace_begins
+from p2pfl.node.disk.turns import has_peer
 from p2pfl.node.operations.progress import STATUS_FILE, Progress, read_progress
 
 
@@ -170,6 +172,8 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         following=_following(home),
     )
     step = next_step(found) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
+    if not running and has_peer(home):
+        step = "nothing to do: the peer is starting, or changing to the next charter"
     return replace(found, next=step)
 
 
@@ -219,7 +223,7 @@ def next_step(status: Status) -> str:
         return _while_running(status.peer)
     if status.finished:
         return f"p2pfl evaluate {folder}"
-    if (step := _towards_force(charter, status.member, folder)) or status.peer is None:
+    if (step := _towards_force(charter, status.member, status.folder)) or status.peer is None:
         return step or f"p2pfl doctor {folder}, then p2pfl peer --config {folder}"
     return f"p2pfl peer --config {folder}, which goes on with round {status.peer.rounds}"
 
@@ -254,13 +258,15 @@ def _while_running(peer: Progress | None) -> str:
     )
 
 
-def _towards_force(charter: CharterStatus, member: str, folder: str) -> str:
+def _towards_force(charter: CharterStatus, member: str, place: str) -> str:
     """Return what brings a draft into force; empty if it is in force."""
-    path = quoted(charter.path)
+    path, folder = quoted(charter.path), quoted(place)
     if member not in (*charter.signed, *charter.unsigned):
         if charter.in_force:
             return f"this member is not in the charter; to take part, {invitation_again(member)}"
         return f"p2pfl charter join {path} --config {folder}"
+    if not charter.in_force and (step := invited_step(Path(charter.path), place)):
+        return step
     if len(charter.signed) + len(charter.unsigned) == 1:
         return "pass the charter's folder on: the other members run p2pfl charter join"
     if member in charter.unsigned:
