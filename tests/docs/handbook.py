@@ -75,6 +75,8 @@ class Organization:
         script = block.text.replace(MEMBERS[0], self.name)
         own = f"/ip4/127.0.0.1/tcp/{self.port}"
         script = script.replace(f"/dns/peer.{self.name}.example/tcp/4001", f"{own} --listen {own}")
+        new = f"/ip4/127.0.0.1/tcp/{free_ports(1)[0]}"
+        script = script.replace(f"/dns/new.{self.name}.example/tcp/4001", f"{new} --listen {new}")
         invitation = self.folder.parent / MEMBERS[0] / INVITATION
         return start_script(script.replace("INVITATION", str(invitation)), self.folder)
 

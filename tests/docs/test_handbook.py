@@ -69,6 +69,7 @@ def test_messages_in_the_table_of_faults_are_what_the_program_says() -> None:
     code = "\n".join(path.read_text("utf-8") for path in (ROOT / "p2pfl").rglob("*.py"))
     code = re.sub(r'"\s*\n\s*f?"', "", code)
     table = HANDBOOK.read_text("utf-8").partition("## Troubleshooting")[2].partition("\n## ")[0]
+    table += (ROOT / "docs" / "interfaces.md").read_text("utf-8").split("### Common findings")[1].partition("\n## ")[0]
     for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE):
         for message in re.findall(r"`(.*?)`", row):
             # Compare the parts between names of checks, numbers, paths, members and messages of the operating system.
