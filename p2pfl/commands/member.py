@@ -94,8 +94,6 @@ def peer(
     from p2pfl.node.disk.turns import peers_turn
     from p2pfl.node.following import begin_charter
     from p2pfl.node.operations.status import lost_key
-    from p2pfl.node.peer import Peer
-    from p2pfl.node.running import run_charter
 
     home = open_home(config)
     if not home.identity_path.exists():
@@ -103,6 +101,10 @@ def peer(
     is_followed, absent = True, frozenset[str]()
     tell = (lambda _: None) if quiet else say
     with privately(), peers_turn(home, tell):
+        # torch takes seconds to load, in which other commands must know of this peer already.
+        from p2pfl.node.peer import Peer
+        from p2pfl.node.running import run_charter
+
         while is_followed:
             home = begin_charter(open_home(config), tell, absent)
             prepared = Peer.prepare(home)

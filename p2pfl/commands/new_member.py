@@ -161,8 +161,8 @@ def verify_announced(addresses: Sequence[str]) -> None:
     for address in addresses:
         if is_unspecified(check_address(address, "--announce")):
             raise InvalidConfig(
-                f"--announce: {address} stands for all addresses of a machine, so nobody can dial it; announce the name "
-                "or the address at which the others reach this peer"
+                f"--announce: {address} stands for all addresses of a machine, so nobody can dial it; announce the "
+                "name or the address at which the others reach this peer"
             )
 
 

@@ -78,7 +78,9 @@ def verify_enough(draft: Charter) -> None:
     """
     if draft.averaging.topology == "groups":  # a graph is known only when all have joined
         for fault in averaging_faults(len(draft.invited or ()), draft.averaging):
-            raise InvalidConfig(fault)
+            # A change keeps the settings, so advice about them would not help.
+            kept = f"{fault.partition('; ')[0]}; invite more members first, or stop the peers"
+            raise InvalidConfig(fault if draft.continues is None else kept)
 
 
 def keep_change(home: Home, draft: Charter) -> DraftDesk:

@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import elapsed_text, quoted
 from p2pfl.core.trace import State
 from p2pfl.crypto.charter_signatures import charter_faults, member_faults
 from p2pfl.gossip.group.contribution import min_survivors
@@ -171,7 +171,8 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         first_round=0 if peer is None else trace_begins(run / TRACE_FILE),
         following=_following(home),
     )
-    step = next_step(found) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
+    absent = None if charter is None else charter.deadlines.absent
+    step = next_step(found, absent) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
     if not running and has_peer(home):
         step = "nothing to do: the peer is starting, or changing to the next charter"
     return replace(found, next=step)
@@ -212,15 +213,15 @@ def charter_status(path: Path, charter: Charter) -> CharterStatus:
     )
 
 
-def next_step(status: Status) -> str:
-    """Return the next command to run, or what to wait for."""
+def next_step(status: Status, absent: float | None = None) -> str:
+    """Return the next command to run, or what to wait for; `absent` is the charter's `deadlines.absent`."""
     charter, following, folder = status.charter, status.following, quoted(status.folder)
     if charter is None:
         return f"p2pfl charter join CHARTER --config {folder}, with the draft you were sent"
     if following is not None and (status.finished or status.member in following.unsigned):
         return f"p2pfl sign {folder}" if following.unsigned else f"p2pfl peer --config {folder}"
     if status.running:
-        return _while_running(status.peer)
+        return _while_running(status.peer, absent)
     if status.finished:
         return f"p2pfl evaluate {folder}"
     if (step := _towards_force(charter, status.member, status.folder)) or status.peer is None:
@@ -241,7 +242,7 @@ def invitation_again(member: str) -> str:
     )
 
 
-def _while_running(peer: Progress | None) -> str:
+def _while_running(peer: Progress | None, absent: float | None) -> str:
     """Return what a running peer waits for, and how to end it; or that there is nothing to do."""
     if peer is None or not peer.waiting:
         return "nothing to do: the peer runs"
@@ -252,6 +253,8 @@ def _while_running(peer: Progress | None) -> str:
     if peer.state == State.LINKING:
         return f"the peer waits for {missing}; on {when} it begins without them, or ends if nobody is there"
     until = f"; it ends on {when}" if when else ""
+    if absent and not when:
+        until = f"; it ends if they stay away for {elapsed_text(absent)} after this round's deadline"
     return (
         f"the peer waits for {missing}, and goes on when enough members are back{until}; to end it now, stop it with "
         "Ctrl-C or SIGTERM"

@@ -11,6 +11,7 @@ import trio.testing
 
 from p2pfl.commands.status_text import describe_status
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import elapsed_text
 from p2pfl.core.trace import (
     Entry,
     Evaluated,
@@ -250,7 +251,10 @@ def test_of_a_peer_that_waits_it_says_for_whom_and_what_comes_next(own: Folders)
         charter = own.charter().model_copy(update={"averaging": averaging})
         save_charter(own.charter_path, charter)
         written(own, linking, waits, StateChanged(State.TRAINING, 0), LinkChanged("bee", up=False))
-        assert "waits for bee, and goes on when enough members are back; to end it" in status_of(home).next
+        assert (
+            "waits for bee, and goes on when enough members are back; it ends if they stay away for "
+            f"{elapsed_text(86_400)} after this round's deadline; to end it"
+        ) in status_of(home).next
         written(own, Waiting(3, ("bee",), 3, 60.0))
         assert "waits for bee, and goes on when enough members are back; it ends on " in status_of(home).next
 
