@@ -6,12 +6,15 @@ The key is Ed25519 (RFC 8032), as in libp2p. The peer id is the identity multiha
 Every signature covers a domain, so a signature made for one purpose is not valid for another.
 """
 
+from contextlib import suppress
 from functools import lru_cache
 
 import base58
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from nacl.bindings import crypto_sign_open
+from nacl.exceptions import BadSignatureError
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import BadSignature, InvalidConfig
@@ -101,7 +104,14 @@ def verify_signature(peer: PeerId, domain: str, message: bytes, signature: bytes
         BadSignature: the signature is invalid; names the peer.
         InvalidConfig: `peer` is not a peer id.
     """
+    key, signed = _key_of(peer), canonical([domain, message])
+    # libsodium takes half of OpenSSL's time, but also refuses points of small order. Members must agree on what is
+    # signed, and earlier releases use OpenSSL alone. So OpenSSL has the last word on what libsodium refuses.
+    if len(signature) == SIGNATURE_BYTES:
+        with suppress(BadSignatureError):
+            crypto_sign_open(signature + signed, key.public_bytes_raw())
+            return
     try:
-        _key_of(peer).verify(signature, canonical([domain, message]))
+        key.verify(signature, signed)
     except InvalidSignature as error:
         raise BadSignature("the signature does not verify", peer) from error

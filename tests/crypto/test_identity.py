@@ -461,3 +461,10 @@ def test_a_statement_is_signed_with_every_key_that_the_suite_asks_for(sm2_keys: 
     gm = Signer(IDENTITIES["ant"], sm2_keys["ant"])
     for secret in (*secrets_of(IDENTITIES["ant"]), sm2_keys["ant"].private().hex()):
         assert secret not in repr(gm)
+
+
+def test_a_signature_that_only_openssl_accepts_counts_as_in_earlier_releases() -> None:
+    neutral = (1).to_bytes(32, "little")
+    peer = PeerId(base58.b58encode(bytes.fromhex("002408011220") + neutral).decode())
+    public_key(peer).verify(neutral + bytes(32), b"anything")
+    verify_signature(peer, "test", b"anything", neutral + bytes(32))
