@@ -16,7 +16,7 @@ from p2pfl.core.errors import LocalError
 from p2pfl.crypto.layout import Chunk, Layout
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.ring import Floats, Ring
-from p2pfl.crypto.suite import BLOCK_BYTES, Suite
+from p2pfl.crypto.suite import BLOCK_BYTES, Keystream, Suite
 from p2pfl.crypto.sum_header import HEADER_BYTES, HEADER_WORD, Metrics, header_of
 
 PIECE_BYTES = 1 << 18
@@ -110,21 +110,22 @@ class MaskedVector:
     def _part(self, chunk: Chunk, offset: int, out: memoryview, masks: Sequence[Mask]) -> None:
         masker = Masker(self.suite, masks)
         data = np.frombuffer(out, np.uint8)
-        rounded = np.empty(min(PIECE_BYTES, data.size) // self.ring.word.itemsize, np.float32)
+        word, signed = self.ring.word, self.ring.signed
+        rounded = np.empty(min(PIECE_BYTES, data.size) // word.itemsize, np.float32)
         for begin, end in _pieces(offset, data.size):
             piece = data[begin:end]
             if offset + begin == 0:
                 piece[:] = np.frombuffer(header_of(self.weight, self.metrics, self.ring.members), np.uint8)
                 masker.add_to_header(piece.view(HEADER_WORD), chunk.position)
                 continue
-            words: NDArray[Any] = piece.view(self.ring.word)
+            words: NDArray[Any] = piece.view(word)
             first = chunk.first + (offset + begin - HEADER_BYTES) // words.itemsize
             values: Any = self.values[first : first + words.size]
             whole = values
             if values.dtype == np.float32:
                 whole = rounded[: words.size]
                 self.ring.round_into(values, self.weight, whole, clip=self.clipped > 0)
-            np.copyto(words.view(self.ring.signed), whole, casting="unsafe")
+            np.copyto(words.view(signed), whole, casting="unsafe")
             masker.add(words, chunk.position + offset + begin)
 
 
@@ -192,25 +193,28 @@ class Masker:
 
     def __init__(self, suite: Suite, masks: Sequence[Mask]) -> None:
         self._suite, self._masks = suite, masks
-        self._streams = [(suite.keystream(mask.key), np.add if mask.sign > 0 else np.subtract) for mask in masks]
-        self._scratch = np.empty(PIECE_BYTES, np.uint8)
+        self._streams: dict[bytes, Keystream] = {}
+        self._scratch = np.empty(0, np.uint8)
 
     def add_to_header(self, words: NDArray[Any], position: int) -> None:
         """Add every mask to a chunk's header, in place. `position` is where the chunk begins in the mask streams."""
-        masks = [Mask(mask.header_key, mask.sign) for mask in self._masks if mask.header_key]
-        if not masks:
-            self.add(words, position)
-            return
-        others = [mask for mask in self._masks if not mask.header_key]
-        Masker(self._suite, [*masks, *others]).add(words, position)
+        self._add(words, position, is_header=True)
 
     def add(self, words: NDArray[Any], position: int) -> None:
         """Add every mask to `words`, in place. `position` is where they begin in the mask streams, in bytes."""
+        self._add(words, position, is_header=False)
+
+    def _add(self, words: NDArray[Any], position: int, *, is_header: bool) -> None:
+        if self._scratch.size < words.nbytes:
+            self._scratch = np.empty(words.nbytes, np.uint8)
         stream_bytes = self._scratch[: words.nbytes]
         out, stream_words = stream_bytes.data, stream_bytes.view(words.dtype)
-        for stream, operation in self._streams:
-            stream.expand_into(position, out)
-            operation(words, stream_words, out=words)
+        for mask in self._masks:
+            key = mask.header_key if is_header and mask.header_key else mask.key
+            if key not in self._streams:  # For a small chunk, setting up a cipher takes longer than using it.
+                self._streams[key] = self._suite.keystream(key)
+            self._streams[key].expand_into(position, out)
+            (np.add if mask.sign > 0 else np.subtract)(words, stream_words, out=words)
 
 
 def _pieces(offset: int, size: int) -> list[tuple[int, int]]:

@@ -45,7 +45,7 @@ PRODUCT_BYTES = HEADER_BYTES + 4 * PRODUCTS
 _MIN_WIDTH, _USUAL_WIDTH = 16, 512
 """The words in a row. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
 much larger than the chunk."""
-_PIECE_WORDS, _BLOCK_WORDS = 1 << 16, 1 << 14
+_PIECE_WORDS, _BLOCK_WORDS = 1 << 17, 1 << 14
 """The words that are read at a time, and multiplied at a time. For larger blocks OpenBLAS starts more threads, which
 mostly wait and take six times the CPU time."""
 _EXACT_ROWS = 1 << 12
@@ -71,7 +71,7 @@ def products(suite: Suite, layout: Layout, index: int, challenge: bytes, sources
     place, size = layout.chunk(index), layout.bits // 8
     count = (place.size - HEADER_BYTES) // size
     width = _width(count)
-    height, block = _PIECE_WORDS // width, _BLOCK_WORDS // width
+    height = max(1, min(_PIECE_WORDS // width, -(-count // width)))
     random, right = suite.keystream(challenge), np.empty((PRODUCTS, PRODUCTS * width), "<u4")
     lefts: Bytes = np.empty((height, PRODUCTS), np.uint8)
     data: Bytes = np.empty(height * width * size, np.uint8)
@@ -82,20 +82,24 @@ def products(suite: Suite, layout: Layout, index: int, challenge: bytes, sources
         used = -(-words // width)
         random.expand_into(right.nbytes + first * PRODUCTS, lefts[:used].data.cast("B"))
         left = lefts[:used].T.astype(np.float64)
-        flat = floats.reshape(-1)[: used * width]
+        flat, strip = floats.reshape(-1)[: used * width], _BLOCK_WORDS // used
         for total, source in zip(totals, sources, strict=True):
             source(HEADER_BYTES + first * width * size, data[: words * size].data)
             flat[:words], flat[words:] = data[: words * size].view(f"<i{size}"), 0
-            for low in range(0, used, block):
-                high = min(low + block, used)
-                np.matmul(left[:, low:high], floats[low:high], out=scratch)
-                np.add(total, scratch, out=total)
-            if (first + used) % _EXACT_ROWS < height:
-                np.mod(total, 2.0**32, out=total)
-    mixed = [np.mod(total, 2.0**32).astype("<u4").reshape(-1) for total in totals]
+            for low in range(0, width, strip):
+                np.matmul(left, floats[:used, low : low + strip], out=scratch[:, low : low + strip])
+            np.add(total, scratch, out=total)
+            if (first + height) % _EXACT_ROWS < height:
+                total[:] = _reduced(total)
+    mixed = [_reduced(total).reshape(-1) for total in totals]
     random.expand_into(0, right.data.cast("B"))
     results = np.array([np.einsum("ij,j->i", right, each) for each in mixed], "<u4") & _mask(layout.bits)
     return [_header(source) + each.tobytes() for source, each in zip(sources, results, strict=True)]
+
+
+def _reduced(whole: NDArray[np.float64]) -> NDArray[np.uint32]:
+    """Return whole numbers below 2^53 modulo 2^32. `np.mod` is slow, because it divides."""
+    return whole.astype(np.int64).astype(np.uint32)
 
 
 def _header(source: Source) -> bytes:

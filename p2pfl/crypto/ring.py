@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.arrays import extremes
 from p2pfl.core.errors import InvalidConfig, LocalError, RemoteError, RoundFailed
 from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE
 
@@ -33,9 +34,9 @@ NOISE_ROOM = {8: 23, 16: 23, 32: 32}
 WORDS = (32, 16, 8)
 """The sizes that a word may have, in bits."""
 _MIN_CLIP, _MAX_CLIP = 2.0**-64, 2.0**64
-_BLOCK = 1 << 14
-"""Values that are processed at a time, so that temporary arrays stay in a core's cache. Measured: the fastest power of
-two."""
+_BLOCK = 1 << 15
+"""Values that are processed at a time, so that temporary arrays stay in a core's cache. Measured: half as many are a
+tenth slower, and twice as many no faster."""
 
 Floats = NDArray[np.float32]
 
@@ -126,12 +127,15 @@ class Ring:
         factor = self.factor(weight)
         blocks = (values[begin : begin + _BLOCK] for begin in range(0, values.size, _BLOCK))
         with np.errstate(over="ignore"):
-            return sum(self._clipped(block, factor) for block in blocks)
+            return 0 if self._fits(values, factor) else sum(self._clipped(block, factor) for block in blocks)
+
+    def _fits(self, values: Floats, factor: np.float32) -> bool:
+        # Rounding keeps the order, so checking the extremes is enough. The comparison is false for NaN.
+        return bool((np.abs(np.rint(extremes(values) * factor)) <= np.float32(self.largest)).all())
 
     def _clipped(self, block: Floats, factor: np.float32) -> int:
         largest = np.float32(self.largest)
-        # Rounding keeps the order, so checking the extremes is enough. Both comparisons are false for NaN.
-        if np.rint(block.max() * factor) <= largest and np.rint(block.min() * factor) >= -largest:
+        if self._fits(block, factor):
             return 0
         if not np.isfinite(block).all():
             raise RoundFailed(
@@ -226,16 +230,18 @@ def decode_into(
         raise LocalError(f"a sum of {len(total)} bytes does not hold {out.size} values of {ring.bits} bits")
     words = np.frombuffer(total, ring.signed, offset=HEADER_BYTES)
     limit = contributors * (ring.largest_noisy if ring.noise else ring.largest)
-    if words.size and (int(words.max()) > limit or int(words.min()) < -limit):
+    if any(abs(word) > limit for word in extremes(words).tolist()):
         raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
-    distance, scratch = 0.0, np.empty((2, min(_BLOCK, words.size)), np.float64)
+    distance, step, scratch = 0.0, ring.step / divisor, np.empty((2, min(_BLOCK, words.size)), np.float64)
     for begin in range(0, words.size, _BLOCK):
         block = words[begin : begin + _BLOCK]
         decoded, difference = scratch[:, : block.size]
-        np.multiply(block, ring.step / divisor, out=decoded)
+        decoded[:] = block  # numpy converts more slowly inside an operation
+        decoded *= step
         unit = None if units is None else units[begin : begin + block.size]
         if own is not None:
-            np.subtract(decoded, own[begin : begin + block.size], out=difference)
+            difference[:] = own[begin : begin + block.size]
+            difference -= decoded
             if unit is not None:
                 difference *= unit
             distance += float(np.square(difference, out=difference).sum())

@@ -8,6 +8,7 @@ from functools import cache
 
 import numpy as np
 
+from p2pfl.core.arrays import extremes
 from p2pfl.core.machine import Vector
 
 _BLOCK = 1 << 16
@@ -21,7 +22,7 @@ finite."""
 
 def is_sane(vector: Vector) -> bool:
     """Return whether no value is NaN, infinite, or so large that sums of such values could overflow float32."""
-    return bool((np.abs(vector) <= LARGEST).all())
+    return bool((np.abs(extremes(vector)) <= LARGEST).all())
 
 
 def squared_distance(left: Vector, right: Vector) -> float:

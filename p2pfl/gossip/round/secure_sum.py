@@ -8,8 +8,7 @@ are left when members drop out.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
-import numpy as np
-
+from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Bytes
 from p2pfl.core.privacy import Noise
@@ -75,7 +74,7 @@ class MaskTerms:
 
 def masked_chunk(hidden: MaskedVector, index: int) -> Bytes:
     """Return a masked chunk as it is sent, uint8 [size of the chunk]."""
-    chunk: Bytes = np.empty(hidden.layout.chunk(index).size, np.uint8)
+    chunk = empty_bytes(hidden.layout.chunk(index).size)
     hidden.block_into(index, 0, chunk.data)
     return chunk
 

@@ -2,8 +2,7 @@
 
 import hmac
 
-import numpy as np
-
+from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import Malformed, StreamReset
 from p2pfl.core.machine import Block
 from p2pfl.core.wire import (
@@ -113,8 +112,7 @@ async def read_payload(lane: IncomingLane, message: Message, *, is_hashed: bool 
         Malformed: the digest does not match the payload.
         StreamReset: the lane broke.
     """
-    # numpy asks for large pages, and does not clear them. With a bytearray, 100 MB take 0.15 s more processor time.
-    payload = np.empty(payload_length(message), np.uint8).data
+    payload = empty_bytes(payload_length(message)).data
     if payload:
         await _fill(lane, memoryview(payload))
     if not is_hashed:

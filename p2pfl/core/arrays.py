@@ -1,0 +1,35 @@
+"""Allocating and scanning large arrays, where the speed of memory decides. Knows nothing of what they hold."""
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+HUGE_PAGE = 2 << 20
+"""Bytes of a huge page of Linux on x86-64 and on most ARM systems."""
+_BLOCK = 1 << 16
+"""Values that are scanned at a time: 256 KiB of float32, which stay in a core's cache."""
+
+
+def empty_bytes(size: int) -> NDArray[np.uint8]:
+    """Return new memory with any content, uint8 [size].
+
+    numpy asks for huge pages, but gets small ones before the first and after the last boundary between two. For 25 MB,
+    these took more time than all the rest. So a large array begins at a boundary. Of the spare bytes around it, only
+    the rest of its last page can take memory.
+    """
+    if size < 4 * HUGE_PAGE:
+        return np.empty(size, np.uint8)
+    whole = np.empty(size + HUGE_PAGE, np.uint8)
+    begin = -whole.ctypes.data % HUGE_PAGE
+    return whole[begin : begin + size]
+
+
+def extremes(values: NDArray[Any]) -> NDArray[Any]:
+    """Return the smallest and the largest of `values` [n] and 0, in their type; NaN if any value is.
+
+    The values are read from memory once, and not twice.
+    """
+    blocks = (values[begin : begin + _BLOCK] for begin in range(0, values.size, _BLOCK))
+    found = np.array([(block.min(), block.max()) for block in blocks], values.dtype)
+    return np.array([found.min(initial=0), found.max(initial=0)])
