@@ -30,6 +30,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.crypto.noise import CipherState, Session
 from p2pfl.crypto.suite import TAG_BYTES, Buffer
 from p2pfl.node.libp2p.buffers import HEADER_BYTES, IDLE_BUFFER, OVERHEAD, UNYIELDED, ReceiveBuffer, WorkBuffer
+from p2pfl.node.libp2p.turn import Turn
 
 REKEY = 1 << 31
 
@@ -111,7 +112,7 @@ class Channel(BaseSession):
         self._rekey = rekey
         self._rekeyed_at = trio.current_time()
         self._max_plaintext = EARLY_PLAINTEXT
-        self._turn = trio.Lock()
+        self._turn = Turn()
         self._sealed, self._opened = WorkBuffer(), WorkBuffer()
         self._unyielded = 0
         self._held = bytearray()
@@ -143,11 +144,9 @@ class Channel(BaseSession):
         Raises:
             ConnectionClosedError: the connection is broken, or the peer read nothing for `SEND_DEADLINE` seconds.
         """
-        try:
-            self._turn.acquire_nowait()
-        except trio.WouldBlock:
+        if not self._turn.take_now():
             with trio.CancelScope(shield=True):  # the current writer has a deadline of its own
-                await self._turn.acquire()
+                await self._turn.take()
         try:
             await self._write(parts)
         finally:

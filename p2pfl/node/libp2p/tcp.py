@@ -65,6 +65,7 @@ class SocketConnection(ReadWriteCloser):
         self._stream = stream
         self._transport = transport
         self._leftover = bytearray()
+        self._is_drained = False
         self.closed = trio.Event()
         self.peer: PeerId | None = None
 
@@ -133,10 +134,16 @@ class SocketConnection(ReadWriteCloser):
             del self._leftover[:size]
             return size
         try:
+            # trio's `recv_into` tries before it waits, which is in vain if the last call took all that there was.
+            if self._is_drained and (descriptor := self._stream.socket.fileno()) >= 0:
+                await trio.lowlevel.wait_readable(descriptor)
+                if size := self.receive_now(view):
+                    return size
             size = await self._stream.socket.recv_into(view)
         except (OSError, trio.ClosedResourceError) as error:
             raise ConnectionClosedError("the TCP connection is gone", transport="tcp") from error
         self._transport.count.received += size
+        self._is_drained = size < len(view)
         return size
 
     def receive_now(self, view: memoryview) -> int:
@@ -156,6 +163,7 @@ class SocketConnection(ReadWriteCloser):
         except OSError as error:
             raise ConnectionClosedError("the TCP connection is gone", transport="tcp") from error
         self._transport.count.received += size
+        self._is_drained = size < len(view)
         return size
 
     def send_now(self, data: memoryview) -> int:

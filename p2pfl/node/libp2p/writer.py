@@ -13,6 +13,7 @@ from libp2p.stream_muxer.exceptions import MuxedStreamReset
 
 from p2pfl.node.libp2p.frames import DATA, Limits, encode
 from p2pfl.node.libp2p.streams import YamuxStream
+from p2pfl.node.libp2p.turn import Turn
 
 OWN_RECORD = 192 * 1024
 """Size from which a frame's data is a record of its own, in bytes. Measured: with 256 KiB that saves 8 % of the CPU
@@ -59,7 +60,7 @@ class FrameWriter:
         self._on_broken = on_broken
         self._outbox: list[bytes] = []
         self._posted = trio.Event()
-        self._turn = trio.Lock()
+        self._turn = Turn()
         self._frame = trio.CancelScope()
         self._began: float | None = None
         self._closed = False
@@ -108,11 +109,7 @@ class FrameWriter:
             MuxedStreamError: the stream is closed.
             MuxedStreamReset: the stream or the connection broke.
         """
-        await trio.lowlevel.checkpoint_if_cancelled()
-        try:
-            self._turn.acquire_nowait()
-        except trio.WouldBlock:
-            await self._turn.acquire()
+        await self._turn.take()
         try:
             size = stream.claim(min(len(data), self._frame_size))
             if size:

@@ -96,10 +96,12 @@ class ReceiveCredit:
     @asynccontextmanager
     async def take(self, size: int) -> AsyncIterator[None]:
         """Reserve `size` bytes while the context lasts; wait for them in order of arrival."""
-        async with self._turn:
-            while self.used + size > max(MAX_RECEIVING, MIN_PAYLOADS * size):
-                await self._freed.wait()
-            self.used += size
+        limit = max(MAX_RECEIVING, MIN_PAYLOADS * size)
+        if self._turn.locked() or self.used + size > limit:
+            async with self._turn:
+                while self.used + size > limit:
+                    await self._freed.wait()
+        self.used += size
         try:
             yield
         finally:

@@ -61,6 +61,8 @@ MAX_CONTROL, MAX_BULK = 256, 4
 replace them."""
 MAX_JOINED = 16
 """Most messages without a payload in one write. They have a few hundred bytes each, and at most 40 KiB."""
+DEADLINE_STEP = Seconds(0.5)
+"""By how much the deadline for sending a message may be off. A guess: a hundredth of the time for it."""
 STALLED, FEW_BYTES = Seconds(0.25), 64 * 1024
 """If fewer bytes leave this peer in this time, the receivers of waiting payloads read nothing. Guesses."""
 FLUSH_TIMEOUT, CLOSE_TIMEOUT = Seconds(5.0), Seconds(2.0)
@@ -108,6 +110,8 @@ class _Link:
             LaneKind.CONTROL: deque(maxlen=MAX_CONTROL),
             LaneKind.BULK: deque(maxlen=MAX_BULK),
         }
+        self.idle = {kind: trio.lowlevel.ParkingLot() for kind in LaneKind}
+        """Where the writer of each lane waits for messages, so that a message wakes no other task."""
         self.writing = 0
         self.sending = 0
         """Bytes of the payload that is being written."""
@@ -197,7 +201,8 @@ class Links:
         link = self._links.get(peer)
         if link is not None and link.up:
             link.queues[kind].append(item)
-            link.notify()
+            if link.idle[kind]:
+                link.idle[kind].unpark_all()
 
     async def make_room(self, size: int) -> None:
         """Wait until payloads of at most `size` bytes wait to be sent, or until nothing more leaves this peer."""
@@ -287,7 +292,7 @@ class Links:
                 self._mark_up_if_ready(link)
                 async with trio.open_nursery() as nursery:
                     for kind, lane in lanes.items():
-                        nursery.start_soon(self._write, link, link.queues[kind], lane)
+                        nursery.start_soon(self._write, link, kind, lane)
         except trio.Cancelled:
             taken_down = False  # this peer leaves: let everything arrive
             raise
@@ -312,16 +317,21 @@ class Links:
             while not self._transport.is_connected(link.peer):
                 await link.changed.wait()
 
-    async def _write(
-        self, link: _Link, queue: deque[tuple[Message, memoryview | None, bytes]], lane: OutgoingLane
-    ) -> None:
+    async def _write(self, link: _Link, kind: LaneKind, lane: OutgoingLane) -> None:
+        queue = link.queues[kind]
         try:
-            with trio.CancelScope() as progress:
-                while True:
-                    while not queue:
-                        await link.changed.wait()
-                    await self._write_queued(link, queue, lane, progress)
-                    link.notify()
+            is_writing = False
+            while not is_writing:  # The deadline of the last message may pass while there is nothing to write.
+                with trio.CancelScope() as progress:
+                    while True:
+                        while not queue:
+                            await link.idle[kind].park()
+                        if progress.cancel_called:
+                            break
+                        is_writing = True
+                        await self._write_queued(link, queue, lane, progress)
+                        is_writing = False
+                        link.notify()
             self._take_down(link, "reads nothing")
         except StreamReset as error:
             # Not raised: both writers of a broken connection fail, and the first failure cancels the other writer.
@@ -337,8 +347,10 @@ class Links:
         while queue:
             message, payload, trailer = queue.popleft()
             link.writing += 1
-            # One scope for all messages: a scope for each would add a quarter to the cost of a small one.
-            progress.deadline = trio.current_time() + send_seconds(message)
+            # A scope or a deadline for each message would add a quarter to the cost of a small one.
+            deadline = trio.current_time() + send_seconds(message)
+            if abs(deadline - progress.deadline) > DEADLINE_STEP:
+                progress.deadline = deadline
             try:
                 if payload is None:
                     # What the protocol says at once goes out in one record, with one system call.
@@ -353,7 +365,6 @@ class Links:
                     link.sending = 0
                     self._payload_left.set()
                     self._payload_left = trio.Event()
-        progress.deadline = float("inf")
 
     # Incoming lanes
 

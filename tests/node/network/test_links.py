@@ -19,6 +19,7 @@ from p2pfl.gossip.theory.consensus import consensus_distance
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
 from p2pfl.node.network import framing
+from p2pfl.node.network.budget import SEND_SECONDS
 from p2pfl.node.network.discovery import Directory, sign_whereabouts
 from p2pfl.node.network.links import LONGEST_PAUSE, PATIENCE, STALLED, Links
 from p2pfl.node.network.transport import Transport
@@ -129,6 +130,26 @@ def test_a_peer_that_starts_again_is_linked_within_seconds_however_long_it_was_a
                 await watch.until(lambda: watch.up == {restarted})
                 await again.until(lambda: again.up == {steady})
                 assert trio.current_time() - began < PATIENCE + 1.0
+
+    on_a_jumping_clock(run)
+
+
+def test_an_idle_link_outlasts_the_deadline_of_its_last_message() -> None:
+    left, right = PEERS[:2]
+    addresses, ping = {peer: AT_HOME[peer] for peer in (left, right)}, Ping(CHARTER, Round(1))
+
+    async def run() -> None:
+        network = MemoryNetwork()
+        async with (
+            living(MemoryTransport(network, left), addresses) as sender,
+            living(MemoryTransport(network, right), addresses) as receiver,
+        ):
+            await sender.until(lambda: bool(sender.up))
+            with trio.move_on_after(3 * SEND_SECONDS):
+                await sender.until(lambda: not sender.up)
+            assert sender.up
+            sender.links.send(right, ping)
+            await receiver.until(lambda: (left, ping) in receiver.heard)
 
     on_a_jumping_clock(run)
 
