@@ -17,18 +17,19 @@ def canonical(value: Value) -> bytes:
     Raises:
         TypeError: `value` contains an object of another type.
     """
-    tag, content = _content(value)
+    if isinstance(value, bytes):  # Signatures and keys need these three types, a thousand times in a round.
+        tag, content = b"b", value
+    elif isinstance(value, str):
+        tag, content = b"s", value.encode()
+    elif isinstance(value, (list, tuple)):
+        tag, content = b"l", b"".join(map(canonical, value))
+    else:
+        tag, content = _content(value)
     return tag + len(content).to_bytes(8, "big") + content
 
 
 def _content(value: Value) -> tuple[bytes, bytes]:
-    match value:  # the most frequent types first
-        case bytes():
-            return b"b", value
-        case str():
-            return b"s", value.encode()
-        case list() | tuple():
-            return b"l", b"".join([canonical(each) for each in value])
+    match value:
         case None:
             return b"n", b""
         case bool():

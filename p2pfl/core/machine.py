@@ -81,10 +81,16 @@ class LinkDown:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A message without a payload arrived."""
+    """A message without a payload arrived.
+
+    Attributes:
+        has_more: whether a `Received` or `Computed` follows at once. If this input has no effects of its own, the
+            machine may then just note it, and find out what follows from all of them at the last one.
+    """
 
     peer: PeerId
     message: Message
+    has_more: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,10 +137,11 @@ class Trained:
 
 @dataclass(frozen=True, slots=True)
 class Computed:
-    """The work of the effect `Compute` with this key is done."""
+    """The work of the effect `Compute` with this key is done. For `has_more`, see `Received`."""
 
     key: Key
     result: object
+    has_more: bool = False
 
 
 @dataclass(frozen=True, slots=True)

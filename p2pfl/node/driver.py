@@ -4,6 +4,7 @@ The machine itself runs in the network loop, for microseconds at a time. Local s
 vectors, run in worker threads. All rules of the protocol are in the machine.
 """
 
+import os
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -52,13 +53,15 @@ from p2pfl.core.machine import (
     WorkFailed,
 )
 from p2pfl.core.trace import Event, Refused
-from p2pfl.core.wire import SPOKEN, Hello, Message, Ping, Versions, Whereabouts
+from p2pfl.core.wire import SPOKEN, Hello, Message, Ping, StatementMessage, Versions, Whereabouts
 from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.links import Links
 from p2pfl.node.network.transport import Transport
 
 THREAD_BYTES = 1 << 20
 """Computations over fewer bytes run in the loop, because a thread would cost more time (about 0.2 ms)."""
+THREADS = max(1, (os.cpu_count() or 1) - 1)
+"""Most computations at a time. The loop needs a core, too, and further threads only evict each other's cached data."""
 
 
 class Worker(Protocol):
@@ -130,13 +133,16 @@ class Driver:
         self._links = Links(transport, directory, lambda: Hello(charter, self._round, versions), self, wanted, versions)
         self._refusals = Refusals()
         self._inputs: deque[Input] = deque()
+        self._idle = trio.lowlevel.ParkingLot()
         self._handling = False
         self._accepted = False
         self._timers: dict[str, Seconds] = {}
-        self._timers_changed = trio.Event()
+        self._sleep = trio.CancelScope()
+        """Ends at the earliest timer, or before it: most timers are put off or cancelled long before they are due."""
         self._finished = trio.Event()
         self._error: BaseException | None = None
         self._thread, self._disk = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
+        self._computing = trio.CapacityLimiter(THREADS)
         self._nursery: trio.Nursery
 
     async def run(self, listen: Sequence[str], ready: Callable[[Sequence[str]], None] = lambda _: None) -> None:
@@ -155,6 +161,7 @@ class Driver:
                 self._nursery = nursery
                 nursery.start_soon(self._links.maintain)
                 nursery.start_soon(self._run_timers)
+                nursery.start_soon(self._run_inputs)
                 self.feed(Started())
                 await self._finished.wait()
                 await self._links.leave()
@@ -178,18 +185,40 @@ class Driver:
     def feed(self, input: Input) -> None:
         """Pass an input to the machine, and carry out its effects. Inputs that they cause are handled afterwards."""
         self._inputs.append(input)
+        self._handle_inputs()
+
+    async def _run_inputs(self) -> None:
+        """Handle the statements that all lanes have read in one turn of the loop together.
+
+        They are few, because a lane lets other tasks run after `p2pfl.node.network.budget.SLICE` messages.
+        """
+        while True:
+            self._handle_inputs()
+            await self._idle.park()
+
+    def _handle_inputs(self) -> None:
         if self._handling or self._finished.is_set():
             return
         self._handling = True
         try:
             while self._inputs:
-                for effect in self._machine.handle(self._inputs.popleft(), Seconds(trio.current_time())):
+                for effect in self._machine.handle(self._next_input(), Seconds(trio.current_time())):
                     self._carry_out(effect)
         except Exception as error:  # noqa: BLE001 - raised by `run`: here, only some lane's handler would see it
             self._error = error
             self._finished.set()
         finally:
             self._handling = False
+
+    def _next_input(self) -> Input:
+        input = self._inputs.popleft()
+        if self._inputs and isinstance(self._inputs[0], (Received, Computed)):
+            match input:
+                case Received():
+                    return Received(input.peer, input.message, has_more=True)
+                case Computed():
+                    return Computed(input.key, input.result, has_more=True)
+        return input
 
     def _carry_out(self, effect: Effect) -> None:  # noqa: PLR0912 - a case for each effect
         match effect:
@@ -206,10 +235,12 @@ class Driver:
                 self._accepted = False
             case SetTimer(key, at):
                 self._timers[key] = at
-                self._timers_changed.set()
+                if at < self._sleep.deadline:  # noqa: PLR1730 - setting it takes time, even to the same value
+                    self._sleep.deadline = at
             case CancelTimer(key):
                 self._timers.pop(key, None)
             case Disconnect(peer, error):
+                self._inputs = deque(each for each in self._inputs if not _is_from(each, peer))
                 self._links.ban(peer, error.reason)
             case DropLink(peer, reason):
                 self._links.drop(peer, reason)
@@ -278,16 +309,16 @@ class Driver:
     async def _compute_beside(self, effect: Compute) -> None:
         if effect.is_sent:
             await self._links.make_room(effect.size)
-        self.feed(await trio.to_thread.run_sync(_computed, effect, abandon_on_cancel=True))  # type: ignore[call-arg]
+        done = await trio.to_thread.run_sync(_computed, effect, limiter=self._computing, abandon_on_cancel=True)  # type: ignore[call-arg]
+        self.feed(done)
 
     # Time
 
     async def _run_timers(self) -> None:
         while True:
-            self._timers_changed = trio.Event()
             earliest = min(self._timers.values(), default=float("inf"))
-            with trio.move_on_at(earliest):
-                await self._timers_changed.wait()
+            with trio.move_on_at(earliest) as self._sleep:
+                await trio.sleep_forever()
             now = trio.current_time()
             for key in [key for key, at in self._timers.items() if at <= now]:
                 # The timers handled before this one may have cancelled or moved it.
@@ -307,7 +338,12 @@ class Driver:
 
     def message(self, peer: PeerId, message: Message) -> None:
         """See `p2pfl.node.network.links.LinkEvents`."""
-        self.feed(Received(peer, message))
+        if isinstance(message, StatementMessage):
+            self._inputs.append(Received(peer, message))
+            if self._idle:
+                self._idle.unpark_all()
+        else:
+            self.feed(Received(peer, message))
 
     def offer(self, peer: PeerId, message: Message) -> bool:
         """See `p2pfl.node.network.links.LinkEvents`."""
@@ -328,6 +364,10 @@ class Driver:
         self._hooks.refused(reason)
         if self._refusals.is_news(who, reason, trio.current_time()):
             self._hooks.emit(Refused(who, reason))
+
+
+def _is_from(input: Input, peer: PeerId) -> bool:
+    return isinstance(input, Received | BulkOffered | BulkReceived) and input.peer == peer
 
 
 def _computed(effect: Compute) -> Computed | WorkFailed:

@@ -8,13 +8,14 @@ from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Content, Enrollment, Res
 MAX_SESSIONS = 2 * MAX_ATTEMPTS
 """In how many sessions of a round each member's statements are kept."""
 
+_OF_ATTEMPTS = (Advert, Enrollment)
 _Content = TypeVar("_Content", bound=Content)
 
 
 def _place_of(statement: Statement) -> tuple[tuple[int, bytes | int], int]:
     """Return a statement's place: its kind with its attempt or session, and its signer, or chunk for results."""
     content = statement.content
-    key = content.attempt if isinstance(content, Advert | Enrollment) else content.session
+    key = content.attempt if isinstance(content, _OF_ATTEMPTS) else content.session
     return (content.kind, key), content.chunk if isinstance(content, Result) else statement.signer
 
 
@@ -27,6 +28,8 @@ class Statements:
     def __init__(self) -> None:
         self._held: dict[tuple[int, bytes | int], dict[int, Statement]] = {}
         self._contents: dict[tuple[int, bytes | int], dict[int, Any]] = {}
+        self._counts: dict[tuple[int, int], int] = {}
+        """By kind and signer or chunk, how many statements are here."""
 
     def __len__(self) -> int:
         return sum(map(len, self._held.values()))
@@ -46,11 +49,13 @@ class Statements:
         key, who = _place_of(statement)
         self._held.setdefault(key, {})[who] = statement
         self._contents.setdefault(key, {})[who] = statement.content
+        self._counts[key[0], who] = self._counts.get((key[0], who), 0) + 1
         return True
 
     def forget(self, kind: type[Content], key: bytes | int, who: int) -> None:
         """Forget a statement, so that its place is free again."""
-        self._held.get((kind.kind, key), {}).pop(who, None)
+        if self._held.get((kind.kind, key), {}).pop(who, None) is not None:
+            self._counts[kind.kind, who] -= 1
         self._contents.get((kind.kind, key), {}).pop(who, None)
 
     def takes(self, statement: Statement) -> bool:
@@ -71,10 +76,7 @@ class Statements:
         return known is not None and known.body != statement.body
 
     def _is_full(self, content: Content, who: int) -> bool:
-        if isinstance(content, Advert | Enrollment):
-            return False
-        kept = sum(kind == content.kind and who in held for (kind, _), held in self._held.items())
-        return kept >= MAX_SESSIONS
+        return self._counts.get((content.kind, who), 0) >= MAX_SESSIONS and not isinstance(content, _OF_ATTEMPTS)
 
 
 def said_as(kind: type[_Content], statement: Statement) -> _Content:
