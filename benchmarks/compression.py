@@ -111,6 +111,8 @@ def main() -> None:
     if "32 bits" in found:
         whole = found["32 bits"]
         for way, values in found.items():
+            if values is not whole and values["mb"] >= whole["mb"]:
+                raise SystemExit(f"{way} sent no less than 32 bits, so nothing was compressed; run more rounds")
             lost = round(whole["accuracy"] - values["accuracy"], 4)
             targets[f"{way} accuracy lost"] = {"value": lost, "target": MOST_LOST, "met": lost <= MOST_LOST}
     report("compression", figures, targets)

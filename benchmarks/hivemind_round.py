@@ -12,6 +12,7 @@ import json
 import multiprocessing
 import os
 import signal
+import sys
 import time
 from multiprocessing.queues import Queue
 from multiprocessing.synchronize import Barrier
@@ -33,7 +34,9 @@ def run_peer(
     import torch  # noqa: PLC0415
 
     torch.set_num_threads(1)
-    dht = hivemind.DHT(initial_peers=known or None, start=True)
+    # By default its daemon would ask the router to forward a port.
+    local = {"host_maddrs": ["/ip4/127.0.0.1/tcp/0"], "nat_port_map": False, "auto_nat": False, "use_relay": False}
+    dht = hivemind.DHT(initial_peers=known or None, start=True, **local)
     if not known:
         told.put([str(address) for address in dht.get_visible_maddrs()])
     tensor = torch.full((options.bytes // 4,), float(number))
@@ -70,6 +73,8 @@ def main() -> None:
     results = [took.get(timeout=WAIT * options.steps) for _ in range(options.peers)]
     steps = zip(*(seconds for seconds, _ in results), strict=True)
     slowest = [max(step) for step in steps if None not in step]
+    if slowest and any(abs(value - (options.peers - 1) / 2) > 1e-3 for _, value in results):
+        sys.exit("hivemind's peers did not end with the average")
     print(json.dumps({"seconds": slowest, "values": [value for _, value in results]}), flush=True)
 
 

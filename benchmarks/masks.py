@@ -24,7 +24,7 @@ from calibration import report
 
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import PIECE_BYTES, MaskedVector
+from p2pfl.crypto.masked_vector import PIECE_BYTES, MaskedVector, unmask
 from p2pfl.crypto.masks import Mask, own_masks
 from p2pfl.crypto.ring import Floats, Ring
 from p2pfl.crypto.suite import CipherSuite, available_providers, suite
@@ -124,6 +124,10 @@ def measure(
         for _ in range(repeats):
             floors.append(timed(lambda: run(floor_tasks)))
             times.append(timed(lambda: vector.block_into(0, 0, out[:size], run, parts)))
+    unmask(chosen, vector.layout, 0, out[:size], [Mask(mask.key, -mask.sign) for mask in vector.masks])
+    last = np.frombuffer(out[:size], vector.ring.signed)[-1000:] * vector.ring.step
+    if not np.allclose(last, vector.values[-1000:], atol=vector.ring.step):
+        sys.exit("what was measured is not the vector under its masks")
     seconds, cpu = (min(column) for column in zip(*times, strict=True))
     floor_cpu = min(cpu for _, cpu in floors)
     bits, pairs, library = vector.ring.bits, vector.ring.members - 1, chosen.keystream_provider.name

@@ -185,10 +185,10 @@ def main() -> None:
                 sys.stderr.write(f"{path}: {speed:.1f} MB/s\n")
     for path, speed in best.items():
         print(f"{path:<28}{speed:>8.1f} MB/s{speed / best['direct']:>8.2f} of the direct speed")
-    if options.only:
-        return
+    if max(best.values()) > 1.1 * options.rate:
+        sys.exit(f"a path was faster than its links of {options.rate:g} MB/s; send more with --megabytes")
     targets = {}
-    for path in ("relay", "relay that does not train"):
+    for path in sorted(best.keys() & {"relay", "relay that does not train"}):
         ratio = best[path] / best["direct"]
         name = f"{path.replace(' ', '_')}_over_direct"
         targets[name] = {"value": round(ratio, 3), "target": TARGET, "met": ratio >= TARGET}

@@ -141,6 +141,8 @@ def main() -> None:
     masked, unmasked = median("masked"), median("unmasked")
     first = statistics.median(min(peer[0][0].at for peer in demo.rounds) - demo.began for demo in demos["masked"])
     beside = statistics.median(demo.sent for demo in demos["unmasked"]) / (4 * parameters * DEGREE) - 1
+    if beside < 0:
+        sys.exit(f"peers sent less than {DEGREE} models in a round, so the demo is not what this program says")
     sent = statistics.median(demo.sent for demo in demos["masked"]) / parameters
     figures = {
         "masked_seconds": masked,

@@ -1,6 +1,6 @@
 """Measures what masks cost: the time, processor time, traffic and memory of a group's round, with and without masks.
 
-    python benchmarks/secure_round.py [--parameters 0.1 1 25] [--rounds 4] [--only TEXT]
+    python benchmarks/secure_round.py [--parameters 0.1 1 25] [--rounds 4] [--only REGEX ...] [--against FOLDER]
 
 Each row runs whole peers (`measured_peers.py`): processes that connect over libp2p on the loopback interface, average,
 and write checkpoints. Only the training is replaced by a given vector. All peers share two cores. The first round is
@@ -19,6 +19,8 @@ Rows `as 0.1` have the protections of the first release, without `averaging.prot
 With dropouts, two of eight peers are killed in the second round, after they uploaded and before they acknowledged. For
 links of 1 Gbit/s, each peer has a network namespace. `veth` connects it to a bridge, with `tc tbf` at both ends.
 
+`--against` names a folder with the source of another release. Its masked rounds on loopback run after ours.
+
 hivemind is optional. It needs other versions of some packages than p2pfl, so install it in an environment of its own,
 and set P2PFL_HIVEMIND_PYTHON to the Python there.
 """
@@ -26,6 +28,7 @@ and set P2PFL_HIVEMIND_PYTHON to the Python there.
 import argparse
 import json
 import os
+import re
 import shutil
 import signal
 import statistics
@@ -51,6 +54,8 @@ MEMBERS, FEW = 8, 4
 HERE = Path(__file__).parent
 HIVEMIND_PYTHON = os.environ.get("P2PFL_HIVEMIND_PYTHON", sys.executable)
 HIVEMIND_BYTES, HIVEMIND_SECONDS = 100_000_000, 150.0
+LINK_BYTES, BURST_BYTES = 125e6, 256 << 10
+"""What a link of 1 Gbit/s carries in a second, and at once."""
 MEMORY_EXTRA = 64 << 20
 HEAD = """
     M peers             bits drops  links      best s median  CPU s secure  check  round sent/x chunk/x mem/x  rss/x"""
@@ -100,7 +105,8 @@ def summed(case: Case, peers: list[list[RoundCost]]) -> Row:
     """Combine the counted rounds of a case.
 
     Raises:
-        CaseFailed: a counted round was not full, or a peer that was not killed was missing in it.
+        CaseFailed: a counted round was not full, or a peer that was not killed was missing in it; or masks or links
+            were not as the case says.
     """
     first = KILL_ROUND if case.dropouts else 1
     counted = [[rounds[number] for rounds in peers] for number in range(first, case.rounds)]
@@ -109,6 +115,13 @@ def summed(case: Case, peers: list[list[RoundCost]]) -> Row:
         bad = [cost for cost in costs if cost.outcome != "full" or cost.heard != others]
         if bad:
             raise CaseFailed(f"round {bad[0].round} was {bad[0].outcome} with {bad[0].heard} others")
+        if any(("hide" in cost.computed) != case.masks for cost in costs):
+            raise CaseFailed(f"masks were not {'on' if case.masks else 'off'} in round {costs[0].round}")
+        # The peer that has its vector last must send all of its uploads before anybody has the average.
+        last = max(costs, key=lambda cost: cost.trained)
+        least = (last.payload["upload"] - BURST_BYTES) / LINK_BYTES
+        if case.shaped and last.averaged - last.trained < least:
+            raise CaseFailed(f"the links were faster than 1 Gbit/s in round {last.round}")
 
     def best(value: Callable[[RoundCost], float]) -> float:
         return min(statistics.mean(map(value, costs)) for costs in counted)
@@ -198,7 +211,29 @@ def measure(case: Case) -> Row:
     if missing:
         raise CaseFailed(f"there is no {' and no '.join(missing)}")
     command = ["unshare", "--map-root-user", "--net", sys.executable, str(HERE / "measured_peers.py")]
-    out, reason = run_alone([*command, json.dumps(asdict(case))], 2 * case.seconds)
+    return measure_by(case, [*command, json.dumps(asdict(case))])
+
+
+def measure_other(case: Case, source: Path) -> Row:
+    """Run a case with the release in the folder `source`, and with the protections that its new charters have.
+
+    Raises:
+        CaseFailed: it failed.
+    """
+    known = {key: value for key, value in asdict(case).items() if key != "protected"}
+    program = source / "benchmarks" / "measured_peers.py"
+    # Without a safe path, its peers would import p2pfl from the current folder.
+    paths = [f"PYTHONPATH={source}{os.pathsep}{program.parent}", "PYTHONSAFEPATH=1"]
+    return measure_by(case, ["env", *paths, sys.executable, str(program), json.dumps(known)])
+
+
+def measure_by(case: Case, command: Sequence[str]) -> Row:
+    """Run a command that prints the rounds of a case.
+
+    Raises:
+        CaseFailed: it failed.
+    """
+    out, reason = run_alone(command, 2 * case.seconds)
     if not out:
         raise CaseFailed(reason)
     return summed(case, [[RoundCost(**cost) for cost in rounds] for rounds in json.loads(out)])
@@ -317,6 +352,26 @@ def measure_all(wanted: Sequence[Case], most: float) -> tuple[list[Row], dict[st
     return rows, failed
 
 
+def compare(rows: Sequence[Row], source: Path) -> dict[str, Any]:
+    """Print the rows of another release; return how much more processor time a peer of this one takes, as targets.
+
+    Raises:
+        SystemExit: the other release failed.
+    """
+    print("\nthe other release")
+    found = {}
+    for row in rows:
+        case = row.case
+        if case.masks and case.protected and not case.shaped and not case.dropouts:
+            try:
+                other = measure_other(case, source)
+            except CaseFailed as error:
+                sys.exit(f"{source}: {error}")
+            show(other)
+            found[f"{name_of(case)}_more_cpu_seconds"] = target(row.cpu - other.cpu, 0.25)
+    return found
+
+
 def verify_duration(case: Case, parameters: int, seconds: float, most: float) -> None:
     """Estimate from a round with fewer parameters whether a round with dropouts ends in time.
 
@@ -335,8 +390,12 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="rounds of each row; the first is not counted")
     parser.add_argument("--seconds", type=float, default=300.0, help="time limit of a row")
     parser.add_argument(
-        "--only", default="", help="run only rows whose name contains this text, without the demo and hivemind"
+        "--only",
+        nargs="+",
+        default=[],
+        help="run only rows whose name has one of these patterns; also `demo`, `hivemind`",
     )
+    parser.add_argument("--against", type=Path, help="the source of another release to compare with")
     options = parser.parse_args()
     millions = sorted(options.parameters)
     if hasattr(os, "sched_setaffinity"):
@@ -353,13 +412,16 @@ def run(options: argparse.Namespace, millions: Sequence[float]) -> None:
         f"{CORES} cores, load {load:.1f} before; {options.rounds} rounds, the first not counted; |x| is 4 bytes a value"
     )
     print(HEAD)
-    wanted = [case for case in cases(millions, options.rounds, options.seconds) if options.only in name_of(case)]
+    is_wanted = re.compile("|".join(options.only)).search
+    wanted = [case for case in cases(millions, options.rounds, options.seconds) if is_wanted(name_of(case))]
     rows, failed = measure_all(wanted, options.seconds)
+    compared = {} if options.against is None else compare(rows, options.against.resolve())
     steps: list[float] = []
     demo = None
-    if not options.only:
+    if is_wanted("demo"):
         demo = demo_round()
         print(f"\na masked round of `p2pfl demo`: {1e3 * demo:.0f} ms, the median, start to start")
+    if is_wanted("hivemind"):
         steps, reason = hivemind()
         if steps:
             speed = HIVEMIND_BYTES / min(steps) / 1e6
@@ -384,7 +446,7 @@ def run(options: argparse.Namespace, millions: Sequence[float]) -> None:
             "anonymous_bytes": row.anonymous,
             "resident_bytes": row.resident,
         }
-    targets = targets_of(rows, millions[-1], steps, demo)
+    targets = targets_of(rows, millions[-1], steps, demo) | compared
     print()
     for name, found in targets.items():
         verdict = "met" if found["met"] else "MISSED"
