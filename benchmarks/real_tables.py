@@ -115,6 +115,7 @@ def main() -> None:
     """Print a line for each table, and the figures as JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=5, help="how often each table is divided and trained on")
+    parser.add_argument("--first-seed", type=int, default=0, help="seeds 100 to 109 chose the defaults for tables")
     parser.add_argument("--only", choices=TABLES, help="one table")
     given = parser.parse_args()
     torch.set_num_threads(1)  # more are slower for small models
@@ -122,10 +123,13 @@ def main() -> None:
     for name in [given.only] if given.only else TABLES:
         make, target = TABLES[name]
         table, found = make(), []
-        for seed in range(given.seeds):
+        for seed in range(given.first_seed, given.first_seed + given.seeds):
             with tempfile.TemporaryDirectory() as folder:
                 found.append(federate(table, target, seed, Path(folder)))
         figures[name] = {key: round(statistics.fmean(each[key] for each in found), 4) for key in found[0]}
+        if len(found) > 1:
+            deviation = statistics.stdev(each["regression"] - each["together"] for each in found)
+            figures[name]["standard error of the gap"] = round(deviation / len(found) ** 0.5, 4)
         print(f"{name:10}", "  ".join(f"{key} {value:.4f}" for key, value in figures[name].items()), flush=True)
     gaps = {name: round(each["regression"] - each["together"], 4) for name, each in figures.items()}
     targets = {name: {"value": gap, "target": TARGET_GAP, "met": gap <= TARGET_GAP} for name, gap in gaps.items()}

@@ -9,8 +9,10 @@ from hypothesis import strategies as st
 from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.credit import TABLE
+from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import load_task
-from p2pfl.learning.vector import assign, flatten, initial, layout, load_model, notes, save_model
+from p2pfl.learning.vector import assign, flatten, initial, layout, load_model, notes, save_model, untrained
 
 
 class Tied(nn.Module):
@@ -226,3 +228,15 @@ def test_a_failed_write_leaves_the_old_file(tmp_path, monkeypatch):
         save_model(path, nn.Linear(2, 2), {"round": "2"})
     assert load_model(path, nn.Linear(2, 2)) == {"round": "1"}
     assert [p.name for p in tmp_path.iterdir()] == ["m.safetensors"]
+
+
+@pytest.mark.parametrize(("source", "share"), [("tabular", 0.1), ("credit", 1.0), ("own.py:Tabular", 1.0)])
+def test_only_the_task_tabular_starts_with_small_weights_of_its_inputs(
+    tmp_path: Path, source: str, share: float
+) -> None:
+    (tmp_path / "own.py").write_bytes(load_task("tabular", tmp_path).path.read_bytes())
+    task = load_task(source, tmp_path, table=None if source == "credit" else TABLE).task
+    with seeded(3):
+        expected = task.model().state_dict()
+    expected["layers.0.weight"] *= share
+    torch.testing.assert_close(untrained(task, 3).state_dict(), expected, rtol=0, atol=0)

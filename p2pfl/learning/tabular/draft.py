@@ -24,8 +24,9 @@ MANY_INPUTS, WIDE_RATE = 500, 10.0
 """With more inputs, a draft has a linear model, and this by their number as its learning rate. The steps of the task
 `tabular` are made for some tens of inputs: with 2,000, the loss grows to 20. Measured on made-up tables with 2,400 rows
 and 600 or 2,000 independent, correlated or categorical inputs: within 0.011 AUC of the best logistic regression."""
-PATIENCE = 10
-"""Rounds without a lower held-out loss, after which training ends. Measured on `benchmarks/real_tables.py`."""
+PATIENCE = 30
+"""Rounds without a lower held-out loss, after which training ends. Waiting costs little, because the best model stays.
+Measured on members' held-out rows of six tables: with 10, the noise of the steps ends training up to 0.02 AUC early."""
 ANSWERS = YES | NO | {"0", "1"}
 
 
