@@ -17,11 +17,15 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.csv as arrow_csv
 from calibration import report
 
 MOST_SECONDS, MOST_GIGABYTES = 10.0, 1.0
 """The targets for a million rows and 30 columns, on two cores."""
 WIDE_ROWS, WIDE_COLUMNS = 3_000, 2_000
+BLOCK_ROWS = 50_000
+"""Rows that are made at once. Linux counts this process's memory for the commands that it starts."""
 P2PFL = (sys.executable, "-m", "p2pfl.cli")
 
 
@@ -37,7 +41,14 @@ class Run:
 def write_table(path: Path, rows: int, seed: int) -> None:
     """Write a table with 30 columns as CSV."""
     random = np.random.default_rng(seed)
-    columns: dict[str, object] = {"client": np.arange(rows) + 10_000_000}
+    with path.open("wb") as file:
+        for first in range(0, rows, BLOCK_ROWS):
+            options = arrow_csv.WriteOptions(include_header=not first, quoting_style="none")
+            arrow_csv.write_csv(_block(first, min(BLOCK_ROWS, rows - first), random), file, options)
+
+
+def _block(first: int, rows: int, random: np.random.Generator) -> pa.Table:
+    columns: dict[str, object] = {"client": np.arange(rows) + first + 10_000_000}
     for number in range(18):
         values = random.lognormal(8, 1, rows).round(2 if number % 2 else 0)
         if number % 6 == 0:
@@ -46,7 +57,7 @@ def write_table(path: Path, rows: int, seed: int) -> None:
     for number in range(10):
         columns[f"group-{number}"] = random.choice([f"kind {kind}" for kind in range(3 + number)], rows)
     columns["default"] = random.choice(["no", "yes"], rows, p=[0.9, 0.1])
-    pd.DataFrame(columns).to_csv(path, index=False)
+    return pa.table({name: pa.array(cells, from_pandas=True) for name, cells in columns.items()})
 
 
 def write_wide(path: Path) -> None:
