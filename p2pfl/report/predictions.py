@@ -12,7 +12,6 @@ from torch import Tensor
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import are_classes, forward, predict
 from p2pfl.learning.tabular.check import read_rows
-from p2pfl.learning.tabular.columns import read_columns
 from p2pfl.learning.tabular.reading import reading_of
 from p2pfl.learning.task import Task, blame
 from p2pfl.report.cutoffs import Cutoff
@@ -83,20 +82,8 @@ def _read(
         with blame(trained.task, "read_inputs"):
             return trained.task.read_inputs(data), {}, {}, ()
     with reading_of(trained.peer.home.data):
-        found = read_rows(data, trained.table)
-        kept = _columns(data, keep) if keep else found.kept
-    return torch.from_numpy(found.inputs), found.problems, kept, found.notes
-
-
-def _columns(data: Path, names: Sequence[str]) -> dict[str, list[str]]:
-    columns = read_columns(data, names)
-    for name in names:
-        if name not in columns.names:
-            raise InvalidConfig(f"{data}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
-        if name in columns.twice:
-            raise InvalidConfig(f"{data}: column {name!r} occurs twice; rename one")
-    texts = {name: columns.text(name) for name in names}
-    return {name: [*map((*text.values, "").__getitem__, text.codes.tolist())] for name, text in texts.items()}
+        found = read_rows(data, trained.table, keep)
+    return torch.from_numpy(found.inputs), found.problems, found.kept, found.notes
 
 
 def _answers(trained: TrainedModel, inputs: Tensor, cutoff: Cutoff | None, reasons: Reasons | None) -> Answers:

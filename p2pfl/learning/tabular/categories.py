@@ -11,13 +11,16 @@ from p2pfl.learning.tabular.matching import folded, same_texts
 from p2pfl.learning.tabular.missing import ALL_MISSING, MARKS
 from p2pfl.learning.tabular.numerals import NO, YES
 
+REFUSED_MISSING = -2
+"""The position of a missing value that the charter refuses."""
+
 
 def read_codes(
     columns: Columns, name: str, values: tuple[str, ...], terms: ColumnTerms | None
 ) -> tuple[NDArray[np.int64], tuple[Fault, ...], tuple[str, ...]]:
     """Return the position of each row's value among the inputs of a category, int64 [rows].
 
-    The position is -1 if the row has none.
+    The position is negative if the row has none.
 
     Args:
         columns: the table.
@@ -38,7 +41,7 @@ def read_codes(
     places = {value: place for place, value in enumerate(values)}
     other = len(values) if terms is not None and terms.other else -1
     takes_none = terms is not None and terms.missing == "zero"
-    none = len(values) + (other >= 0) if takes_none else -1
+    none = len(values) + (other >= 0) if takes_none else REFUSED_MISSING
     empty = set()
     for code, text in enumerate(column.values):
         if text not in ALL_MISSING or text in places or text in same:
@@ -66,6 +69,9 @@ def read_codes(
         advice = MISSING_ADVICE[terms is None]
         faults.append(Fault(f"{what}: missing in {columns.where(missing)}; {advice}", missing, f"{what}: missing"))
     slots: NDArray[np.int64] = slot_of[column.codes]
+    is_other_value = (slot_of == other) & np.array([value not in MARKS for value in column.values] + [False])
+    if other >= 0 and (others := is_other_value[column.codes]).any():
+        notes.append(f"a value that the charter does not list counts as other in {columns.where(others)}")
     unknown = (slots < 0) & ~missing
     if unknown.any():
         line = f"{what}: {_unknown(columns, column, unknown)}; the charter has {listed(values)}"

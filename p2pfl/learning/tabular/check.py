@@ -4,10 +4,10 @@ Checking and encoding are one pass over the columns. Messages quote values of ca
 They are shown only to the owner of the file.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
@@ -65,7 +65,7 @@ class RowsToScore:
     Attributes:
         inputs: float32 [rows, width] as `InputLayout` describes; zeros and other numbers where a row has a problem.
         problems: why the model cannot score a row, by its position from 0.
-        kept: the cells of the columns that the charter does not name, such as ids, by name.
+        kept: the cells of the columns to keep, such as ids, by name.
         notes: how cells were read, where that is not plain, one line each.
     """
 
@@ -107,30 +107,50 @@ def check_table(path: Path, terms: TableTerms, *, with_target: bool = True, with
     return CheckedTable(len(columns), (), unread, np.ascontiguousarray(inputs), targets, notes, profiles)
 
 
-def read_rows(path: Path, terms: TableTerms) -> RowsToScore:
-    """Read the rows of a table that a model is to score. A value that the charter refuses concerns only its row.
+def read_rows(path: Path, terms: TableTerms, keep: Sequence[str] = ()) -> RowsToScore:
+    """Read the rows of a table that a model is to score. What is wrong with a row concerns only that row.
+
+    `keep` names the columns whose cells are returned; by default those that the charter does not name.
 
     Raises:
         InvalidConfig: the file cannot be read, or lacks a column.
     """
-    columns = read_columns(path).named_as(terms.columns)
+    file = read_columns(path)
+    columns = file.named_as(terms.columns)
+    if len(columns):
+        columns = replace(columns, ragged=())
     inputs = _new_inputs(columns, terms)
     found = _read_inputs(columns, terms, inputs)
     faults = [Fault(line) for line in _shape_faults(columns, sorted(terms.columns))]
     faults += [fault for column in found for fault in column.faults]
-    problems: dict[int, str] = {}
+    gaps = np.searchsorted(file.numbers_of_rows, file.ragged)
+    places = np.arange(len(file)) + np.searchsorted(file.ragged, file.numbers_of_rows)
+    problems = {
+        int(gaps[before]) + before: f"row {row} has more or fewer cells than the header; quotes may be missing"
+        for before, row in enumerate(file.ragged)
+    }
     for fault in faults:
         if fault.rows is None:
             raise InvalidConfig(f"{path}: {fault.line}")
-        for row in np.flatnonzero(fault.rows).tolist():
+        for row in places[fault.rows].tolist():
             problems[row] = f"{problems[row]}; {fault.reason}" if row in problems else fault.reason
     known = {*terms.columns, terms.target.column, *columns.twice}
-    kept = {}
-    for name in columns.names:
-        if name not in known:
-            text = columns.text(name)
-            kept[name] = [text.values[code] if code >= 0 else "" for code in text.codes.tolist()]
+    kept = _kept(path, file, keep or [name for name in columns.names if name not in known], gaps)
+    inputs = np.insert(inputs, gaps, 0.0, axis=0) if file.ragged else inputs
     return RowsToScore(np.ascontiguousarray(inputs), problems, kept, _notes(columns, found))
+
+
+def _kept(path: Path, file: Columns, names: Sequence[str], gaps: NDArray[np.intp]) -> dict[str, list[str]]:
+    """Return the cells of columns, with an empty one before each of the positions `gaps`."""
+    columns, kept = file.named_as(names), {}
+    for name in names:
+        if name not in columns.names:
+            raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
+        if name in columns.twice:
+            raise InvalidConfig(f"{path}: column {name!r} occurs twice; rename one")
+        text = columns.text(name)
+        kept[name] = [*map((*text.values, "").__getitem__, np.insert(text.codes, gaps, -1).tolist())]
+    return kept
 
 
 @dataclass(frozen=True)

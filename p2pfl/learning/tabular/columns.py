@@ -1,7 +1,7 @@
 """Reads single columns of a member's table from a text file, a workbook or a Parquet file, and hides the differences.
 
 Cells are numbers, or text without surrounding spaces. Rows are counted from 1, the first one below the header. Rows
-without any content are not part of the table, and neither is a row with totals at its end.
+without any content are not part of the table, and neither are repeated headers and totals at its end.
 """
 
 import csv
@@ -20,18 +20,29 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import size_text
 from p2pfl.learning.tabular.database import QUERY, read_query
 from p2pfl.learning.tabular.delimited import read_cells, read_layout
+from p2pfl.learning.tabular.header import name_of
 from p2pfl.learning.tabular.matching import same_texts
-from p2pfl.learning.tabular.missing import ALL_MISSING, MARKS, MISSING, TOTALS
-from p2pfl.learning.tabular.numerals import COMMAS_NOTE, has_proof, read_decimal_commas, read_numerals
+from p2pfl.learning.tabular.missing import ALL_MISSING, FIGURES, MARKS, MISSING, TOTALS
+from p2pfl.learning.tabular.numerals import (
+    COMMAS_NOTE,
+    PROBE,
+    decimal_mark,
+    has_proof,
+    read_decimal_commas,
+    read_numerals,
+)
 from p2pfl.learning.tabular.numerals import MARKS as NUMBER_PATTERNS
 from p2pfl.learning.tabular.serial_dates import DATES_NOTE, as_years
 from p2pfl.learning.tabular.spreadsheet import WORKBOOKS, read_sheet
+from p2pfl.learning.tabular.values import STORED
 
 __all__ = ["MISSING", "Columns", "NumberColumn", "TextColumn", "read_columns"]
 
 TEXT_FILES = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".txt.gz")
 MAX_BYTES = 64 << 30
 """The largest file. A guess far above what members have: 300 million rows of 30 columns."""
+MAX_FOOT = 10
+"""Rows at the end that may have totals and remarks. A guess."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +115,7 @@ class Columns:
         except pa.ArrowException as error:
             raise InvalidConfig(f"column {name!r}: holds {cells.type}; write text or numbers") from error
         codes = cells.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype(np.int64)
-        return TextColumn(tuple(cells.dictionary.to_pylist()), codes)
+        return TextColumn(tuple(text.removesuffix(STORED) for text in cells.dictionary.to_pylist()), codes)
 
     def numbers(self, name: str, span: tuple[float, float] | None = None) -> NumberColumn:
         """Return a column as numbers; `span` is the charter's range, which may decide what 1.234 is."""
@@ -151,11 +162,10 @@ class Columns:
 
     def has_codes(self, name: str) -> bool:
         """Return whether whole numbers in a column begin with a zero, as in keys and postal codes."""
-        import pyarrow as pa  # noqa: PLC0415
         import pyarrow.compute as pc  # noqa: PLC0415
 
         cells = self._cells(name)
-        return pa.types.is_string(cells.type) and bool(pc.any(pc.match_substring_regex(cells, r"^\s*0\d+\s*$")).as_py())
+        return _is_text(cells) and bool(pc.any(pc.match_substring_regex(cells, r"^\s*0\d+\s*$")).as_py())
 
     def named_as(self, wanted: Collection[str]) -> "Columns":
         """Return the same columns under the charter's names, where names differ in letter case only."""
@@ -199,10 +209,10 @@ def read_columns(path: Path, wanted: Collection[str] | None = None) -> Columns:
         read = _read_query if name.endswith(QUERY) else read
         columns = read(path, wanted)
         is_part = len(columns.table.columns) < len(columns.names)
-        if is_part and not _in_table(columns.table, all_columns=False).all():
+        if (outside := _outside(columns)) and is_part:
             columns = read(path, None)  # only all cells show whether a row is empty, or has totals
-    inside = _in_table(columns.table)
-    columns = columns if inside.all() else _without(columns, inside)
+            outside = _outside(columns)
+    columns = _without(columns, outside) if outside else columns
     return columns if wanted is None else columns.named_as(wanted)
 
 
@@ -240,22 +250,29 @@ def _read_parquet(path: Path, wanted: Collection[str] | None) -> Columns:
 
     with pq.ParquetFile(path) as file:
         names = tuple(file.schema_arrow.names)
-        matched, _ = _matched(names, wanted)
+        shown = tuple(map(name_of, names))
+        matched, _ = _matched(shown, wanted)
         pairs = enumerate(zip(names, matched, strict=True))
         chosen = [name for place, (name, meant) in pairs if wanted is None or meant in wanted or place == 0]
         table = file.read(columns=chosen)
     table = table.rename_columns([str(names.index(name)) for name in table.column_names])
-    return Columns(names, (), np.arange(len(table)) + 1, (), None, table)
+    return Columns(shown, (), np.arange(len(table)) + 1, (), None, table)
 
 
 def _read_workbook(path: Path, wanted: Collection[str] | None) -> Columns:  # noqa: ARG001 - a sheet is read as a whole
     names, table, notes = read_sheet(path)
-    return Columns(names, (), np.arange(len(table)) + 1, notes, ".", table)
+    return Columns(names, (), np.arange(len(table)) + 1, notes, _decimal_of(table), table)
 
 
 def _read_query(path: Path, wanted: Collection[str] | None) -> Columns:  # noqa: ARG001 - the query says what is read
     names, table = read_query(path, MAX_BYTES)
-    return Columns(names, (), np.arange(len(table)) + 1, (), ".", table)
+    return Columns(names, (), np.arange(len(table)) + 1, (), _decimal_of(table), table)
+
+
+def _decimal_of(table: Any) -> str | None:
+    """Return the decimal mark of numbers that are stored as text, if the first rows leave no doubt."""
+    texts = (text for cells in table.columns if _is_text(cells) for text in cells.slice(0, PROBE).to_pylist())
+    return decimal_mark(text for text in texts if text and not text.endswith(STORED))
 
 
 def _matched(names: tuple[str, ...], wanted: Collection[str] | None) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -266,26 +283,63 @@ def _matched(names: tuple[str, ...], wanted: Collection[str] | None) -> tuple[tu
     return tuple(same.get(name, name) for name in names), notes
 
 
-def _in_table(table: Any, *, all_columns: bool = True) -> NDArray[np.bool_]:
-    """Return which rows belong to the table, bool [rows]: not those without content, nor totals at the end.
+def _outside(columns: Columns) -> dict[str, NDArray[np.int64]]:
+    """Return the positions of the rows that are not part of the table, by what they have; "" for no content.
 
-    A row with totals has no value in some column. That is only known with all columns.
+    Unless all columns were read, it may return too many.
     """
-    inside = np.zeros(len(table), np.bool_)
+    table = columns.table
+    filled = np.zeros(len(table), np.bool_)
     for cells in table.columns:
-        inside |= _has_content(cells)
-        if inside.all():
+        filled |= _has_content(cells)
+        if filled.all():
             break
-    rows = np.flatnonzero(inside)
-    if len(rows) > 1 and all(str(cells[int(rows[0])].as_py()).strip() in ALL_MISSING for cells in table.columns):
-        inside[rows[0]] = False  # a row of units, all of them "-"
+    found, rows = {"": np.flatnonzero(~filled)}, np.flatnonzero(filled)
     if len(rows) > 1:
-        last = [str(cells[int(rows[-1])].as_py()).strip() for cells in table.columns]
-        words = [place for place, cell in enumerate(last) if cell.lower().rstrip(":") in TOTALS]
-        has_gap = not all_columns or any(cell in MISSING for cell in last)
-        if words and has_gap and not _occurs(table.columns[words[0]].slice(0, int(rows[-1])), last[words[0]]):
-            inside[rows[-1]] = False
-    return inside
+        if all(cell in ALL_MISSING or not cell.strip("-") for cell in _row(table, rows[0])):
+            found["no values"] = rows[:1]  # a row of units, all of them "-", or a line below the header
+        found["the header again"] = _headers(columns)
+        foot = _foot(columns, rows[1:][-MAX_FOOT:])
+        found |= {"totals": foot[:1], "a remark below the totals": foot[1:]}
+    return {what: places for what, places in found.items() if len(places)}
+
+
+def _row(table: Any, place: int) -> list[str]:
+    return [str(cells[int(place)].as_py()).strip() for cells in table.columns]
+
+
+def _headers(columns: Columns) -> NDArray[np.int64]:
+    """Return the rows that repeat the header, as where files were joined."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    same = np.full(len(columns), len(columns.names) > 1)
+    for place, cells in zip(columns.table.column_names, columns.table.columns, strict=True):
+        if not _is_text(cells) or not same.any():
+            return np.empty(0, np.int64)
+        same &= _flags(pc.fill_null(pc.equal(pc.utf8_trim(cells, " \ufeff"), columns.names[int(place)]), False))
+    return np.flatnonzero(same)
+
+
+def _foot(columns: Columns, last: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return those of the last rows that are totals, or remarks below totals. Each has no value in some column."""
+    table, start = columns.table, len(last)
+    for place in reversed(range(len(last))):
+        cells = _row(table, last[place])
+        words = {at: cell.lower().rstrip(":\uff1a") for at, cell in enumerate(cells) if cell not in MISSING}
+        if len(words) == len(columns.names):
+            break
+        at = next((at for at, word in words.items() if word in TOTALS), None)
+        if at is not None and not _occurs(table.columns[at].slice(0, int(last[place])), cells[at]):
+            start = place
+        elif len(words) > 1 and FIGURES.isdisjoint(words.values()):
+            break
+    return last[start:]
+
+
+def _is_text(cells: Any) -> bool:
+    import pyarrow as pa  # noqa: PLC0415
+
+    return bool(pa.types.is_string(cells.type) or pa.types.is_large_string(cells.type))
 
 
 def _occurs(cells: Any, text: str) -> bool:
@@ -299,22 +353,22 @@ def _has_content(cells: Any) -> NDArray[np.bool_]:
     import pyarrow.compute as pc  # noqa: PLC0415
 
     cells = _undictionary(cells)
-    if pa.types.is_string(cells.type) or pa.types.is_large_string(cells.type):
+    if _is_text(cells):
         return _flags(pc.fill_null(pc.greater(pc.binary_length(pc.utf8_trim_whitespace(cells)), 0), False))
     return ~_flags(pc.is_null(cells, nan_is_null=pa.types.is_floating(cells.type)))
 
 
-def _without(columns: Columns, inside: NDArray[np.bool_]) -> Columns:
+def _without(columns: Columns, outside: dict[str, NDArray[np.int64]]) -> Columns:
     import pyarrow as pa  # noqa: PLC0415
 
-    table = columns.table
-    notes = columns.notes
-    for row in {*np.flatnonzero(~inside)[[0, -1]].tolist()}:
-        if any(_has_content(cells.slice(row, 1))[0] for cells in table.columns):
-            what = "totals" if row > np.argmax(inside) else "no values"
-            notes = (*notes, f"row {columns.numbers_of_rows[row]} has {what}, and is left out")
+    notes, inside = list(columns.notes), np.ones(len(columns), np.bool_)
+    for what, places in outside.items():
+        inside[places] = False
+        if what:
+            more = f", with {len(places) - 1} more like it" if len(places) > 1 else ""
+            notes.append(f"row {columns.numbers_of_rows[places[0]]} has {what}, and is left out{more}")
     rows = columns.numbers_of_rows[inside]
-    return Columns(columns.names, columns.ragged, rows, notes, columns.decimal, table.filter(pa.array(inside)))
+    return replace(columns, numbers_of_rows=rows, notes=tuple(notes), table=columns.table.filter(pa.array(inside)))
 
 
 def _has_plain_points(cells: Any) -> bool:

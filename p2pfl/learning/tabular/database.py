@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import size_text
+from p2pfl.learning.tabular.encoding import encoding_of
 from p2pfl.learning.tabular.header import name_of
 from p2pfl.learning.tabular.values import column_part, joined
 
@@ -43,7 +44,7 @@ def read_query(path: Path, max_bytes: int) -> tuple[tuple[str, ...], Any]:
         import sqlalchemy  # noqa: PLC0415 - only needed here
     except ImportError as error:
         raise InvalidConfig(f"{path}: queries need SQLAlchemy; pip install 'p2pfl-mesh[sql]'") from error
-    query = path.read_text("utf-8-sig").strip().rstrip(";")
+    query = path.read_text(encoding_of(path)[0]).strip().rstrip(";")
     if not query:
         raise InvalidConfig(f"{path}: is empty; write a SELECT")
     engine = _engine(path)

@@ -3,6 +3,7 @@
 import codecs
 import csv
 import io
+import re
 from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
@@ -20,6 +21,8 @@ SAMPLE_BYTES, SAMPLE_ROWS, SAMPLE_CELLS = 1 << 22, 200, 20_000
 """What is looked at to find the header: enough for the longest header that a charter allows, 10,000 names."""
 BLOCK_BYTES = 1 << 20
 """How much Arrow parses at once, and so the longest row, unless the header is long. Larger blocks are slower."""
+_ROW_COUNT = re.compile(r"\(\d+ (?:rows?|row\(s\)|Zeilen?)(?: affected| betroffen)?\)|\d+ rows? selected\.")
+"""What the programs of databases write below a result."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +139,8 @@ def _rows_with_numbers(path: Path, layout: Layout, places: Collection[int]) -> C
     blank: list[int] = []
 
     def skip(row: Any) -> str:
-        is_blank = not row.text.strip(layout.delimiter + '"` \r\n\t')  # a chat puts ``` below a table
+        text = row.text.strip(layout.delimiter + '"` \r\n\t\x1a')  # a chat puts ``` below a table, and DOS a Ctrl-Z
+        is_blank = not text or _ROW_COUNT.fullmatch(text)
         (blank if is_blank else ragged).append(row.number - layout.lines)
         return "skip"
 
@@ -189,7 +193,7 @@ def _rows(text: str, delimiter: str) -> list[tuple[list[str], int]]:
 
 
 def _delimiter(text: str) -> str:
-    """Return the separator that the first line has most of, or the one that gives rows of equal length below titles."""
+    """Return the separator that makes rows as long as the first line, or else of equal length below titles."""
     first = next(line for line in text.splitlines() if line.strip())
     usual = max(DELIMITERS, key=first.count)
 
@@ -198,6 +202,10 @@ def _delimiter(text: str) -> str:
         width, count = widths.most_common(1)[0]
         return (count / widths.total() if width > 1 else 0.0), width
 
+    fits = {each: fit(each) for each in reversed(DELIMITERS) if each in first}  # commas are also in names and numbers
+    whole = [each for each, (share, width) in fits.items() if share > 0.5 and width == first.count(each) + 1]
+    if whole and '"' not in first:
+        return max(whole, key=fits.__getitem__)
     if usual in first and fit(usual)[0] > 0.5:
         return usual
     best = max(DELIMITERS, key=fit)

@@ -12,6 +12,7 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
+from p2pfl.learning.tabular.faults import listed
 from p2pfl.learning.tabular.layout import InputLayout
 from p2pfl.learning.tabular.matching import folded
 from p2pfl.learning.tabular.numerals import NO, YES
@@ -67,10 +68,12 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
     wanted, told = _target([member.target(target) for member in members], target)
     review = [f"{target}: {told}"]
     proposed: dict[str, dict[str, Any]] = {}
-    names: dict[str, str] = {}
+    names = {folded(target): target}
     for member in members:
         for name in member.summary.columns:
-            names.setdefault(folded(name), name)
+            known = names.setdefault(folded(name), name)
+            if known != name and known in member.summary.columns:
+                review.append(f"{name}: left out: {member.file} also has {known!r}; rename one")
     names.pop(folded(target))
     for name in names.values():
         column, lines = _input(name, members)
@@ -150,7 +153,7 @@ def _target(found: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], 
         return {"column": name, **_range(found)}, "the target, a number"
     if not all(column.values for column in found):
         raise InvalidConfig(f"target {name!r} is a number in some files, and text in others; write all alike")
-    values, _ = _united(found)
+    values, lines = _united(found)
     if len(values) < 2:
         what = f"target {name!r} has {len(values)} value in {'this file' if len(found) == 1 else 'these files'}"
         hint = f"; describe the tables with --target {name}, which tells rare classes too" * any(c.rare for c in found)
@@ -158,7 +161,8 @@ def _target(found: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], 
     are_numbers = all(column.kind == "number" for column in found)
     classes = sorted(values, key=lambda value: (float(value) if are_numbers else 0, value.casefold() in YES, value))
     ranked = f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
-    return {"column": name, "classes": classes}, f"the target, {len(classes)} classes{ranked * (len(classes) == 2)}"
+    told = f"the target, {len(classes)} classes{ranked * (len(classes) == 2)}"
+    return {"column": name, "classes": classes}, "; ".join([told, *lines])
 
 
 def _range(found: Iterable[ColumnSummary]) -> dict[str, Any]:
@@ -192,16 +196,21 @@ def _compared(columns: Mapping[str, ColumnSummary]) -> list[str]:
 def _united(found: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
     """Return the values of all members, each once, although they may write it differently; and what to review."""
     told: list[str] = []
-    if len(found) > 1 and all(_are_answers(column.values) for column in found):
+    # In a single table, letters alone may be codes: F, N and T.
+    has_words = any(len(value) > 1 for value in found[0].values)
+    if (len(found) > 1 or has_words) and all(_are_answers(column.values) for column in found):
         words = [
             [value for column in found for value in column.values if value.casefold() in each]
             for each in (NO | {"0"}, YES | {"1"})
         ]
         if all(words):
+            if any(len(column.values) > 2 for column in found):
+                told = [f"{listed(tuple(dict.fromkeys(each)))} are one value" for each in words if len(set(each)) > 1]
             return [each[0] for each in words], told
     united: dict[str, str] = {}
     for value in (value for column in found for value in column.values):
         known = united.setdefault(folded(value), value)
         if known != value and value not in united.values():
-            told.append(f"{value!r} and {known!r} differ in letter case only, and are one value")
+            how = "letter case" if value.casefold() == known.casefold() else "notation"
+            told.append(f"{value!r} and {known!r} differ in {how} only, and are one value")
     return list(united.values()), told

@@ -11,7 +11,13 @@ from p2pfl.learning.tabular.reading import current_reading
 
 CHUNK = 1 << 20
 """Bytes that are looked at together."""
-MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
+MARKS = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
 _SIGNS = "€£§°²·•«»\xa0\xb4\u2013\u2014\u2018\u2019\u201c\u201d\u201e\u2026"
 CLEAR = 0.9
 """The share of letters that must fit one code page. A guess: names have a few letters that only GBK's extension has."""

@@ -14,6 +14,8 @@ ALL_MISSING = MISSING | MARKS
 
 TOTALS = frozenset({
     "total", "totals", "grand total", "sum", "summe", "gesamt", "gesamtsumme", "insgesamt", "somme", "totale", "suma",
-    "合计", "总计", "小计", "总和",
+    "合计", "总计", "小计", "总和", "gesamtergebnis", "ergebnis", "total général", "total general", "totaal", "合計",
 })  # fmt: skip
 """What the last row of a report begins with, in lower case."""
+FIGURES = frozenset({"average", "mean", "count", "mittelwert", "durchschnitt", "anzahl", "平均", "平均值"})
+"""What other rows begin with, below that with totals."""

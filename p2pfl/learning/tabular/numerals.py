@@ -37,7 +37,11 @@ OPEN = rf"^{_SIGN}[1-9]\d{{0,2}}[.,]\d{{3}}$"
 """1.234, which may be 1234."""
 _PLAIN_COMMAS = rf"^{_SIGN}(?:[1-9]\d{{0,2}}(?:\.\d{{3}})+|\d+)(?:,\d*)?$"
 WHOLE = rf"^{_SIGN}\d+{_EXPONENT}$"
-_CURRENCIES = {"€": "€|EUR", "$": r"\$|USD", "£": "£|GBP", "CHF": "CHF", "¥": "¥|￥|元|CNY|RMB|JPY"}
+_CURRENCIES = {
+    "€": "€|EUR|Euro", "$": r"\$|US\$|USD", "£": "£|GBP", "CHF": r"CHF|Fr\.", "¥": "¥|￥|元|円|CNY|RMB|JPY",
+    "₹": r"₹|INR|Rs\.", "R$": r"R\$|BRL", "HK$": r"HK\$|HKD", "zł": "zł|PLN", "Kč": "Kč|CZK", "₩": "₩|KRW",
+    "₽": "₽|RUB", "₺": "₺|TRY", "kr": r"kr\.?", **{code: code for code in ("AUD", "CAD", "DKK", "NOK", "SEK", "SGD")},
+}  # fmt: skip
 _CURRENCY = "|".join(_CURRENCIES.values())
 _BEFORE, _AFTER = rf"^([+-]?)\s*(?:{_CURRENCY})\s*([+-]?\d)", rf"(\d[.,]?)\s*(?:{_CURRENCY})$"
 """A currency beside a number; the codes alone are categories."""
@@ -46,10 +50,11 @@ _LOOKALIKES = {ord(each) + 0xFEE0: each for each in "0123456789.,%-"}
 """The wide forms of Chinese keyboards."""
 _LOOKALIKES |= {0x2212: "-", 0x2019: "'", 0xA0: " ", 0x2009: " ", 0x202F: " "}
 """What typesetting puts in place of minus signs, apostrophes and spaces."""
+_TIME = r"(?:[T :]\d{1,2}:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?(?:Z|UTC|GMT|[+-]\d\d(?::?\d\d)?))?)?"
+_MONTH_ALONE = re.compile(r"((?:19|20)\d\d)(?:[-/](\d\d)|年(\d{1,2})月)")
 _DATE = re.compile(
     r"(?:(?P<year>\d{4})(?P<s>[-/.年])(?P<month>\d{1,2})(?:(?P=s)|月)(?P<day>\d{1,2})日?"
-    r"|(?P<first>\d{1,2})(?P<t>[-/.])(?P<second>\d{1,2})(?P=t)(?P<last>\d{4}))"
-    r"(?:[T ]\d{1,2}:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?:Z|[+-]\d\d:?\d\d)?)?"
+    r"|(?P<first>\d{1,2})(?P<t>[-/.])(?P<second>\d{1,2})(?P=t)(?P<last>\d{4}))" + _TIME
 )
 YES = frozenset({
     "yes", "y", "true", "t", "ja", "j", "wahr", "oui", "vrai", "si", "sí", "sì", "sim", "verdadero", "是", "真", "да",
@@ -59,15 +64,18 @@ NO = frozenset({
     "no", "n", "false", "f", "nein", "falsch", "non", "faux", "não", "nao", "falso", "否", "假", "нет", "nie",
 })  # fmt: skip
 """In lower case."""
-_NAMED_MONTH = re.compile(r"(?:(\d{1,2})[ .-]+)?([^\W\d_]{3,9})[ .-]+(?:(\d{1,2}), ?)?(\d{4})")
+_NAMED_MONTH = re.compile(r"(?:(\d{1,2})[ .-]*)?([^\W\d_]{3,9})[ .-]*(?:(\d{1,2})(?:, ?| ))?(\d{4})" + _TIME)
+_MONTH_NAMES = (
+    "january jänner", "february", "march märz mrz", "april", "may mai", "june juni", "july juli", "august", "september",
+    "october oktober", "november", "december dezember",
+)  # fmt: skip
 _MONTHS = {
-    name: month
-    for month, names in enumerate(
-        ["jan", "feb", "mar,mär,mrz", "apr", "may,mai", "jun", "jul", "aug", "sep", "oct,okt", "nov", "dec,dez"], 1
-    )
-    for name in names.split(",")
+    name[:length]: month
+    for month, names in enumerate(_MONTH_NAMES, 1)
+    for name in names.split()
+    for length in range(3, len(name) + 1)
 }
-"""The first letters of English and German months."""
+"""English and German months, and their first letters."""
 COMMAS_NOTE = "decimal commas: 3,5 is read as 3.5"
 PERCENT_POINTS = 10.0
 """A charter's range that ends above this counts percent, and not fractions, which would be above 1000 %. A guess."""
@@ -136,8 +144,7 @@ def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | Non
     if pc.any(pc.invert(pc.string_is_ascii(texts))).as_py():
         texts = _translated(texts)
     notes: list[str] = []
-    texts = pc.replace_substring_regex(texts, r"^\((.*\d.*)\)$|^(\d.*)-$", r"-\1\2")  # as accountants and SAP write it
-    texts, doubt = _without_currency(texts, notes)
+    texts, doubt = _without_currency(_without_accounting(texts, notes), notes)
     if doubt:
         return Numerals(np.full(len(texts), np.nan), (), 0, doubt)
     percent = _flags(pc.ends_with(texts, "%"))
@@ -160,10 +167,10 @@ def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | Non
             notes.append("12% is read as 0.12")
         else:
             notes.append("12% is read as 12, as the charter's range is in percent")
-    if span is not None and span[0] <= 0 and span[1] >= 1 and np.isnan(values).all() and len(values):
-        words = [text.lower() for text in texts.to_pylist()]
-        if YES.union(NO).issuperset(words):
-            return Numerals(np.array([float(word in YES) for word in words]), ("yes is read as 1, and no as 0",))
+    if span is not None and span[0] <= 0 and span[1] >= 1 and (np.isnan(values) | np.isin(values, (0, 1))).all():
+        answers = _answers(texts.to_pylist())
+        if not np.isnan(answers).all():
+            return Numerals(np.fmax(values, answers), ("yes is read as 1, and no as 0",))
     if np.isnan(values).mean() > 0.5:
         dates = _dates(texts.to_pylist())
         if dates.doubtful is not None or np.isnan(dates.values).sum() < np.isnan(values).sum():
@@ -171,10 +178,32 @@ def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | Non
     return Numerals(values, tuple(notes))
 
 
+def _answers(texts: list[str]) -> NDArray[np.float64]:
+    """Return 1 for yes, 0 for no, and nan for other texts. Among others, a letter is no answer: F may be female."""
+    words = [text.lower() for text in texts]
+    shortest = 1 if YES.union(NO, "01").issuperset(words) else 2
+    known = {word: float(word in YES) for word in YES | NO if len(word.encode()) >= shortest}
+    return np.array([known.get(word, math.nan) for word in words], np.float64)
+
+
 def _translated(texts: Any) -> Any:
     import pyarrow as pa  # noqa: PLC0415
 
     return pa.array([text.translate(_LOOKALIKES).strip() for text in texts.to_pylist()], texts.type)
+
+
+def _without_accounting(texts: Any, notes: list[str]) -> Any:
+    """Return amounts with a minus sign in front, where accountants and SAP write (5) or 5-. But 5,- is 5."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    if not pc.any(pc.match_substring_regex(texts, "[-(]")).as_py():
+        return texts
+    zero = rf"^({_CURRENCY})\s*-$|^-\s*({_CURRENCY})$"
+    if pc.any(pc.match_substring_regex(texts, zero)).as_py():
+        notes.append("a dash with a currency sign is read as 0")
+        texts = pc.replace_substring_regex(texts, zero, r"0\1\2")
+    texts = pc.replace_substring_regex(texts, rf"(\d[.,])--?(\s*(?:{_CURRENCY}))?$", r"\1\2")
+    return pc.replace_substring_regex(texts, rf"^({_CURRENCY})?\s*\((.*\d.*)\)$|^(\d.*)-$", r"-\1\2\3")
 
 
 def _without_currency(texts: Any, notes: list[str]) -> tuple[Any, str]:
@@ -186,7 +215,8 @@ def _without_currency(texts: Any, notes: list[str]) -> tuple[Any, str]:
     if not pc.any(changed).as_py():
         return texts, ""
     signed = texts.filter(changed)
-    found = [name for name, signs in _CURRENCIES.items() if pc.any(pc.match_substring_regex(signed, signs)).as_py()]
+    used = pc.unique(pc.struct_field(pc.extract_regex(signed, f"(?P<sign>{_CURRENCY})"), [0])).to_pylist()
+    found = [name for name, signs in _CURRENCIES.items() if any(re.fullmatch(signs, sign) for sign in used)]
     if len(found) > 1:
         return texts, f"amounts are in {' and '.join(found)}; convert them to one currency"
     notes.append(f"the currency sign {found[0]} is left out")
@@ -218,6 +248,8 @@ def _values(
             return values, int(np.argmax(undecided))
         if decided == "," and pc.any(pc.match_substring(cells, ".")).as_py():
             notes.append("1.234 is read as 1234")
+        if decided == "," and COMMAS_NOTE not in notes and pc.any(pc.match_substring(cells, ",")).as_py():
+            notes.append(COMMAS_NOTE)
         if decided == "." and pc.any(pc.match_substring(cells, ",")).as_py():
             notes.append("1,234 is read as 1234")
     rest = np.flatnonzero(np.isnan(values))
@@ -285,12 +317,17 @@ def _dates(texts: list[str]) -> Numerals:
 
 
 def _with_number_of_month(text: str) -> str:
-    """Return 14.3.2021 for 14 Mar 2021 or March 14, 2021; other texts as they are."""
+    """Return 14.3.2021 for 14 Mar 2021 or March 14, 2021, and a month's first day for it; other texts as they are."""
+    if alone := _MONTH_ALONE.fullmatch(text):
+        return f"1.{alone[2] or alone[3]}.{alone[1]}"
     named = _NAMED_MONTH.fullmatch(text)
-    month = _MONTHS.get(named[2][:3].lower()) if named else None
-    if named is None or month is None or (named[1] is None) == (named[3] is None):
+    if named is None or (named[1] and named[3]):
         return text
-    return f"{named[1] or named[3]}.{month}.{named[4]}"
+    day, name = named[1] or named[3], named[2].lower()
+    month = _MONTHS.get(name[:3] if day else name)  # "Market 2021" is no date
+    if month is None:
+        return text
+    return f"{day or 1}.{month}.{named[4]}"
 
 
 def _year(found: re.Match[str], month_first: bool) -> float:

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.table_terms import ColumnTerms, TargetTerms
+from p2pfl.learning.tabular.categories import REFUSED_MISSING
 from p2pfl.learning.tabular.columns import NumberColumn
 from p2pfl.learning.tabular.summary import LEAST_COUNT, is_key
 
@@ -73,7 +74,7 @@ def profile_category(
     Args:
         name: of the column.
         slots: for each row the position of its value among `values`, then those of other and of missing values if the
-            charter has them; -1 for values that it refuses.
+            charter has them; negative for values that it refuses.
         values: the charter's values.
         terms: the charter's terms for the column.
     """
@@ -81,7 +82,7 @@ def profile_category(
     counts = np.bincount(slots[slots >= 0], minlength=len(values) + 2)
     has_other = terms is not None and bool(terms.other)
     other = counts[len(values)] / rows if has_other else None
-    missing = counts[len(values) + has_other] / rows if terms is not None and terms.missing == "zero" else 0.0
+    missing = (counts[len(values) + has_other] + np.count_nonzero(slots == REFUSED_MISSING)) / rows
     if terms is None:
         order, warnings = list(range(len(values))), _rare_classes(name, counts[: len(values)], values)
     else:

@@ -18,6 +18,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.core.table_terms import LONGEST_TEXT, MAX_COLUMNS, MAX_VALUES
 from p2pfl.learning.tabular.columns import Columns, NumberColumn, TextColumn, read_columns
+from p2pfl.learning.tabular.matching import plain_text
 from p2pfl.learning.tabular.missing import ALL_MISSING, MARKS
 
 LEAST_COUNT = 10
@@ -31,9 +32,17 @@ MAX_FOREIGN = 0.1
 KEY_DIGITS = 8
 """Different whole numbers of one length are keys from this length on: of accounts, patients or telephones. A guess."""
 _KEY_NAME = re.compile(
-    r"(?:\b|_)(?:id|no|key)\W*$|(?-i:[a-z]I[dD]$)|(?:nr\.?|nummer|number|kennung|编号|号码|号)$", re.I
+    r"(?:\b|_)(?:id|no|key)\W*$|(?-i:[a-z]I[dD]$)|(?:nr\.?|nummer|number|kennung|编号|号码|号)$"
+    r"|^Unnamed: 0$|^__index_level_0__$",
+    re.I,
 )
 """Names of columns with keys, if all their numbers differ."""
+_LIKE_NUMBER = re.compile(r"[-+<>]? ?\d[\d.,]* ?[^\d\s.,]{1,8}|\d{1,2}[-/.](?:\d{1,2}|[^\W\d]{3})[-/.]\d\d")
+"""A number with a unit, or a date without its century."""
+_MAYBE_VALUES = MARKS | {"None", "NA"}
+"""Marks of missing values that a category may mean as values: no symptoms, or North America."""
+LARGEST = 1e27
+"""Larger numbers are errors. A range around them would not fit a charter."""
 
 _Share = Annotated[float, Field(ge=0, le=1)]
 _Number = Annotated[float, Field(ge=-1e30, le=1e30, allow_inf_nan=False)]
@@ -87,7 +96,7 @@ def describe_table(path: Path, target: str | None = None) -> Described:
     Raises:
         InvalidConfig: the file cannot be read, has no rows, or leaves a choice of how to read it.
     """
-    columns = read_columns(path)
+    columns = read_columns(path).named_as([target] if target else [])
     if columns.ragged:
         row = columns.ragged[0]
         raise InvalidConfig(
@@ -100,6 +109,7 @@ def describe_table(path: Path, target: str | None = None) -> Described:
     for name in dict.fromkeys(columns.names):
         shown = name if name.isprintable() else ascii(name)
         if not 0 < len(name) <= LONGEST_TEXT or not name.isprintable():
+            shown = shown or f"column {columns.names.index(name) + 1}"
             notes.append(f"{shown}: left out: its name is empty, too long or cannot be printed")
             continue
         try:
@@ -110,6 +120,8 @@ def describe_table(path: Path, target: str | None = None) -> Described:
             column, told = _unused(f"cannot be read: {str(error).removeprefix(f'column {name!r}: ')}"), []
         found[name] = column
         notes += [f"{shown}: {note}" for note in told]
+    if not 0 < len(found) <= MAX_COLUMNS:
+        raise InvalidConfig(f"{path}: has {len(found):,} columns with a name; a table needs 1 to {MAX_COLUMNS:,}")
     return Described(TableSummary(summary=1, columns=found), tuple(notes))
 
 
@@ -131,14 +143,16 @@ def _column(columns: Columns, name: str, *, is_target: bool) -> tuple[ColumnSumm
     if number.empty.all():
         return _unused("is empty"), []
     notes = list(number.notes)
-    foreign = np.isnan(number.values) & ~number.empty
+    foreign = ~(np.abs(number.values) <= LARGEST) & ~number.empty
     if columns.has_codes(name):
         return _category(columns, columns.text(name), is_target=is_target)
-    if foreign.any() and not is_target and _is_mostly_numbers(columns.text(name), number, foreign):
+    if foreign.any():
+        text = columns.text(name)
+        has_classes = is_target and len(text.values) <= MAX_CLASSES
+        if has_classes or not _is_mostly_numbers(text, number, foreign):
+            return _category(columns, text, is_target=is_target)
         notes.insert(0, f"not a number in {columns.where(foreign)}; correct it, or leave the cell empty")
         number = NumberColumn(number.values, number.empty | foreign)
-    if not np.isfinite(number.values[~number.empty]).all():
-        return _category(columns, columns.text(name), is_target=is_target)
     return _number(columns, name, number, notes, is_target=is_target)
 
 
@@ -192,23 +206,26 @@ def _few_values(columns: Columns, name: str, number: NumberColumn, *, is_target:
 def _category(columns: Columns, text: TextColumn, *, is_target: bool) -> tuple[ColumnSummary, list[str]]:
     counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
     held = [place for place, value in enumerate(text.values) if value not in ALL_MISSING]
-    usable = [place for place in held if len(text.values[place]) <= LONGEST_TEXT and text.values[place].isprintable()]
+    plain = [plain_text(value) for value in text.values]
+    usable = [place for place in held if 0 < len(plain[place]) <= LONGEST_TEXT and plain[place].isprintable()]
     told = [place for place in usable if is_target or counts[place] >= LEAST_COUNT]
-    if not is_target:
-        if len(held) > LEAST_COUNT and counts.max() == 1:
-            return _unused("looks like a key, with a different text in each row"), []
-        if not told or len(told) > MAX_PROPOSED:
-            return _unused(f"has {len(held)} values, like names or keys"), []
+    notes = []
+    if held and all(_LIKE_NUMBER.fullmatch(plain[place]) for place in held):
+        notes.append("is read as text; for numbers leave out the unit, and for dates write years with four digits")
+    if len(held) > LEAST_COUNT and counts.max() == 1:
+        return _unused("looks like a key, with a different text in each row"), notes
+    if not told or len(told) > (MAX_VALUES if is_target else MAX_PROPOSED):
+        return _unused(f"has {len(held)} values, like names or keys"), notes
     is_missing = np.array([value in ALL_MISSING for value in text.values] + [True])[text.codes]
-    notes = [
+    notes += [
         f"{value!r} is read as missing in {columns.where(text.codes == code)}; add it to the values if it is one"
         for code, value in enumerate(text.values)
-        if value in MARKS
+        if value in _MAYBE_VALUES
     ]
     summary = ColumnSummary(
         kind="category",
         missing=_share(int(is_missing.sum()), len(columns)),
-        values=tuple(sorted(text.values[place] for place in told)),
+        values=tuple(sorted({plain[place] for place in told})),
         rare=len(told) < len(held),
     )
     return summary, notes

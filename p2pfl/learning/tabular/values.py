@@ -5,6 +5,9 @@ import decimal
 from collections.abc import Sequence
 from typing import Any
 
+STORED = "e+0000"
+"""Follows a fraction that was stored as a number, in a column with text. So 1.234 is never taken for 1234."""
+
 
 def cell_text(cell: Any) -> str:
     """Return a cell as in a CSV file: 3 for a whole number, and dates by ISO 8601."""
@@ -21,12 +24,26 @@ def column_part(cells: Sequence[Any]) -> Any:
     """Return cells as an Arrow array of numbers, or of text if any cell is none; an empty one is "" or None."""
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    if {type(cell) for cell in cells if cell != ""} <= _NUMBERS:
+    if {type(cell) for cell in cells if cell != ""} <= _NUMBERS and not any(map(_is_long, cells)):
         return pa.array([None if cell is None or cell == "" else float(cell) for cell in cells], pa.float64())
-    return pa.array([cell_text(float(cell) if type(cell) is decimal.Decimal else cell) for cell in cells], pa.string())
+    return pa.array([_among_texts(cell) for cell in cells], pa.string())
 
 
 _NUMBERS = {int, float, decimal.Decimal, type(None)}
+_EXACT = 2**53
+
+
+def _is_long(cell: Any) -> bool:
+    """Return whether a whole number would lose digits as a float, as the keys of databases do."""
+    is_exact = type(cell) is int or (type(cell) is decimal.Decimal and cell.is_finite())
+    return is_exact and abs(cell) > _EXACT
+
+
+def _among_texts(cell: Any) -> str:
+    if type(cell) not in {float, decimal.Decimal} or _is_long(cell):
+        return cell_text(cell)
+    text = cell_text(float(cell))
+    return text + STORED if "." in text and "e" not in text else text
 
 
 def joined(parts: list[Any]) -> Any:
@@ -34,6 +51,6 @@ def joined(parts: list[Any]) -> Any:
     import pyarrow as pa  # noqa: PLC0415
 
     if len({part.type for part in parts}) > 1:
-        texts = ([cell_text(cell) for cell in part.to_pylist()] for part in parts)
+        texts = ([_among_texts(cell) for cell in part.to_pylist()] for part in parts)
         return pa.chunked_array([pa.array(cells, pa.string()) for cells in texts])
     return pa.chunked_array(parts, None if parts else pa.string())
