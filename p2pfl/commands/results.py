@@ -1,6 +1,6 @@
 """`p2pfl report | alone | evaluate | importance | predict | export`: what a finished run gave."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -68,8 +68,7 @@ def evaluate(
 
     measured = evaluate_run(run, member, data)
     _show_notes(measured.notes)
-    for reason, count in measured.left_out.items():
-        typer.echo(printable(f"left out {counted(count, 'row')}: {reason}"), err=True)
+    _show_left_out(measured.left_out)
     show(render_quality(measured))
     if output is not None:
         from p2pfl.report.quality_figures import write_curves
@@ -84,6 +83,8 @@ def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember =
 
     with progress_bar("columns") as watch:
         found = importance_of(run, member, data, watch)
+    _show_notes(found.notes)
+    _show_left_out(found.left_out)
     show(render_importances(found))
 
 
@@ -122,7 +123,7 @@ def predict(
     from p2pfl.report.trained_model import open_model
 
     if output is not None:
-        verify_output(output)
+        verify_output(output, data)
     trained = open_model(run, member)
     chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
     found = predict_file(trained, data, keep or (), chosen, Reasons(trained, reasons) if reasons else None)
@@ -136,6 +137,11 @@ def predict(
     else:
         write_table(output, found.table)
         say(f"{output}: {counted(found.rows - found.problems, 'prediction')}")
+
+
+def _show_left_out(rows: Mapping[str, int]) -> None:
+    for reason, count in rows.items():
+        typer.echo(printable(f"left out {counted(count, 'row')}: {reason}"), err=True)
 
 
 def _show_notes(notes: tuple[str, ...]) -> None:

@@ -1,7 +1,8 @@
 """How much a model of tables needs each column: by permutation (Breiman 2001, "Random Forests", section 10)."""
 
+import math
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 from p2pfl.learning.evaluation import forward
 from p2pfl.learning.task import Examples, blame
-from p2pfl.report.quality import read_examples
+from p2pfl.report.quality import examples_of
 from p2pfl.report.table_inputs import places_of
 from p2pfl.report.trained_model import TrainedModel, open_model
 
@@ -44,6 +45,8 @@ class Importances:
         value: its value with all columns.
         rows: the number of rows that were used.
         columns: the columns.
+        left_out: how many rows could not be used, by the reason.
+        notes: how the file was read, where that is not plain, one line each.
     """
 
     member: str
@@ -51,6 +54,8 @@ class Importances:
     value: float
     rows: int
     columns: tuple[Importance, ...]
+    left_out: Mapping[str, int]
+    notes: tuple[str, ...]
 
 
 def importance_of(path: Path, member: str | None, data: Path | None, watch: Callable[[int, int], None]) -> Importances:
@@ -63,16 +68,21 @@ def importance_of(path: Path, member: str | None, data: Path | None, watch: Call
         watch: is called with the number of columns that are done, and of all.
 
     Raises:
-        InvalidConfig: there is no such run or model, the model does not read a table, or the data cannot be read.
+        InvalidConfig: there is no such run or model, the model does not read a table, or the data cannot be used.
     """
     trained = open_model(path, member)
     if trained.table is None:
         raise InvalidConfig(f"{path}: this task reads no table, so it has no columns")
-    examples = trained.data().test if data is None else read_examples(trained, data).examples
+    file = examples_of(trained, data)
+    examples = file.examples
     random = torch.Generator().manual_seed(SEED)
     chosen = torch.randperm(len(examples), generator=random)[:MAX_ROWS]
     examples = Examples(examples.inputs[chosen], examples.targets[chosen])
     metric, value = _metric(trained, examples)
+    if math.isnan(value):
+        raise InvalidConfig(
+            f"{data or path}: the rows have no {metric}, because all have the same target; name a file with others, too"
+        )
     found = []
     places = places_of(trained.table)
     inputs = examples.inputs.clone()
@@ -87,7 +97,7 @@ def importance_of(path: Path, member: str | None, data: Path | None, watch: Call
         found.append(Importance(name, statistics.fmean(drops), statistics.stdev(drops)))
         watch(number + 1, len(places))
     found.sort(key=lambda each: -each.drop)
-    return Importances(trained.peer.name, metric, value, len(examples), tuple(found))
+    return Importances(trained.peer.name, metric, value, len(examples), tuple(found), file.left_out, file.notes)
 
 
 def _metric(trained: TrainedModel, examples: Examples) -> tuple[str, float]:

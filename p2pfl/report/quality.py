@@ -87,11 +87,7 @@ def evaluate_run(path: Path, member: str | None, data: Path | None = None) -> Me
         InvalidConfig: there is no such run or model, or the data cannot be read.
     """
     trained = open_model(path, member)
-    if data is None:
-        held = trained.data()
-        file, source = FileExamples(held.test, {}, held.notes), "held-out examples"
-    else:
-        file, source = read_examples(trained, data), f"rows of {data}"
+    file, source = examples_of(trained, data), "held-out examples" if data is None else f"rows of {data}"
     examples = file.examples
     own = load_own_model(trained)
     model = _quality(trained, trained.model, examples)
@@ -110,6 +106,18 @@ def _quality(trained: TrainedModel, model: nn.Module, examples: Examples) -> Qua
     if not isinstance(measured, Evaluation) or len(measured.confusion) != 2:
         return Quality(measured)
     return Quality(measured, predict(trained.task, model, examples.inputs)[1][:, 1])
+
+
+def examples_of(trained: TrainedModel, data: Path | None) -> FileExamples:
+    """Return the rows of a table, or without one the member's held-out examples.
+
+    Raises:
+        InvalidConfig: see `read_examples`.
+    """
+    if data is not None:
+        return read_examples(trained, data)
+    held = trained.data()
+    return FileExamples(held.test, {}, held.notes)
 
 
 def read_examples(trained: TrainedModel, data: Path) -> FileExamples:
@@ -138,8 +146,9 @@ def read_examples(trained: TrainedModel, data: Path) -> FileExamples:
         values = ((found[:, 0].double() + 1) / 2 * (high - low) + low).float()
     else:
         values = found.argmax(1)
+    notes = tuple(dict.fromkeys(rows.notes + targets.notes)) if not table.profiles else table.notes
     examples = Examples(torch.from_numpy(rows.inputs[sound]), values)
-    return FileExamples(examples, dict(Counter(problems.values()).most_common()), table.notes)
+    return FileExamples(examples, dict(Counter(problems.values()).most_common()), notes)
 
 
 def _target_as_input(terms: TableTerms) -> TableTerms:

@@ -23,12 +23,14 @@ EXCEL_ROWS, EXCEL_COLUMNS, EXCEL_TEXT = 1_048_575, 16_384, 32_767
 """The most rows below the header, columns, and characters of a cell in an Excel sheet."""
 
 
-def verify_output(path: Path) -> None:
+def verify_output(path: Path, source: Path | None = None) -> None:
     """Check that there is a folder for a file, before anything is computed for it.
 
     Raises:
-        InvalidConfig: there is none.
+        InvalidConfig: there is none, or the file is the `source` of the results.
     """
+    if source is not None and path.exists() and source.exists() and path.samefile(source):
+        raise InvalidConfig(f"{path}: is the table to score, which would be lost; name another file with --output")
     if not path.parent.is_dir():
         raise InvalidConfig(f"{path}: there is no folder {path.parent}; make it, or correct the path")
 

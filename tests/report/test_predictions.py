@@ -175,3 +175,8 @@ def test_a_table_too_large_for_a_sheet_is_refused(tmp_path, monkeypatch):
     with pytest.raises(InvalidConfig, match=r"has room for 3 rows .* has 4 and 2; write \.csv or \.parquet"):
         write_table(tmp_path / "a.xlsx", TABLE)
     assert not (tmp_path / "a.xlsx").exists()
+
+
+def test_scores_do_not_replace_their_table(tmp_path):
+    with pytest.raises(InvalidConfig, match="is the table to score"):
+        table_files.verify_output(write_rows(tmp_path), tmp_path / "new.csv")

@@ -146,3 +146,12 @@ def test_shuffling_shows_which_columns_a_model_needs(trained, tmp_path, monkeypa
     assert found.columns[0].drop > 0.3
     assert [each.drop for each in found.columns[1:]] == [0, 0, 0]
     assert watched[-1] == (4, 4)
+
+
+def test_importance_counts_the_rows_that_it_leaves_out_and_needs_both_classes(trained, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl.report.importance.open_model", lambda path, member: trained)
+    file = write_rows(tmp_path)
+    assert sum(importance_of(tmp_path, None, file, lambda *_: None).left_out.values()) == 3
+    file.write_text(file.read_text().replace("yes", "no"))
+    with pytest.raises(InvalidConfig, match="have no auc, because all have the same target"):
+        importance_of(tmp_path, None, file, lambda *_: None)
