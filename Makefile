@@ -49,6 +49,7 @@ check: venv
 #     the same on a network worse than any TCP                  10                    100
 #   random faults, masked sums in groups of 4; of 8             20; 10                400; 100
 #     in groups of 8, changes in words of 16 bits               10                    120
+#     with averaging.protection; on a network worse than TCP    20; 10                100; 50
 #     on a torus; an exponential graph; a ring                  10; 10; 10            25; 20; 15
 #   members lost at the stages of a masked round, of 4 members  each, and each pair   1000 cases
 #     of 8 members                                              each                  200 cases, with each pair

@@ -49,6 +49,9 @@ def replay(
     save: Annotated[
         Path | None, typer.Option(help="Write the trace to this file, and print only how the run ended.")
     ] = None,
+    protection: Annotated[
+        int, typer.Option(min=1, max=3, help="With --seed: averaging.protection; 1 for a charter without it.")
+    ] = 1,
 ) -> None:
     """Explain a trace of the simulated network line by line: when, which peer, its input and its reaction.
 
@@ -66,7 +69,7 @@ def replay(
         lines, reason = run_matrix(plan_of(seed or 0, matrix, kill, lie, role))
     else:
         network = {"peers": peers, "topology": topology, "group": group, "masked": masks}
-        lines, reason = run_mix(seed or 0, mix, **network, bits=bits, weighted=weighted)
+        lines, reason = run_mix(seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection)
     if save is not None:
         save.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         say(f"{save}: {len(lines)} lines")

@@ -109,6 +109,9 @@ LIES: dict[str, Way] = {
     "salts": Way("tries random values until the groups suit it, and asks all to sign again"),  # See `lies.salts`.
     # Who takes part, and the keys for the masks
     "keys": Way("adverts zeros in place of public keys", enrolling.advertise_no_keys),
+    "adverts": Way("signs another advert for each member", enrolling.advertise_differently),
+    "twice": Way("sends some members a second advert", enrolling.advertise_twice),
+    "flood": Way("sends some members deals of invented sessions", enrolling.flood),
     "few": Way("proposes a session of as few as may sum, before all have adverted", session=enrolling.OfFew),
     "shares": Way(
         "deals shares that lie on no polynomial, and reveals nothing itself",
@@ -143,6 +146,7 @@ LIES: dict[str, Way] = {
     "abandon": Way("does not send its result, and keeps its own part from the deputy", summing.abandon),
     "withhold": Way("does not send its result", summing.withhold),
     "falsify": Way("signs a wrong masked sum", summing.falsify),
+    "ghost": Way("signs a wrong masked sum, and sends it to nobody", summing.sign_only),
     "misname": Way("signs a wrong masked sum as that of other uploads", summing.falsify_and_misname),
     "hush": Way("signs a wrong masked sum, and does not take part in its check", summing.falsify_and_hush),
     "hoard": Way("signs a wrong masked sum, and keeps its own part from the deputy", summing.falsify_and_hoard),

@@ -92,7 +92,7 @@ class Failure:
         usual = Case(0)
         options = [
             f" --{name} {value}"
-            for name in ("group", "peers", "topology", "bits")
+            for name in ("group", "peers", "topology", "bits", "protection")
             if (value := getattr(self.case, name)) != getattr(usual, name)
         ]
         flags = " --masks" * self.case.masked + " --weighted" * self.case.weighted

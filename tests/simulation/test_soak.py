@@ -78,6 +78,10 @@ DRAWN = {
     "masked groups of 4": Drawn(20_000, 20, 400, network={"masked": True}),
     "masked groups of 8": Drawn(20_000, 10, 100, network={"masked": True, "group": 8}),
     "masked changes in 16 bits": Drawn(0, 10, 120, network={"masked": True, "group": 8, "bits": 16}),
+    "protected groups of 4": Drawn(0, 20, 100, network={"masked": True, "protection": 3}),
+    "protected, worse than any TCP": Drawn(
+        40, 10, 50, "hostile", {"masked": True, "protection": 3, "peers": 5, "group": 5}
+    ),
     "masked torus": Drawn(40_000, 10, 25, network={"masked": True, "topology": "torus", "peers": 12}),
     "masked exponential graph": Drawn(
         40_000, 10, 20, "hostile", {"masked": True, "topology": "exponential", "peers": 13}

@@ -797,7 +797,10 @@ class GroupMachine:
         if self._excluded.knows(proof.statements) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
         terms, masks = self._plan.all_terms(proof.round), self._masks_of(proof.round)
-        return self._convict(convict(terms, self._keyring, masks, proof.statements))
+        conviction = convict(terms, self._keyring, masks, proof.statements)
+        if conviction.round != proof.round:  # Others would check it under other terms, and blame who passed it on.
+            raise Malformed("sent a proof of another round than it says")
+        return self._convict(conviction)
 
     def _convict(self, conviction: Conviction) -> list[Effect]:
         """Take part in nothing with a member that has lied, and show the proof to all others."""

@@ -1,21 +1,23 @@
 """Adopt: sign what this peer adopted, and let the signatures of enough others settle what it could not.
 
 A dishonest member can tell one member other products than the rest. That member then refutes a result which all others
-adopt. So each member signs what it adopted (`Adopted`). If more members than may collude have checked the same result,
-one of them is honest, and the result counts for everybody. The same signatures prove the average to members that catch
-up. Charters of the first release do without this stage.
+adopt. So each member signs what it adopted (`Adopted`). If more members than may collude have checked or computed the
+same result, one of them is honest, and the result counts for everybody. The same signatures prove the average to
+members that catch up. Charters of the first release do without this stage.
 """
 
 from collections import Counter
+from collections.abc import Iterator
 
 from p2pfl.core.machine import Effect
-from p2pfl.core.statements import DIGEST_BYTES, Adopted
-from p2pfl.gossip.round.audit import CHALLENGES, Verdict
+from p2pfl.core.statements import DIGEST_BYTES, Adopted, Result
+from p2pfl.gossip.round.audit import CHALLENGES, RECOUNTS, Verdict
 from p2pfl.gossip.round.check import Check
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.release import adopters, results_digest
+from p2pfl.gossip.round.statement_store import said_as
 
 
 class Adopt:
@@ -31,26 +33,38 @@ class Adopt:
         self.enrolled = holdings.enrolled
         self.is_signed = False
         self._check = check
-        self._seen: tuple[int, list[int]] = (0, [])
 
     # What others adopted
 
     def settle(self) -> None:
         """Adopt results that enough others have checked, where this peer has none or has refuted it."""
-        signed = self.context.statements.of(Adopted, self.enrolled.id)
         lacking = [chunk for chunk in self.holdings.chunks if self._lacks(chunk)]
-        is_usable = self.context.is_checked and not self.context.lacks_base(self.enrolled)
-        if not lacking or not is_usable or self._seen == (len(signed), lacking):
+        if not lacking or not self.context.is_checked or self.context.lacks_base(self.enrolled):
             return
-        self._seen = len(signed), lacking
-        found = Counter(each for who, said in signed.items() for each in self._checked_by(who, said))
-        for (chunk, digest), count in found.items():
-            if count > self.context.terms.colluders and chunk in lacking:
+        signed = self.context.statements.of(Adopted, self.enrolled.id)
+        backed = {(who, each) for who, said in signed.items() for each in self._checked_by(who, said)}
+        # Only who adopts a sum vouches for the length of the updates in it.
+        if self.context.is_recounted and not self.context.terms.max_update:
+            backed |= {each for chunk in lacking for each in self._computed(chunk)}
+        for (chunk, digest), count in sorted(Counter(each for _, each in backed).items()):
+            if count > self.context.terms.colluders and chunk in lacking and self._lacks(chunk):
                 self._check.settle(chunk, digest)
+
+    def _computed(self, chunk: int) -> Iterator[tuple[int, tuple[int, bytes]]]:
+        """Yield who has added up the uploads of a chunk, each with the chunk and the digest of its sum."""
+        for each in self._check.results_of(chunk):
+            yield each.signer, (chunk, said_as(Result, each).digest)
+        # What others found of a result in doubt is the business of `recount`.
+        doubted = self.holdings.result_digests()[chunk], self._check.doubts.get(chunk, (None, None))[1]
+        for run, kind in enumerate(RECOUNTS):
+            for who, said in self.context.statements.of(kind, self.enrolled.id).items():
+                right = (each for each in said.digests[chunk : chunk + 1] if any(each) and (each, run) != doubted)
+                yield from ((who, (chunk, each)) for each in right)
 
     def _lacks(self, chunk: int) -> bool:
         holdings = self.holdings
-        is_open = self.is_signed or chunk in holdings.refuted or chunk in self._check.doubts
+        is_overdue = not holdings.has_result(chunk) and chunk in holdings.spare
+        is_open = self.is_signed or is_overdue or chunk in holdings.refuted or chunk in self._check.doubts
         verdict = holdings.verdicts.get(chunk, Verdict.LOST if is_open else None)
         return verdict is Verdict.LOST and chunk not in holdings.results and chunk not in holdings.decoding
 

@@ -74,7 +74,7 @@ class Check:
         self.doubts: dict[int, tuple[int, int]] = {}
         """By chunk whose result products did not settle, its signer and the run; `recount` decides on these."""
         self.contradicted: set[int] = set()
-        """The chunks among them whose result products or another result contradict: somebody has lied."""
+        """The chunks among them whose result products or witnesses contradict: somebody has lied."""
         self.withheld: set[int] = set()
         """The chunks among them whose check lacks only the signer's own part."""
         self._of_results: dict[tuple[int, int], bytes] = {}
@@ -90,7 +90,10 @@ class Check:
         if not self.context.is_checked or not is_of_session:
             return False
         held = self.context.statements.of(Result, content.session).get(content.chunk)
-        return signer in self.enrolled.holders(content.chunk) and self._is_rival(content, held)
+        signed = self.context.statements.signed(Result, content.session).get(content.chunk)
+        is_spare = self.context.is_recounted and signed is not None and signed.signer != signer
+        is_other = held is not None and held.digest != content.digest if is_spare else self._is_rival(content, held)
+        return signer in self.enrolled.holders(content.chunk) and is_other
 
     def _is_rival(self, content: Result, held: Result | None) -> bool:
         decided = self.holdings.verdicts, self.holdings.refuted, self.doubts
@@ -99,7 +102,12 @@ class Check:
 
     def add_rival(self, statement: Statement) -> None:
         """Keep a result that contradicts the one that is held; the next `advance` deals with it."""
-        self._rivals[said_as(Result, statement).chunk] = statement
+        chunk = said_as(Result, statement).chunk
+        held = self.context.statements.signed(Result, self.enrolled.id)[chunk]
+        if self.context.is_recounted and held.signer != statement.signer:
+            self.holdings.spare[chunk] = statement  # A signature alone casts no doubt: the check shows who lies.
+        else:
+            self._rivals[chunk] = statement
 
     def convicts(self, content: Result, signer: int) -> bool:
         """Return whether a result shows that the signer of a refuted result signed two."""
@@ -111,6 +119,11 @@ class Check:
         """Note that the signer of a refuted result signed two."""
         refuted = self.holdings.refuted[chunk]
         self.holdings.refuted[chunk] = Refuted(refuted.signer, refuted.digest, refuted.signer)
+
+    def results_of(self, chunk: int) -> list[Statement]:
+        """Return all signed results of a chunk that this peer knows, whether they count or not."""
+        held = self.context.statements.signed(Result, self.enrolled.id).get(chunk), self.holdings.spare.get(chunk)
+        return [*(each for each in held if each is not None), *self._evidence.get(chunk, ())]
 
     def has_refuted(self, statement: Statement) -> bool:
         """Return whether this very result was refuted or contradicted."""
@@ -125,11 +138,6 @@ class Check:
                 continue
             if held.signer != rival.signer == self.enrolled.holders(chunk)[0]:
                 self._note(chunk, Refuted(rival.signer, said.digest, held.signer), rival)
-                continue
-            if context.is_recounted and held.signer != rival.signer:  # One of them lies, and the uploads show who.
-                self._evidence.setdefault(chunk, []).append(rival)
-                self.doubts[chunk] = held.signer, self._run
-                self.contradicted.add(chunk)
                 continue
             effects += self._refute(chunk, rival.signer)
             self._evidence[chunk].append(rival)
@@ -334,7 +342,7 @@ class Check:
                 self.doubts[chunk] = signer, self._run
             elif judged is not None and judged[1]:
                 self.close(chunk, judged[0])
-            elif judged is not None and context.is_recounted and self._run == 0:
+            elif judged is not None and context.is_recounted:
                 self.doubts[chunk] = signer, self._run
                 self.contradicted.add(chunk)
             elif judged is not None:
@@ -435,7 +443,8 @@ class Check:
         holdings.arrived.pop(chunk, None)
         holdings.unchecked.pop(chunk, None)
         holdings.summing.discard(chunk)
-        if (self._run > 0 and not is_first) or signer != aggregator or aggregator == deputy:
+        has_other = signer == aggregator or (context.is_recounted and aggregator in context.linked)
+        if (self._run > 0 and not is_first) or not has_other or aggregator == deputy:
             self.close(chunk, Verdict.LOST)
             return []
         context.deadlines.restart(Wait.DEPUTY)
@@ -453,7 +462,7 @@ class Check:
             context.statements.forget(Result, session, chunk)
             holdings.unchecked.pop(chunk, None)
             holdings.arrived.pop(chunk, None)
-            known = (each for each in self._evidence.get(chunk, ()) if said_as(Result, each).digest == digest)
+            known = (each for each in self.results_of(chunk) if said_as(Result, each).digest == digest)
             for each in known:
                 context.statements.add(each)
         self.close(chunk, Verdict.SETTLED)

@@ -77,7 +77,8 @@ class CommonBase:
     @property
     def holders(self) -> tuple[int, ...]:
         """The members that have it."""
-        return tuple(sorted(who for who, base in self._bases().items() if base == self.digest))
+        named = {who for who, base in self._bases().items() if base == self.digest}
+        return tuple(sorted(named.union(each.signer for each in self._signed(self.digest or b""))))
 
     @property
     def is_released(self) -> bool:

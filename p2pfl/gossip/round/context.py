@@ -66,6 +66,7 @@ class Context:
         traffic: payloads under way.
         deadlines: all waits, with the current time and the measured patience.
         suspects: members that broke the protocol; no session that this peer proposes or joins has them.
+        grounds: the statements that made them suspects, until they are passed on.
         convictions: those of them that are proven to have lied, in this round or before.
         resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
         paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
@@ -91,6 +92,7 @@ class Context:
         self.traffic = Traffic(now)
         self.deadlines = Deadlines(now, patience, self.traffic)
         self.suspects: set[int] = set()
+        self.grounds: list[Statement] = []
         self.convictions: dict[int, Conviction] = {}
         self.resting: frozenset[int] = frozenset()
         self.paused: tuple[int, ...] = ()

@@ -210,13 +210,12 @@ def _false_sum(sessions: Sequence[Terms], proof: tuple[Statement, ...]) -> Convi
 
 def _always_there(proof: tuple[Statement, ...]) -> Conviction:
     """Convict the only member that was in all sessions in which somebody lied."""
-    signers: dict[tuple[bytes, tuple[int, ...]], set[int]] = {}
+    signers: dict[Mismatch, set[int]] = {}
     for statement in proof:
-        content = said_as(Mismatch, statement)
-        signers.setdefault((content.session, content.members), set()).add(statement.signer)
+        signers.setdefault(said_as(Mismatch, statement), set()).add(statement.signer)
     if any(len(given) < SIGNERS for given in signers.values()):
         raise Malformed("sent a session in which too few members have found a lie")
-    possible = suspects(frozenset(members) for _, members in signers)
+    possible = suspects(frozenset(each.members) for each in signers)
     if len(possible) != 1:
         raise Malformed("sent sessions in which several members can have lied, or different ones")
     return Conviction(min(possible), Lie.MISMATCH, max(statement.content.round for statement in proof), proof)

@@ -56,6 +56,8 @@ class Enroll:
         self._silent: set[int] = set()
         """Who did not get ready in an earlier attempt. Such members are left out of the last one."""
         self._are_deals_shown = False
+        self._shown: set[tuple[int, int]] = set()
+        """Attempt and signer of the adverts that this peer has passed on."""
         self._joined_at: float | None = None
         self._is_hashing = False
         context.deadlines.set(Wait.LATE, context.terms.patience)
@@ -97,8 +99,28 @@ class Enroll:
             try:
                 verify_keys(masks.suite, content.keys, self.context.terms.roster[signer])
             except WrongKeys:
+                if signer not in self.context.suspects:
+                    self.context.grounds.append(statement)
                 self.context.suspects.add(signer)
                 raise
+
+    def show_suspects(self) -> list[Effect]:
+        """Pass on why members are suspects, and adverts that an enrollment names differently.
+
+        A member that signs other adverts for some than for the rest would keep them from agreeing on any enrollment.
+        This way all see two of them, and go on without it. That convicts nobody: who restarts also signs again.
+        """
+        context = self.context
+        grounds, context.grounds = context.grounds, []
+        if self.began is not None or context.terms.protection == 1:
+            return []
+        adverts, doubted = context.statements.signed(Advert, self.attempt), set[int]()
+        for enrollment in context.statements.of(Enrollment, self.attempt).values() if self.enrolled is None else ():
+            named = zip(enrollment.members, enrollment.adverts, strict=False)
+            doubted |= {who for who, each in named if who in adverts and adverts[who].digest() != each}
+        new = [adverts[who] for who in sorted(doubted) if (self.attempt, who) not in self._shown]
+        self._shown |= {(self.attempt, each.signer) for each in new}
+        return context.pass_on([*grounds, *new], context.terms.group)
 
     @property
     def _has_adverted(self) -> bool:

@@ -1,13 +1,14 @@
 """The chunks and results that a peer holds in one session, and which of them it still needs."""
 
 import hashlib
+from collections import Counter
 
 import numpy as np
 
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.errors import Malformed, TooLarge
 from p2pfl.core.machine import Block, Compute, Effect, Payload
-from p2pfl.core.statements import DIGEST_BYTES, Commitments, Headers, Result
+from p2pfl.core.statements import DIGEST_BYTES, Commitments, Headers, Result, Statement
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.crypto.sum_header import HEADER_BYTES
 from p2pfl.gossip.round.audit import Refuted, Verdict
@@ -15,6 +16,11 @@ from p2pfl.gossip.round.chunks import digest, sane_digest
 from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.rules import Certificate, Enrolled
+from p2pfl.gossip.round.statement_store import said_as
+
+MAX_COPIES = 4
+"""How often a member may deliver the result of one chunk. Deadlines wait for payloads, so endless wrong ones would
+put them off. An honest member's payload can come before its signature, for each of two results."""
 
 
 class Holdings:
@@ -38,6 +44,7 @@ class Holdings:
         verdicts: by chunk, how the check of its result ended. Only what others adopted can still change `LOST`.
         recounting: the chunks whose result this peer compares with the uploads, so that it needs all of these.
         settled: by chunk, the digest of the result that counts because enough others have adopted it.
+        spare: by chunk, another result than the one that is held, signed by the chunk's other holder.
         differing: members that signed a result of other uploads than this peer knows, and are not answered yet.
         are_held_back: whether results stay in `unchecked` after their check, because the lengths of the updates in them
             are not known yet; see `p2pfl.gossip.round.lengths`.
@@ -62,10 +69,12 @@ class Holdings:
         self.verdicts: dict[int, Verdict] = {}
         self.recounting: set[int] = set()
         self.settled: dict[int, bytes] = {}
+        self.spare: dict[int, Statement] = {}
         self.differing: set[int] = set()
         self.are_held_back = False
         self.is_closed = False
         self.is_deputy = False
+        self._copies = Counter[tuple[int, int]]()
         self._hashing: set[tuple[Part, int, int]] = set()
         self._wanted: dict[tuple[bool, frozenset[int]], list[tuple[int, int]]] = {}
 
@@ -197,6 +206,8 @@ class Holdings:
         if chunk.part is Part.RESULT:
             if self.is_result_coming(number) or self.has_result(number):
                 return "it has already arrived"
+            if self._copies[number, sender] >= MAX_COPIES:
+                return "it has already arrived"
             # The signature comes another way, and may come later.
             is_signed = number in self.context.statements.signed(Result, enrolled.id)
             return None if is_signed or sender in enrolled.holders(number) else "its result is not signed yet"
@@ -217,6 +228,7 @@ class Holdings:
         context, number, data = self.context, chunk.chunk, self.enrolled.format.read(payload)
         if chunk.part is Part.RESULT:
             self._hashing.add((Part.RESULT, number, 0))
+            self._copies[number, sender] += 1
             return [Compute(context.key(Step.RESULT, number), lambda: (data, digest(data)), data.nbytes)]
         self._hashing.add((Part.UPLOAD, number, sender))
         is_masked, min_weight = context.masks is not None, context.terms.min_weight
@@ -235,9 +247,20 @@ class Holdings:
             self.uploads.setdefault((chunk, uploader), (payload, commitment))
 
     def take_result(self, chunk: int, payload: Payload, commitment: bytes) -> None:
-        """Keep a result that was hashed."""
+        """Keep a result that was hashed. Of two signed results, the one is checked whose bytes arrive first."""
         self._hashing.discard((Part.RESULT, chunk, 0))
+        if (spare := self.spare.get(chunk)) is not None and not self.has_result(chunk) and chunk not in self.verdicts:
+            said = said_as(Result, spare)
+            if said.digest == commitment and self.takes_result_of(said, spare.signer):
+                self.set_aside(chunk)
+                self.context.statements.add(spare)
         self.arrived[chunk] = (payload, commitment)
+
+    def set_aside(self, chunk: int) -> None:
+        """Make room for the other holder's result, because the bytes of the one that is held have not come."""
+        if held := self.context.statements.signed(Result, self.enrolled.id).get(chunk):
+            self.spare[chunk] = held
+        self.context.statements.forget(Result, self.enrolled.id, chunk)
 
     def let_go(self) -> None:
         """Let results be decoded that have passed their check."""

@@ -9,6 +9,7 @@ The member still adopts the averages. Peers need not agree on this: survivors fo
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from p2pfl.core.statements import Result
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.survivors import acknowledged
@@ -34,8 +35,11 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     if len(set(enrolled.members) - context.linked) > 1:
         return set()
     lists, found = acknowledged(context.statements, enrolled.id), set[int]()
-    for aggregator, deputy in map(enrolled.holders, lost):
-        found |= survivors - lists.get(aggregator, survivors)
+    summed = context.statements.of(Result, enrolled.id).keys() | holdings.refuted.keys()
+    for chunk in lost:
+        aggregator, deputy = enrolled.holders(chunk)
+        if chunk not in summed:  # Who signs a sum claims to have all uploads, whatever it has acknowledged.
+            found |= survivors - lists.get(aggregator, survivors)
         found |= (survivors & {aggregator}) - lists.get(deputy, survivors)
     return found - {terms.me}
 

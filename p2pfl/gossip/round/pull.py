@@ -38,7 +38,7 @@ class Pull:
         if not deadlines.is_due(Wait.REPEAT):
             return []
         deadlines.restart(Wait.REPEAT, deadlines.patience.seconds)
-        held = tuple(self._held(kind, attempt, session) for kind in terms.kinds)
+        held = tuple(self._held(kind, attempt, session, holdings) for kind in terms.kinds)
         have = Have(terms.charter, terms.round, attempt, session, held)
         effects: list[Effect] = [Send(terms.roster[who], have) for who in terms.group if who != terms.me]
         if holdings is None:
@@ -48,9 +48,12 @@ class Pull:
             effects.append(Send(context.terms.roster[who], Want(terms.charter, terms.round, session, part, chunk)))
         return effects
 
-    def _held(self, kind: type[Content], attempt: int, session: bytes) -> int:
+    def _held(self, kind: type[Content], attempt: int, session: bytes, holdings: Holdings | None) -> int:
         """Return whose statements of a kind are here, as bits: by place in the group, or by chunk for results."""
         held = self.context.statements.signed(kind, attempt if kind in (Advert, Enrollment) else session)
+        if kind is Result and holdings is not None and self.context.is_recounted:
+            # The bytes of a signed result may never come, while the others have a result of the chunk's other holder.
+            return sum(1 << chunk for chunk in held if holdings.has_result(chunk))
         return sum(1 << self._bit(kind, who) for who in held)
 
     def _bit(self, kind: type[Content], who: int) -> int:

@@ -88,13 +88,20 @@ class Recount:
         """Return who compares a result: the next survivors after its signer that are there.
 
         They are twice as many as may collude, so that liars among them cannot keep a right result from counting. If
-        somebody is silent, which is usually a death, one less is enough.
+        somebody has signed no products, which is usually a death, one less is enough.
         """
         signer, silent = self._signed(chunk).signer, self._silent(chunk, run)
         members, place = self.enrolled.members, self.enrolled.members.index(signer)
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
-        return tuple(following[: 2 * self._needed - bool(silent)])
+        is_one_lost = not silent <= self.context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        return tuple(following[: 2 * self._needed - is_one_lost])
+
+    def _are_two_dead(self, chunk: int, run: int) -> bool:
+        """Return whether two survivors are gone before their products. One that is in a later round is not dead."""
+        context = self.context
+        silent = self._silent(chunk, run) - context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        return sum(not context.is_here(who) and context.heard_at(who) > -np.inf for who in silent) > 1
 
     def _signed(self, chunk: int) -> Statement:
         return self.context.statements.signed(Result, self.enrolled.id)[chunk]
@@ -207,8 +214,8 @@ class Recount:
             self._check.close(chunk, Verdict.AGREED if is_first else Verdict.COMPARED)
         elif chunk not in self._check.contradicted and self._check.passes_late(chunk):
             self._check.close(chunk, Verdict.PASSED)
-        elif len(agree | unsure) >= self._needed and not is_suspect and not witnesses:
+        elif len(agree | unsure) >= self._needed and not (is_suspect or witnesses) and self._are_two_dead(chunk, run):
             self._check.close(chunk, Verdict.INCOMPLETE)
-        elif is_over or is_answered:
+        elif is_over:
             return self._check.give_up(chunk)
         return []

@@ -117,7 +117,10 @@ class Reduce:
         context, session = self.context, self.enrolled.id
         signed = context.statements.of(Result, session).get(chunk)
         if signed is not None and signed.digest != commitment:
-            return []  # the other holder signed another result; the check finds out who is right
+            if not context.is_recounted or self.holdings.has_result(chunk) or chunk in self.holdings.verdicts:
+                return []  # the other holder signed another result; the check finds out who is right
+            self.holdings.set_aside(chunk)
+            signed = None
         self.holdings.arrived[chunk] = (result, commitment)
         effects = list[Effect]()
         if signed is None:

@@ -121,6 +121,9 @@ class Session(Progress):
             if signer not in context.suspects:
                 context.verify(statement)
                 context.suspects.add(signer)
+                about = content.attempt if isinstance(content, Advert | Enrollment) else content.session
+                context.grounds += context.statements.signed(type(content), about)[signer], statement
+                self._seen = None
             return False
         if isinstance(content, Enrollment) and not set(content.members) <= set(self.terms.group):
             raise Malformed("sent an enrollment of members that are not in this round's group")
@@ -250,12 +253,12 @@ class Session(Progress):
         is_member = sender in self.terms.group
         if holdings is None or want.session != self.id or chunk not in holdings.chunks or not is_member:
             return []
-        is_doubted = self._check is not None and chunk in self._check.doubts
+        is_doubted = self._check is not None and chunk in self._check.doubts and chunk not in holdings.summing
         if want.part is Part.RESULT and holdings.has_result(chunk) and not is_doubted:
             result = holdings.results[chunk] if chunk in holdings.results else holdings.unchecked[chunk]
             may_answer = self._pull.may_answer_want(sender, want, holdings, now)
             return self._context.send_chunk(sender, self.id, Part.RESULT, chunk, result) if may_answer else []
-        is_compared = is_doubted or (self._context.is_recounted and chunk in holdings.refuted)
+        is_compared = self._context.is_recounted and holdings.certificate is not None
         holders = holdings.enrolled.members if is_compared else holdings.enrolled.holders(chunk)
         is_upload = want.part is Part.UPLOAD and sender in holders
         if not is_upload or not self._upload.can_send_again(holdings, chunk):
@@ -280,7 +283,7 @@ class Session(Progress):
         if self.outcome is not None or (seen == self._seen and (due is None or now < due)):
             return []
         before = (enroll.attempt, self._followed)
-        effects = enroll.advertise()
+        effects = enroll.advertise() + enroll.show_suspects()
         if self._common is not None and (self._adopt is None or not self._adopt.is_signed):
             effects += self._common.advance(expected)
         if self._shared is None:

@@ -1,16 +1,18 @@
 """Lies about who takes part, and about the keys and shares for the masks."""
 
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.core.machine import Effect, Send
+from p2pfl.core.machine import Effect, Send, SendBulk
 from p2pfl.core.statements import Advert, Content, Deal, Enrollment, ReturnedShares, Reveal
-from p2pfl.core.wire import Proof
+from p2pfl.core.wire import Proof, StatementMessage
 from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.rules import Enrolled
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.session_secrets import Secrets
-from p2pfl.simulation.lies.liar import Liar, each_own
+from p2pfl.gossip.round.statement_store import MAX_SESSIONS
+from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
 
 
 def advertise_no_keys(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -20,6 +22,37 @@ def advertise_no_keys(liar: Liar, effects: list[Effect]) -> list[Effect]:
         return replace(content, keys=bytes(len(content.keys))) if isinstance(content, Advert) else content
 
     return each_own(liar, effects, change)
+
+
+def advertise_differently(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Sign another advert for each member."""
+    return _in_place_of_advert(liar, effects, lambda advert: [replace(advert, seconds=liar.draw.random())])
+
+
+def advertise_twice(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Send some members a second advert, so that only these refuse sessions with the peer."""
+    return _in_place_of_advert(liar, effects, lambda advert: [advert, replace(advert, seconds=advert.seconds + 1)])
+
+
+def flood(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Send some members deals of invented sessions, so that they have no room for the real one."""
+
+    def invented(advert: Advert) -> list[Content]:
+        return [*(Deal(advert.round, bytes([number]) * 32, (), (), (), ()) for number in range(MAX_SESSIONS)), advert]
+
+    return _in_place_of_advert(liar, effects, invented)
+
+
+def _in_place_of_advert(liar: Liar, effects: list[Effect], say: Callable[[Advert], Iterable[Content]]) -> list[Effect]:
+    def change(effect: Send | SendBulk) -> list[Effect]:
+        message = effect.message
+        if isinstance(effect, Send) and isinstance(message, StatementMessage) and liar.is_against(effect.peer):
+            content = message.statement.content
+            if isinstance(content, Advert) and message.statement.signer == liar.place:
+                return [Send(effect.peer, resigned(liar, message, each)) for each in say(content)]
+        return [effect]
+
+    return each_message(effects, change)
 
 
 def reveal_nothing(liar: Liar, effects: list[Effect]) -> list[Effect]:

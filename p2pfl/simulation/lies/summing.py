@@ -98,17 +98,17 @@ def _chunk(liar: Liar, offset: int = 0) -> int | None:
     return (liar.members.index(liar.place) + offset) % len(liar.members) if liar.place in liar.members else None
 
 
-def _without_upload(effects: list[Effect], chunk: int | None) -> list[Effect]:
+def _without(effects: list[Effect], chunk: int | None, part: Part = Part.UPLOAD) -> list[Effect]:
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
-        return [] if isinstance(message, Chunk) and message.part is Part.UPLOAD and message.chunk == chunk else [effect]
+        return [] if isinstance(message, Chunk) and message.part is part and message.chunk == chunk else [effect]
 
     return each_message(effects, change)
 
 
 def starve(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Upload all chunks but that of the next member, so that nobody can sum it."""
-    return _without_upload(effects, _chunk(liar, 1))
+    return _without(effects, _chunk(liar, 1))
 
 
 def commit_twice(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -146,7 +146,7 @@ def withhold(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 def abandon(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Send no result, and keep the own part of that chunk from its deputy, so that nobody can sum it."""
-    return _without_upload(withhold(liar, effects), _chunk(liar))
+    return _without(withhold(liar, effects), _chunk(liar))
 
 
 def _off(payload: Payload) -> Payload:
@@ -159,6 +159,11 @@ def _off(payload: Payload) -> Payload:
 def falsify(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum."""
     return _change_computed(liar, effects, ("reduce",), _off)
+
+
+def sign_only(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Sign a wrong masked sum, and send it to nobody, so that nobody can refute it."""
+    return _without(falsify(liar, effects), _chunk(liar), Part.RESULT)
 
 
 def falsify_and_misname(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -204,7 +209,7 @@ def falsify_and_hush(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 def falsify_and_hoard(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum, and keep the own part of that chunk from its deputy, who could show that it is wrong."""
-    return _without_upload(_change_computed(liar, effects, ("reduce",), _off, chunk=_chunk(liar)), _chunk(liar))
+    return _without(_change_computed(liar, effects, ("reduce",), _off, chunk=_chunk(liar)), _chunk(liar))
 
 
 def contradict(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -294,7 +299,7 @@ def obstruct(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Tell false products, then send no upload again, and confirm no sum."""
     is_certified = liar.session is not None and liar.session.survivors is not None
     for chunk in range(len(liar.members) if is_certified else 0):
-        effects = _without_upload(effects, chunk)
+        effects = _without(effects, chunk)
     return each_own(liar, tell_other_products(liar, effects), _confirm_nothing)
 
 

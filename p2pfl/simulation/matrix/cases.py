@@ -52,7 +52,7 @@ MAX_LATE = 0.4
 """The longest delay of a slow member's messages, in seconds. With more, answers come after the stage's deadline."""
 RESTART = 1.0
 """Seconds from a `Kill` to the restart."""
-TO_HALF = frozenset({"equivocate", "fork", "two sets", "split"})
+TO_HALF = frozenset({"equivocate", "fork", "two sets", "split", "twice", "flood"})
 """Lies that are told to half of the members."""
 TO_ONE = frozenset({"products"})
 """Lies that are told to one member."""

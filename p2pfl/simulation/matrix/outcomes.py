@@ -19,6 +19,8 @@ LIARS_OUTCOMES = {
     "stale": {"full"},
     "forge": {"full"},
     "keys": {"full"},
+    "adverts": {"full"},
+    "twice": {"full"},
     "few": {"full", "late"},
     "shares": {"full"},
     "share": {"full"},
@@ -38,6 +40,7 @@ LIARS_OUTCOMES = {
     "abandon": {"partial"},
     "withhold": {"full"},
     "falsify": {"full"},
+    "ghost": {"full"},
     "misname": {"full"},
     "hush": {"full", "partial"},
     "hoard": {"partial"},
@@ -58,7 +61,7 @@ LIARS_OUTCOMES = {
 
 NEED_PROTECTION = frozenset(
     {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
-    | {"starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
+    | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
 )
 """Lies that cost more under charters without `averaging.protection`."""
 

@@ -196,6 +196,15 @@ def test_two_signatures_accuse_nobody_under_other_charters(max_update: float, co
         convict(measured(max_update, colluders), SimulatedKeyring(SECRET, 0, 5), None, proof)
 
 
+def test_a_witness_cannot_move_a_proof_to_another_round() -> None:
+    """Others would check it under that round's terms, and blame the honest member that passed it on."""
+    [honest] = mismatches(0, (1,), (0,)).values()
+    content = replace(honest.content, round=Round(999))
+    later = Statement(1, encode_body(content), SimulatedKeyring(SECRET, 1, 5).sign(encode_body(content)), content)
+    with pytest.raises(RemoteError, match="too few"):
+        convict(measured(), SimulatedKeyring(SECRET, 0, 5), None, (honest, later))
+
+
 def test_members_rest_in_turns_until_one_is_left() -> None:
     known = Elimination()
     assert known.resting(Round(0)) == frozenset()

@@ -27,8 +27,8 @@ def test_after_two_lost_chunks_the_sums_are_whole_again(lie: str) -> None:
         assert not any(isinstance(event, MemberConvicted) for event in events)
 
 
-@pytest.mark.parametrize("lie", ["deny", "obstruct", "frame", "misname", "rival"])
-def test_a_member_that_hinders_the_check_costs_no_chunk(lie: str) -> None:
+@pytest.mark.parametrize("lie", ["deny", "obstruct", "frame", "misname", "rival", "ghost", "adverts"])
+def test_a_member_that_hinders_the_others_costs_no_chunk(lie: str) -> None:
     network = run(lie, 4, 5)
     assert all(outcomes(network, place) == ["full"] * 6 for place in (0, 2, 3))
 

@@ -1,15 +1,17 @@
 """Results that products did not settle are compared with the uploads: a death lets no false sum through."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.statements import Challenge, Products, Vote
+from p2pfl.core.statements import Adopted, Challenge, Content, Products, Recount, SecondProducts, Vote
 from p2pfl.gossip.round.session import Outcome
-from tests.gossip.group.test_group_machine import chain, die_at, mean
+from tests.gossip.group.test_group_machine import chain, die_at, mean, says
 from tests.gossip.round.test_audit import added
 from tests.gossip.round.test_blame import Protected
-from tests.gossip.round.test_one_liar import is_upload
+from tests.gossip.round.test_one_liar import Federation, is_upload
 
 LIAR = 1
 
@@ -64,3 +66,33 @@ def test_false_products_cost_no_chunk() -> None:
         assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.FULL, "refuted, agreed")
         assert pump.holds(node, 0, 1, 2, 3)
         assert all(note.endswith("so a member signed wrong products") for note in pump.notes(place))
+
+
+def test_two_missing_uploads_of_living_members_excuse_no_unchecked_sum() -> None:
+    """Two members tell no product of the liar's chunk, and their uploads reach nobody who compares it."""
+
+    def without_product(said: Content) -> Content:
+        if type(said) is not Products:
+            return said
+        return replace(said, products=(said.products[0], b"", *said.products[2:]))
+
+    pump, unsure = Protected(8, rounds=1, lies={LIAR: added(4, 2**24)}), set()
+    pump.lies_told = dict.fromkeys((6, 7), without_product)
+    chain(pump, lambda s, r, m: s in (6, 7) and r != LIAR and is_upload(m) and m.chunk == LIAR)
+    chain(pump, lambda s, r, m: r in (6, 7) and says(m, Products) and m.statement.signer == r)
+    chain(pump, lambda s, r, m: bool(says(m, Recount) and unsure.add(m.statement.content.unchecked)))
+    pump.start()
+    pump.run_rounds(1, LIAR, 6, 7)
+    assert 1 << LIAR in unsure
+    assert {node.rounds[0].outcome for node in pump.honest(LIAR, 6, 7)} == {Outcome.PARTIAL}
+
+
+def test_false_products_cost_no_sum_that_replaces_a_refuted_one() -> None:
+    """Under this charter the signer of the false sum stays, and takes part in the second check."""
+    pump = type("Sums", (Federation,), {"protection": 2})(4, rounds=1, lies={LIAR: added(4, 77)})
+    pump.lies_told[LIAR] = lambda said: (
+        replace(said, witnessed=(bytes(80),) * 4) if isinstance(said, SecondProducts) else said
+    )
+    chain(pump, lambda s, r, m: s == LIAR and says(m, Adopted))
+    pump.finish_round()
+    assert all(pump.holds(node, 0, 1, 2, 3) for node in pump.honest(LIAR))
