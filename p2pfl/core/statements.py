@@ -499,7 +499,7 @@ def message_to_sign(charter: bytes, body: bytes) -> bytes:
 
 def encode_body(content: Content) -> bytes:
     """Return the body of a statement."""
-    values = [content.kind, *(getattr(content, field.name) for field in fields(content))]
+    values = [content.kind, *[getattr(content, name) for name in _NAMES[content.kind]]]
     body: bytes = msgpack.packb(values[:-1] if isinstance(content, Result) and not content.summands else values)
     return body
 
@@ -520,7 +520,7 @@ def decode_statement(signer: int, body: bytes, signature: bytes) -> Statement:
     if not isinstance(values, tuple) or not values or not isinstance(values[0], int) or values[0] not in _KINDS:
         raise Malformed("the statement has an unknown kind")
     kind: Any = _KINDS[values[0]]
-    names = [field.name for field in fields(kind)]
+    names = _NAMES[kind.kind]
     if kind is Result and len(values) == len(names):
         values = (*values, b"")
     if len(values) != 1 + len(names):
@@ -550,6 +550,7 @@ def _digest_or_empty(name: str, value: object) -> bytes:
     return b"" if value == b"" else fixed_bytes(name, value, DIGEST_BYTES)
 
 
+_NAMES = {number: [field.name for field in fields(kind)] for number, kind in _KINDS.items()}
 _CHECKS: dict[str, Callable[[str, object], object]] = {
     "round": lambda name, value: Round(integer(name, value, MAX_ROUND)),
     "attempt": lambda name, value: integer(name, value, MAX_ATTEMPTS - 1),

@@ -8,6 +8,7 @@ import math
 
 import numpy as np
 
+from p2pfl.core.arrays import extremes
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
@@ -67,7 +68,7 @@ class Bounds:
 def _beyond(vector: Vector, clip: float) -> int:
     """Return how many values a sum would clip, if they are too many for it; else 0."""
     most = np.float32(clip * _INSIDE)
-    if vector.max() <= most and vector.min() >= -most:
+    if np.abs(extremes(vector)).max() <= most:
         return 0
     beyond = int(np.count_nonzero(np.abs(vector) > most))
     return beyond if beyond > MAX_CLIPPED * len(vector) else 0

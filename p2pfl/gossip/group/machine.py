@@ -221,6 +221,10 @@ class GroupMachine:
         if self._state in (State.DONE, State.FAILED):
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
         effects = self._take(input, now)
+        # A peer that only follows a session has to find it first, or it would drop the results that come next.
+        is_member = self._session is not None and self._session.is_member
+        if not effects and is_member and isinstance(input, (Received, Computed)) and input.has_more:
+            return []
         if self._state not in (State.DONE, State.FAILED):
             effects += self._advance(now)
         return effects + self._set_wake(now)

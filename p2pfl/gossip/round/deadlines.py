@@ -4,7 +4,8 @@ A peer never waits without a deadline, and never gives up while something useful
 lasts is measured from how fast these very peers answer (`Patience`).
 """
 
-from enum import Enum
+import math
+from enum import StrEnum
 
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.traffic import Traffic
@@ -17,8 +18,8 @@ LONGEST_SUM = 4
 stage took one second and the patience was five."""
 
 
-class Wait(Enum):
-    """What a peer waits for; the value says why the wait ends."""
+class Wait(StrEnum):
+    """What a peer waits for; the value says why the wait ends. Strings, because a plain `Enum` is slow to hash."""
 
     REPEAT = "What got lost is asked for again at regular intervals."
     # Enroll
@@ -94,7 +95,7 @@ class Deadlines:
     @property
     def wakes_at(self) -> float | None:
         """The next deadline; None if there is none."""
-        return min((at for at in (*self._due.values(), *self._latest.values()) if at > self.now), default=None)
+        return min([at for at in (*self._due.values(), *self._latest.values()) if at > self.now], default=None)
 
     def set(self, wait: Wait, seconds: float, run: int = 0) -> None:
         """Let a wait end after so many seconds, unless it has a deadline already."""
@@ -131,7 +132,7 @@ class Deadlines:
 
     def is_due(self, wait: Wait, run: int = 0) -> bool:
         """Return whether a deadline has come; False if none is set."""
-        return self.now >= self._due.get((wait, run), float("inf"))
+        return self.now >= self._due.get((wait, run), math.inf)
 
     def is_near(self, wait: Wait) -> bool:
         """Return whether a deadline comes within a stage; True if none is set."""
@@ -139,9 +140,9 @@ class Deadlines:
 
     def is_over(self, wait: Wait, run: int = 0) -> bool:
         """Return whether a deadline for transfers has come, and nothing has come in for a stage."""
-        is_quiet = self.now >= self._traffic.quiet_at + self.stage
-        latest = self._latest.get((wait, run), float("inf"))
-        return (self.is_due(wait, run) and is_quiet) or self.now >= latest
+        if self.is_due(wait, run) and self.now >= self._traffic.quiet_at + self.stage:
+            return True
+        return self.now >= self._latest.get((wait, run), math.inf)
 
     def latest(self, wait: Wait) -> float:
         """Return the seconds until a deadline for transfers ends in any case."""

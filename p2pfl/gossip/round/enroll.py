@@ -129,8 +129,10 @@ class Enroll:
     @property
     def is_short(self) -> bool:
         """Whether too few members adverted for a sum, though the group's patience is over."""
+        if self.enrolled is not None:
+            return False
         is_over = self._is_closed or self.context.deadlines.is_due(Wait.ALONE)
-        return self.enrolled is None and is_over and not self._are_enough
+        return is_over and not self._are_enough
 
     @property
     def _are_enough(self) -> bool:

@@ -2,12 +2,13 @@
 
 import math
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 GAIN, VARIATION_GAIN, VARIATIONS = 1 / 8, 1 / 4, 4
 """The constants alpha, beta and K of RFC 6298, section 2."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Patience:
     """How long others take to answer, smoothed as round-trip times are in RFC 6298, section 2. All times are seconds.
 
@@ -30,7 +31,7 @@ class Patience:
         """How long to wait before anything was measured. A guess: the geometric mean of the bounds."""
         return math.sqrt(self.shortest * self.longest)
 
-    @property
+    @cached_property
     def seconds(self) -> float:
         """How long to wait now."""
         wait = self.unmeasured if self.mean is None else self.mean + VARIATIONS * self.variation

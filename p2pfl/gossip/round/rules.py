@@ -308,6 +308,8 @@ class Certificate:
     @classmethod
     def find(cls, enrolled: Enrolled, votes: Mapping[int, Vote]) -> "Certificate | None":
         """Return the certificate that these votes make, or None while too few are equal."""
+        if len(votes) < threshold(len(enrolled.members)):
+            return None
         counted = Counter(vote.survivors for who, vote in votes.items() if who in enrolled.members)
         for survivors, count in counted.items():
             if count >= threshold(len(enrolled.members)):

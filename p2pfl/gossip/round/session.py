@@ -188,12 +188,12 @@ class Session(Progress):
         """Note that an accepted chunk is coming in."""
         until = now + self.patience.seconds + chunk.length / MIN_RATE
         self._context.traffic.coming[sender] = Transfer(chunk.part, chunk.chunk, until)
-        self._context.traffic.is_fed, self._seen = True, None
+        self._context.traffic.is_fed = True
 
     def received(self, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
         """Take an accepted chunk that arrived."""
         self._context.traffic.coming.pop(sender, None)
-        self._context.traffic.is_fed, self._seen = True, None
+        self._context.traffic.is_fed = True
         if self._holdings is None or self.wants_chunk(sender, chunk) is not None:
             return []  # it is not wanted any more
         return self._holdings.receive(sender, chunk, payload)
@@ -276,7 +276,7 @@ class Session(Progress):
             expected: members of the group that are linked and keep step.
             lagging: those of them that are in an earlier round, together with their group.
         """
-        context, enroll, due = self._context, self._enroll, self.wakes_at
+        context, enroll, due = self._context, self._enroll, None if self._seen is None else self.wakes_at
         context.deadlines.now, context.linked, context.heard_at = now, self.linked, self.heard_at
         context.traffic.advance(now)
         seen = (expected, lagging, self.linked, self.may_skip, self.is_deserted, self.training_ends)

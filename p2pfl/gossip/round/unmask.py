@@ -41,6 +41,8 @@ class Unmask:
                 nothing: then its own secrets serve neither set, whatever the other members did.
         """
         context, certificate = self.context, self.certificate
+        if self.masks is not None and not context.deadlines.is_due(Wait.REVEALS):
+            return []
         if voted not in (None, certificate.survivors) and not certificate.is_second:
             return []
         effects, (reveals, _) = list[Effect](), context.revealed(certificate)
