@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
 from p2pfl.core.ledger import Checkpoint
-from p2pfl.core.machine import Payload, Persist, Send, SendBulk, Vector
+from p2pfl.core.machine import BulkReceived, Payload, Persist, Send, SendBulk, Vector
 from p2pfl.core.statements import Commitments, Deal, SecondVote, Statement, Vote
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
@@ -97,6 +97,7 @@ class _Sums:
         survivors: every set of survivors that somebody voted for.
         results: by chunk, a result that was found to be the average of the survivors' uploads, and that average.
         by_liars: the chunks whose result only a liar has sent.
+        received: who has received which bytes as the result of which chunk. Members pass results on before their check.
         has_second_vote: whether members voted again, without one that was proven to have lied.
         base: the base of which uploads are changes, the same for all honest members; None if uploads are whole models,
             or while it is unknown.
@@ -109,6 +110,7 @@ class _Sums:
     survivors: set[tuple[int, ...]] = field(default_factory=set)
     results: dict[int, tuple[bytes, Vector]] = field(default_factory=dict)
     by_liars: set[int] = field(default_factory=set)
+    received: set[tuple[int, int, bytes]] = field(default_factory=set)
     has_second_vote: bool = False
     base: Vector | None = None
 
@@ -151,6 +153,9 @@ class AveragesComputed(Check):
 
     def step(self, step: Step) -> None:
         """See `Check`."""
+        match step.input:
+            case BulkReceived(_, Chunk(part=Part.RESULT) as got, payload):
+                self._of(got.round, got.session).received.add((step.peer.place, got.chunk, bytes(payload)))
         for effect in step.effects:
             if isinstance(effect, SendBulk):
                 if isinstance(effect.message, Chunk) and effect.message.part is not Part.AVERAGE:
@@ -193,8 +198,9 @@ class AveragesComputed(Check):
             return
         # A liar may know enough to compute the sum that the others gave up for one without it.
         is_given_up = sums.has_second_vote and chunk.chunk in sums.by_liars and not peer.lying
+        is_excused = peer.lying or (peer.place, chunk.chunk, payload.tobytes()) in sums.received
         if chunk.chunk in sums.results and not is_given_up:
-            if payload.tobytes() != sums.results[chunk.chunk][0] and not peer.lying:
+            if payload.tobytes() != sums.results[chunk.chunk][0] and not is_excused:
                 raise InvariantViolated(f"{peer.name} sends a second result of a chunk in round {chunk.round}")
         elif self._is_average(sums, chunk.chunk, payload):
             sums.results[chunk.chunk] = payload.tobytes(), self._average(payload, chunk.chunk, sums)

@@ -289,7 +289,9 @@ class Enroll:
 
         That follows from what is signed, not from how things look to this peer, so that all members find the same.
         """
-        proposed = self.context.statements.of(Enrollment, self.attempt)
+        proposed, suspects = self.context.statements.of(Enrollment, self.attempt), self.context.suspects
+        if self.context.terms.protection > 1 and any(suspects.intersection(each.members) for each in proposed.values()):
+            return  # The suspect explains the failure: some had joined a session with it before they knew.
         joined = {leader: self._joined(enrollment) for leader, enrollment in proposed.items()}
         first = max(joined, key=lambda leader: (len(joined[leader]), leader), default=None)
         if first is None or len(joined[first]) <= self._few:
