@@ -276,7 +276,7 @@ class Adopted:
         session: the session; or the digest of a base that needed no sum, see `p2pfl.gossip.round.common_base`.
         results: the SHA-256 over the digests of all results, in the chunks' order, with zeros for a chunk that is lost;
             zeros if nothing was summed.
-        unchecked: bit i is set if the signer could not check the result of chunk i itself.
+        unchecked: bit i is set if the signer does not know whether the result of chunk i is right.
     """
 
     kind: ClassVar[int] = 16

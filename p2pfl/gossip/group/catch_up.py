@@ -68,6 +68,7 @@ class CatchUp:
         self._plan, self._members = plan, members
         self._asked: dict[int, Released | None] = {}
         """The members that were asked, and the average that each has proved to hold."""
+        self._answered: set[int] = set()
         self._ask_again_at: float | None = None
         self._give_up_at = 0.0
         self.is_final = False
@@ -97,7 +98,7 @@ class CatchUp:
         """
         wait = stage + 4 * self._plan.parameters / MIN_RATE
         self._asked, self._ask_again_at, self._give_up_at = {}, now + wait, now + 2 * wait
-        self.is_final = is_final
+        self.is_final, self._answered = is_final, set()
         return self._ask(wanted)
 
     def _ask(self, wanted: Round) -> list[Effect]:
@@ -122,7 +123,9 @@ class CatchUp:
     def is_over(self, wanted: Round, now: Seconds) -> bool:
         """Return whether the time is over, or this peer has taken over the newest average that was proved to it."""
         proven = max((released.round for released in self._asked.values() if released is not None), default=-1)
-        return now >= self._give_up_at or 0 <= proven < wanted
+        # At the end no round makes up for an old average, which a liar could send before the others have answered.
+        is_newest = not self.is_final or proven >= self._plan.rounds or len(self._answered) > self._plan.colluders
+        return now >= self._give_up_at or (0 <= proven < wanted and is_newest)
 
     def end(self) -> None:
         """Forget whom this peer asked."""
@@ -137,6 +140,7 @@ class CatchUp:
 
         Not if it is old, or if another member was asked for the same one and still has time to send it.
         """
+        self._answered.add(place)
         others = [each.round for each in self._asked.values() if each is not None]
         newer = 0 if self._ask_again_at is None else 1
         if released.round < max([wanted, *(number + newer for number in others)]):

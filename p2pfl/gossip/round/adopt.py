@@ -96,8 +96,8 @@ class Adopt:
         self.is_signed = True
         if not holdings.is_member:
             return []
-        is_unchecked = {Verdict.INCOMPLETE, Verdict.SETTLED}.__contains__
-        unchecked = sum(1 << chunk for chunk, verdict in holdings.verdicts.items() if is_unchecked(verdict))
+        # An honest member stands behind a settled result, too. Others may not have seen the signatures that settled it.
+        unchecked = sum(1 << chunk for chunk, verdict in holdings.verdicts.items() if verdict is Verdict.INCOMPLETE)
         return context.state(Adopted(context.terms.round, self.enrolled.id, results_digest(self._digests), unchecked))
 
     def may_end(self) -> bool:

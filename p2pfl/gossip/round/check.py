@@ -406,6 +406,8 @@ class Check:
     def close(self, chunk: int, verdict: Verdict) -> None:
         """Keep a verdict, and let the result be decoded."""
         holdings, (signer, _) = self.holdings, self.doubts.pop(chunk, (-1, 0))
+        if holdings.is_lost(chunk) and verdict is not Verdict.SETTLED:
+            return  # The sum may be right, but an update in it is too long.
         if signer >= 0 and chunk in self.contradicted:  # Somebody signed wrong products, which the record says.
             signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
             holdings.refuted.setdefault(chunk, Refuted(signer, b"" if signed is None else signed.digest))

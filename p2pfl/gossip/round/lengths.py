@@ -99,8 +99,11 @@ class Lengths:
         """
         if not self.is_open:
             return []
-        if len(self.context.statements.of(Mismatch, self.enrolled.id)) > self.context.terms.colluders:
-            return self._fail()  # one of those who found a lie is honest
+        found = Mismatch(self.context.terms.round, self.enrolled.id, self.enrolled.members)
+        if [*self.context.statements.of(Mismatch, self.enrolled.id).values()].count(
+            found
+        ) > self.context.terms.colluders:
+            return [*self.context.state(found), *self._fail()]  # one of those who found a lie is honest
         if self._secrets is None or self.context.named is None or (are_final and not are_unmasked):
             return self._rely_on_members(are_final=are_final)
         if not are_unmasked:

@@ -212,7 +212,10 @@ class Recount:
         if len(agree) >= self._needed:
             is_first = chunk in self._check.contradicted and chunk not in self.holdings.refuted
             self._check.close(chunk, Verdict.AGREED if is_first else Verdict.COMPARED)
-        elif chunk not in self._check.contradicted and self._check.passes_late(chunk):
+            # This peer compares no more. So the others need these signatures, which a liar may have sent only here.
+            signed = context.statements.signed(RECOUNTS[run], session)
+            return context.pass_on([signed[who] for who in sorted(agree - {context.terms.me})], self.survivors)
+        if chunk not in self._check.contradicted and self._check.passes_late(chunk):
             self._check.close(chunk, Verdict.PASSED)
         elif len(agree | unsure) >= self._needed and not (is_suspect or witnesses) and self._are_two_dead(chunk, run):
             self._check.close(chunk, Verdict.INCOMPLETE)

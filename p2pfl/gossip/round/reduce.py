@@ -192,6 +192,8 @@ class Reduce:
             holdings.forget(chunk)
             return
         signed = self.context.statements.signed(Result, session).get(chunk)
+        if self.context.is_recounted:  # The verdict was on this result, and must not let another one through.
+            holdings.rejected |= {(chunk, who) for who in self.enrolled.holders(chunk)}
         if signed is not None:
             holdings.rejected |= {(each, signed.signer) for each in holdings.chunks}
             self.context.statements.forget(Result, session, chunk)

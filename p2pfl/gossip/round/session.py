@@ -106,6 +106,10 @@ class Session(Progress):
             raise Malformed(f"sent a statement of kind {content.kind}, which the charter does not use")
         if signer not in self.terms.group:
             raise Malformed(f"passed on a statement of member {signer}, which is not in this round's group")
+        if isinstance(content, Enrollment) and not set(content.members) <= set(self.terms.group):
+            raise Malformed("sent an enrollment of members that are not in this round's group")
+        if isinstance(content, Enrollment) and content.base and context.base is None:
+            raise Malformed("sent an enrollment that averages changes, but the charter averages whole models")
         self.compare(statement)
         if isinstance(content, Result) and check is not None:
             if check.contradicts(content, signer):
@@ -125,10 +129,6 @@ class Session(Progress):
                 context.grounds += context.statements.signed(type(content), about)[signer], statement
                 self._seen = None
             return False
-        if isinstance(content, Enrollment) and not set(content.members) <= set(self.terms.group):
-            raise Malformed("sent an enrollment of members that are not in this round's group")
-        if isinstance(content, Enrollment) and content.base and context.base is None:
-            raise Malformed("sent an enrollment that averages changes, but the charter averages whole models")
         # Checking a signature is expensive, so statements that would not be kept are dropped first.
         is_wanted = not isinstance(content, Result) or (
             self._holdings is not None and self._holdings.takes_result_of(content, signer)
