@@ -1,5 +1,6 @@
 """What reports, accounting programs and databases export is read as it is meant, and nothing is lost without a word."""
 
+import datetime
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -180,3 +181,9 @@ def test_other_and_refused_missing_values_are_counted(tmp_path: Path) -> None:
     path = written(tmp_path, PLAIN + "1,,no\n")
     assert "counts as other in 2 rows, the first row 2" in read_rows(path, terms).notes[0]
     assert check_table(path, terms).profiles[0].missing == 0.25
+
+
+@pytest.mark.parametrize("cell", ["1.5", datetime.date(2024, 7, 2), True])
+def test_a_null_of_any_type_is_missing(tmp_path: Path, cell: object) -> None:
+    pq.write_table(pa.table({"x": [cell, None], "y": [0, 1]}), tmp_path / "a.parquet")
+    assert read_columns(tmp_path / "a.parquet").numbers("x", (0, 1)).empty.tolist() == [False, True]

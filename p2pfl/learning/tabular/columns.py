@@ -137,7 +137,7 @@ class Columns:
             cells = _as_text(cells)
         except pa.ArrowException:  # lists and the like
             return NumberColumn(np.full(len(cells), np.nan), _flags(pc.is_null(cells)))
-        missing = pc.fill_null(pc.is_in(cells, value_set=pa.array(sorted(ALL_MISSING), cells.type)), True)
+        missing = pc.is_in(cells, value_set=pa.array([None, *sorted(ALL_MISSING)], cells.type))
         marked: tuple[str, ...] = ()
         if pc.any(missing).as_py():
             marked = self._marked(cells, missing)
