@@ -39,7 +39,7 @@ FOUNDERS, JOINS, LEAVES, LOSES_KEY = tuple(ROWS)[:4], "bank-e", "bank-d", "bank-
 MANY, ROUNDS = 100_000, 10
 """Rounds of the first charter, which last as long as the members change; and those of the last one."""
 TERMS = {"training.local_steps": 20, "training.batch_size": max(ROWS.values()), "task.table.hidden": []}
-"""Logistic regression, each step on all rows. It converges within ten rounds and then stays where it is. So the result
+"""Logistic regression, each step on all rows. Its AUC settles within ten rounds, and then stays there. So the result
 does not depend on how many rounds this machine completes while the members change; hidden layers would overfit."""
 RANGES = {"age": 100, "income": 500_000, "amount": 200_000, "months": 120, "late_payments": 50}
 """The largest values of columns at any bank."""
