@@ -49,7 +49,7 @@ def demo(
         int | None,
         typer.Option(
             min=0,
-            help="End training after so many rounds without a lower held-out loss. 0: never. Default: 10 for your own "
+            help="End training after so many rounds without a lower held-out loss. 0: never. Default: 30 for your own "
             "table, otherwise 0.",
         ),
     ] = None,

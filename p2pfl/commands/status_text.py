@@ -9,8 +9,9 @@ from p2pfl.node.operations.progress import LastRound, Progress
 from p2pfl.node.operations.status import Status
 
 PROTECTIONS = {
-    1: "one can cost rounds; the next charter can exclude them, with averaging.protection = 2",
-    2: "excluded by proof (averaging.protection = 2)",
+    1: "one can cost rounds; the next charter can exclude them, with averaging.protection = 3",
+    2: "excluded by proof (averaging.protection = 2); with 3 in the next charter, also for false sums",
+    3: "excluded by proof (averaging.protection = 3)",
 }
 """What happens to members that lie, by `averaging.protection`."""
 

@@ -34,7 +34,7 @@ CHANGE_CLIP = 0.5
 change of a parameter is 0.54 in round 0 and 0.09 in round 59, and half of the changes are always below 0.002."""
 WEIGHT_CLASSES = 4
 """The `weight_classes` of new charters. They show 2 bits about a member, and change its weight by at most 12%."""
-PROTECTION: Literal[2] = 2
+PROTECTION: Literal[3] = 3
 """The `protection` of new charters."""
 ABSENT = 86_400.0
 """The `absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
@@ -262,9 +262,9 @@ class AveragingTerms(Settings):
         return self
 
     def _check_norm_check(self) -> None:
-        needed = {"masks": "on", "audit": "full", "protection": 2, "weights": "equal"}
+        needed = {"masks": "on", "audit": "full", "protection": self.protection or PROTECTION, "weights": "equal"}
         for key, value in needed.items():
-            if getattr(self, key) != value and not (key == "protection" and self.protection):
+            if getattr(self, key) != value:
                 raise ValueError(f"defense = norm-check needs {key} = {value}; set it, or remove defense")
         if self.colluders > 1:
             raise ValueError(

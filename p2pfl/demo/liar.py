@@ -33,7 +33,7 @@ from p2pfl.simulation.lies.salts import suiting
 
 DEMO_LIES = (
     *("salts", "keys", "few", "select", "shares", "share", "slander", "header"),
-    *("falsify", "hoard", "products", "accuse", "overwrite", "clip"),
+    *("falsify", "ghost", "hoard", "products", "accuse", "overwrite", "clip"),
 )
 """The lies that `p2pfl demo --liar` shows in turn, in the order of a run's stages."""
 HONEST = "none"

@@ -11,6 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.baselines import alone_models
 from p2pfl.learning.task import make_model, read_data
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.store import privately
 from p2pfl.report.baselines import measure, training_of
 from p2pfl.report.run_folder import PeerRun, open_run
 from p2pfl.report.trained_model import TrainedModel
@@ -53,9 +54,10 @@ def train_own(path: Path, member: str | None, watch: Callable[[int, int], None])
     for number, vector in enumerate(alone_models(task, data, initial, rounds, training_of(run, peer))):  # noqa: B007
         watch(number + 1, rounds)
     assign(model, vector)
-    peer.home.run_path.mkdir(parents=True, exist_ok=True)
     output = _file(peer)
-    save_model(output, model, {"charter": run.charter.hash().hex(), "member": peer.name, "rounds": str(rounds)})
+    with privately():
+        peer.home.run_path.mkdir(parents=True, exist_ok=True)
+        save_model(output, model, {"charter": run.charter.hash().hex(), "member": peer.name, "rounds": str(rounds)})
     return OwnModel(peer.name, output, measure(run, data, vector), rounds)
 
 

@@ -10,7 +10,7 @@ The bounds are those of docs/secure-averaging.md, computed a second time, indepe
 | `training.clip_norm` | also within R of the initial model, and so is the honest members' mean |
 | `defense = "norm-check"` | also within (h C + 3.5 t C) / (h + t) of the base, for h honest and t other survivors |
 | a median over groups | between the smallest and the largest value of all honest members |
-| after training, without `protection = 2` | anywhere: there is no bound |
+| after training, without `protection` | anywhere: there is no bound |
 """
 
 import math

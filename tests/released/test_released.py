@@ -20,9 +20,9 @@ import typer.main
 from p2pfl import cli
 from p2pfl.core.trace import PeerStarted, RoundEnded
 from p2pfl.learning.baselines import Training, alone
-from p2pfl.learning.task import load_task, make_model, read_data
+from p2pfl.learning.task import load_task, read_data
 from p2pfl.learning.tasks import BUILT_IN, FOLDER
-from p2pfl.learning.vector import flatten
+from p2pfl.learning.vector import initial
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.released.answers import answer, output, unpack
 
@@ -133,7 +133,7 @@ def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) ->
 def test_tasks_train_unchanged(released: Path, source: str) -> None:
     task = load_task(source, released / "examples").task
     data = read_data(task, {"peers": 3, "index": 0})
-    curve = alone(task, data, flatten(make_model(task)), 5, Training(10, 32, 0.0, 0))
+    curve = alone(task, data, initial(task, 0), 5, Training(10, 32, 0.0, 0))
     assert curve[-1]["accuracy"] > curve[0]["accuracy"]
 
 

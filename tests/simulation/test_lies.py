@@ -37,6 +37,12 @@ def test_a_lie_beside_a_death_harms_nobody(lie: str) -> None:
     assert not verdict.reason, verdict
 
 
+@pytest.mark.parametrize(("lie", "role"), [("header", "deputy"), ("falsify", "deputy"), ("dodge", "enroller")])
+def test_an_exclusion_beside_a_death_costs_no_sum_of_the_others(lie: str, role: str) -> None:
+    verdict = run_plan(draw_lie(0, 8, lie, role))
+    assert not verdict.reason, verdict
+
+
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(900)

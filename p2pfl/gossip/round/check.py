@@ -388,7 +388,7 @@ class Check:
         The result does not count if its signer may have prevented the check; then the chunk's deputy sums it again.
         Neither does a result that replaces a refuted one: somebody may have refuted the first one by a lie, to get this
         one adopted. Where another survivor's products are missing, it died, or it is itself the one that lies. With
-        `averaging.protection = 2`, members compare all such results with the uploads instead; see `recount`.
+        `averaging.protection`, members compare all such results with the uploads instead; see `recount`.
         """
         refuted = self.holdings.refuted.get(chunk)
         is_replacement = refuted is not None and not refuted.is_proven

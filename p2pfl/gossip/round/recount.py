@@ -98,10 +98,12 @@ class Recount:
         return tuple(following[: 2 * self._needed - is_one_lost])
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:
-        """Return whether two survivors are gone before their products. One that is in a later round is not dead."""
+        """Return whether two other survivors died before their products, or are excluded; a later round is no death."""
         context = self.context
         silent = self._silent(chunk, run) - context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
-        return sum(not context.is_here(who) and context.heard_at(who) > -np.inf for who in silent) > 1
+        dead = {who for who in silent if not context.is_here(who) and context.heard_at(who) > -np.inf}
+        excluded = context.convictions.keys() & self.survivors
+        return self._signed(chunk).signer not in excluded and len(dead | excluded) > 1
 
     def _signed(self, chunk: int) -> Statement:
         return self.context.statements.signed(Result, self.enrolled.id)[chunk]
@@ -201,6 +203,7 @@ class Recount:
         agree = {who for who, each in others.items() if each.digests[chunk : chunk + 1] == (digest,)}
         unsure = {who for who, each in others.items() if each.unchecked >> chunk & 1}
         witnesses, is_over = self._witnesses(chunk), context.deadlines.is_over(Wait.RECOUNTED, run)
+        is_unknown = is_over or len(agree | unsure) >= self._needed
         is_suspect = run > 0 or chunk in self._check.contradicted | self._check.withheld
         if len(witnesses) >= witnesses_needed(context.terms):
             context.accuse((self._signed(chunk), *witnesses))
@@ -217,7 +220,7 @@ class Recount:
             return context.pass_on([signed[who] for who in sorted(agree - {context.terms.me})], self.survivors)
         if chunk not in self._check.contradicted and self._check.passes_late(chunk):
             self._check.close(chunk, Verdict.PASSED)
-        elif len(agree | unsure) >= self._needed and not (is_suspect or witnesses) and self._are_two_dead(chunk, run):
+        elif is_unknown and not (is_suspect or witnesses) and self._are_two_dead(chunk, run):
             self._check.close(chunk, Verdict.INCOMPLETE)
         elif is_over:
             return self._check.give_up(chunk)

@@ -1,6 +1,6 @@
 """Proof that a session released an average, so that members can pass it on without being trusted.
 
-The proof has enough votes for the same survivors, and a signed result of every chunk. With `averaging.protection = 2`,
+The proof has enough votes for the same survivors, and a signed result of every chunk. With `averaging.protection`,
 more members than may collude have also signed that they adopted these results. After training, a base that the members
 have in common is released without a sum. Then T signatures that they adopted it are the whole proof.
 """

@@ -54,8 +54,10 @@ class Unmask:
                 self._has_returned = True
                 effects += context.state(self._secrets.give_back(silent))
         reveals, returned = context.revealed(certificate)
-        if self.masks is None and self._seen != (len(reveals), len(returned)):
-            self._seen = len(reveals), len(returned)
+        # After a second vote the same members return more shares.
+        seen = len(reveals), sum(len(each.shares) for each in returned.values())
+        if self.masks is None and self._seen != seen:
+            self._seen = seen
             self.masks = self._secrets.leftover(reveals, returned)
             effects += self._accuse_dealers()
         return effects

@@ -58,6 +58,8 @@ TO_ONE = frozenset({"products"})
 """Lies that are told to one member."""
 LEAVING_OUT = frozenset({"few", "select"})
 """Lies by which a member can leave out a quarter of the others in each round."""
+DISPUTING = frozenset({"fewer", "dodge", "deny", "hoard", "starve", "abandon"})
+"""Lies after which an acknowledgement lacks the upload of a living member."""
 LIARS_ROLES = ("enroller", "proposer", "last", "deputy", "charge")
 """Which member lies while another one dies. deputy: the deputy for the dead member's chunk. charge: the member whose
 deputy the dead one is. The others are those of `ROLES`."""

@@ -11,11 +11,13 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
-from p2pfl.simulation.matrix.cases import LEAVING_OUT, TO_HALF, Plan
+from p2pfl.simulation.matrix.cases import DISPUTING, LEAVING_OUT, TO_HALF, Plan
 from p2pfl.simulation.matrix.director import Victim
 from p2pfl.simulation.matrix.outcomes import (
+    HINDERING,
     LEVELS,
     LIARS_OUTCOMES,
+    VOID_BESIDE_A_DEATH,
     integer_average,
     outcomes_beside_liar,
     possible_outcomes,
@@ -157,6 +159,7 @@ class Judge:
         lost = {victim.place for victim in self.victims} | self.network.faults.liars
         too_many_lost = len(members) - len(lost & set(members)) < votes_needed(len(members))
         may_be_partial = place in lost or self.plan.lie in (*TO_HALF, "double") or too_many_lost
+        may_be_partial = may_be_partial or self._is_unprovable(survivors)
         for chunk in range(len(members)):
             part = slice(*bounds(len(base), len(members), chunk))
             if base[part].tobytes() == right[part].tobytes():
@@ -168,6 +171,10 @@ class Judge:
             holders |= {members[chunk - 1]} if self.plan.lie == "starve" else set()
             if record.outcome != "partial" or not (may_be_partial or holders & lost):
                 raise InvariantViolated(f"{who}: chunk {chunk} is not the survivors' sum")
+
+    def _is_unprovable(self, survivors: tuple[int, ...]) -> bool:
+        """Return whether a survivor has died and the liar hinders the check, so that right sums may not count."""
+        return self.plan.lie in HINDERING and any(victim.place in survivors for victim in self.victims)
 
     def _verify_outcomes(self, place: int) -> None:
         """Check how rounds ended for a member that did not fail, up to the round of the faults."""
@@ -208,6 +215,9 @@ class Judge:
         survivors = self.witness.certificate(session) or ()
         places = [victim.place for victim in self.victims]
         outcomes = set(LIARS_OUTCOMES[self.plan.lie]) if self.plan.lie else set[str]()
+        outcomes |= {"void"} if self.plan.lie in VOID_BESIDE_A_DEATH else set()
+        outcomes |= {"late"} if self.plan.lie in DISPUTING else set()  # `_verify_absent` allows that for one member
+        outcomes |= {"partial", "void"} if self._is_unprovable(survivors) else set()
         for levels in product(*(self._levels(session, victim) for victim in self.victims)):
             lost = {who: level for who, level in zip(places, levels, strict=True) if level is not None}
             state = members, survivors, self.min_survivors, self.plan.members, lost
@@ -245,6 +255,8 @@ class Judge:
         wrong = set(self._places(record.absent)) & set(self.spared)
         # A liar can leave out a quarter of the members, if it proposes before the others have adverted.
         left_out = self.plan.members // 4 if self.plan.lie in LEAVING_OUT else 0
+        # Beside a missing acknowledgement, one of two members that contradict each other is left out.
+        left_out += bool(self.victims) and self.plan.lie in DISPUTING
         if len(wrong) > left_out and self.plan.lie not in TO_HALF and not self._enrolled_twice():
             raise InvariantViolated(f"{self._name(place)}: {sorted(wrong)} absent, though they did not fail")
 

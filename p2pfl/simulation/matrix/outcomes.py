@@ -59,6 +59,12 @@ LIARS_OUTCOMES = {
 }
 """How a round may end for honest members if one member tells this lie from the beginning."""
 
+VOID_BESIDE_A_DEATH = frozenset({"shares", "fork", "double"})
+"""Lies that can cost the round in which another member dies. They convict the liar, so they do that only once."""
+
+HINDERING = frozenset({"deny", "obstruct", "frame"})
+"""Lies whose teller may not help to compare sums with the uploads. If a survivor dies, too, any chunk can be lost."""
+
 NEED_PROTECTION = frozenset(
     {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
     | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
