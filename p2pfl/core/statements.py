@@ -467,7 +467,7 @@ KINDS: tuple[type[Content], ...] = (
 )
 """The kinds that members sign with `averaging.protection = 2`."""
 ALL_KINDS: tuple[type[Content], ...] = (*KINDS, Projection, Mismatch)
-"""All kinds: those that members sign in rounds in which they also prove the length of their updates."""
+"""The same in rounds in which they also prove the length of their updates. `FalseSum` comes with `protection = 3`."""
 _KINDS: dict[int, type[Content]] = {kind.kind: kind for kind in (*ALL_KINDS, FalseSum)}
 
 

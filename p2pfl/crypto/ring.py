@@ -205,6 +205,8 @@ def decode_into(
     own: Floats | None = None,
     base: Floats | None = None,
     units: Floats | None = None,
+    *,
+    cuts_off: bool = False,
 ) -> float:
     """Decode the unmasked sum of a chunk.
 
@@ -217,6 +219,7 @@ def decode_into(
         own: float32 [count], this peer's values, to measure their distance from the result; may be the same as `out`.
         base: float32 [count], what is added if the members summed changes.
         units: float32 [count], by which the members divided their values; None for 1. See `p2pfl.crypto.scales`.
+        cuts_off: whether words that are too large are cut off, instead of refused.
 
     Returns:
         The squared L2 distance between `own` and the decoded values without `base`, both multiplied by `units`; 0 if
@@ -231,7 +234,9 @@ def decode_into(
     words = np.frombuffer(total, ring.signed, offset=HEADER_BYTES)
     limit = contributors * (ring.largest_noisy if ring.noise else ring.largest)
     if any(abs(word) > limit for word in extremes(words).tolist()):
-        raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
+        if not cuts_off:
+            raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
+        words = np.clip(words, -limit, limit)
     distance, step, scratch = 0.0, ring.step / divisor, np.empty((2, min(_BLOCK, words.size)), np.float64)
     for begin in range(0, words.size, _BLOCK):
         block = words[begin : begin + _BLOCK]

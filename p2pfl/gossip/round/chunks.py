@@ -110,6 +110,8 @@ class Format:
         min_weight: the smallest weight that a member may have, in units of 1 / WEIGHT_ONE.
         base: the digest of the base, if changes from it are summed; empty if whole models are summed.
         ranges: how many values at the end of the base are the ranges of changes; see `p2pfl.crypto.scales`.
+        cuts_off: whether words beyond the range of a sum are cut off. If such a result is refused instead, one wrong
+            word in an upload costs its chunk, and nobody can tell whose it was.
     """
 
     parameters: int
@@ -118,6 +120,7 @@ class Format:
     min_weight: int
     base: bytes = b""
     ranges: int = 0
+    cuts_off: bool = False
 
     def size(self, chunk: int) -> int:
         """Return the size of a chunk or its result, in bytes."""
@@ -173,7 +176,9 @@ class Format:
             totals = read_header(data, contributors, self.ring.members, self.min_weight)
             divisor, under = totals.weight / WEIGHT_ONE, None if base is None else base[place]
             scale = self.units(base, chunk)
-            return totals, decode_into(self.ring, data, contributors, divisor, out[place], mine, under, scale)
+            return totals, decode_into(
+                self.ring, data, contributors, divisor, out[place], mine, under, scale, cuts_off=self.cuts_off
+            )
         plain: Vector = np.asarray(result, np.float32)
         if not (is_sane(plain) and _is_header(plain, contributors, self.min_weight)):
             raise RemoteError(f"a result that cannot be the average of {contributors} members' chunks")

@@ -272,17 +272,21 @@ class Reduce:
         # Members in a later round still send results, but sum nothing any more.
         able = frozenset(who for who in context.reached if who == context.terms.me or context.heard_at(who) > -np.inf)
         aggregators = self.enrolled.aggregators
+        missing = [chunk for chunk in holdings.chunks if not holdings.has_result(chunk) and not holdings.is_lost(chunk)]
         is_lost = not any(
             is_summable(chunk, survivors, lists, aggregators, context.reached if chunk in results else able)
-            for chunk in holdings.chunks
-            if not holdings.has_result(chunk) and not holdings.is_lost(chunk)
+            for chunk in missing
         )
         if context.masks is not None:
             reveals = context.statements.signed(Reveal, session)
             givers = able.union(context.statements.signed(ReturnedShares, session)).intersection(members)
             is_masked = not reveals.keys() >= set(survivors) and len(givers) < threshold(len(members))
             is_lost = is_lost or is_masked
-        return deadlines.lasts(Wait.HOPELESS, is_lost, (2 + 8) * deadlines.stage)
+        # A link can come back, but an excluded member does not.
+        rest = frozenset(members).difference(context.convictions)
+        is_final = bool(missing) and len(rest) < len(members)
+        is_final = is_final and not any(is_summable(chunk, survivors, lists, aggregators, rest) for chunk in missing)
+        return deadlines.lasts(Wait.HOPELESS, is_lost, (2 if is_final else 2 + 8) * deadlines.stage)
 
 
 def _decoded(

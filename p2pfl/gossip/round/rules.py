@@ -218,7 +218,8 @@ class Enrolled:
             raise Malformed("a session that averages changes, but the charter averages whole models")
         ring = None if self.masks is None else self.masks.of(self.base).ring(len(self.members))
         ranges = self.masks.ranges if self.masks is not None and self.base else 0
-        return Format(self.terms.parameters, len(self.aggregators), ring, self.terms.min_weight, self.base, ranges)
+        terms, cuts_off = self.terms, self.terms.protection > 2 and self.masks is not None and self.masks.audit
+        return Format(terms.parameters, len(self.aggregators), ring, terms.min_weight, self.base, ranges, cuts_off)
 
     def holders(self, chunk: int) -> tuple[int, int]:
         """Return a chunk's aggregator and its deputy, who may both sign its result."""

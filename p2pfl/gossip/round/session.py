@@ -369,6 +369,7 @@ class Session(Progress):
             self._holdings = self._agree = self._unmask = self._headers = None
             self._reduce = self._check = self._recount = self._adopt = self._lengths = None
             if enrolled is not None:
+                self._context.statements.session = enrolled.id
                 self._holdings = Holdings(self._context, enrolled, is_member=self._enroll.is_member)
                 self._check = Check(self._context, self._holdings, self._enroll.secrets)
         return self._holdings

@@ -23,9 +23,14 @@ class Statements:
     """Keeps one statement of each kind by each signer, in each attempt to enroll or session.
 
     Results are kept by chunk instead of signer, because either the aggregator or its deputy may sign them.
+
+    Attributes:
+        session: the session that this peer takes part in or follows. Its statements are kept beyond `MAX_SESSIONS`,
+            or a member could use up its room with invented sessions, and so keep this peer from getting ready.
     """
 
     def __init__(self) -> None:
+        self.session = b""
         self._held: dict[tuple[int, bytes | int], dict[int, Statement]] = {}
         self._contents: dict[tuple[int, bytes | int], dict[int, Any]] = {}
         self._counts: dict[tuple[int, int], int] = {}
@@ -76,7 +81,8 @@ class Statements:
         return known is not None and known.body != statement.body
 
     def _is_full(self, content: Content, who: int) -> bool:
-        return self._counts.get((content.kind, who), 0) >= MAX_SESSIONS and not isinstance(content, _OF_ATTEMPTS)
+        is_full = self._counts.get((content.kind, who), 0) >= MAX_SESSIONS
+        return is_full and not isinstance(content, _OF_ATTEMPTS) and content.session != self.session
 
 
 def said_as(kind: type[_Content], statement: Statement) -> _Content:

@@ -21,6 +21,7 @@ LIARS_OUTCOMES = {
     "keys": {"full"},
     "adverts": {"full"},
     "twice": {"full"},
+    "flood": {"full"},
     "few": {"full", "late"},
     "shares": {"full"},
     "share": {"full"},
@@ -62,7 +63,7 @@ LIARS_OUTCOMES = {
 VOID_BESIDE_A_DEATH = frozenset({"shares", "fork", "double"})
 """Lies that can cost the round in which another member dies. They convict the liar, so they do that only once."""
 
-HINDERING = frozenset({"deny", "obstruct", "frame"})
+HINDERING = frozenset({"deny", "obstruct", "frame", "accuse"})
 """Lies whose teller may not help to compare sums with the uploads. If a survivor dies, too, any chunk can be lost."""
 
 NEED_PROTECTION = frozenset(

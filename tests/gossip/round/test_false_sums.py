@@ -1,6 +1,7 @@
 """A member that signs a false sum is excluded, and nobody can make an honest aggregator look like one."""
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -11,10 +12,12 @@ from p2pfl.core.statements import Content, FalseSum, Result, SecondVote, Stateme
 from p2pfl.core.wire import Proof, StatementMessage
 from p2pfl.gossip.round.conviction import Lie, convict
 from p2pfl.gossip.round.session import Outcome
+from p2pfl.simulation import faults
+from p2pfl.simulation.liars import LyingMachine
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_audit import added
 from tests.gossip.round.test_blame import LIAR, Protected, send_wrong_header
-from tests.gossip.round.test_one_liar import Federation
+from tests.gossip.round.test_one_liar import Federation, is_upload
 from tests.pump import FastKeyring
 
 RESULT = Result(Round(0), bytes(32), 0, b"d" * 32, b"s" * 32)
@@ -90,3 +93,19 @@ def test_false_witnesses_take_nobody_out_of_a_certified_sum(monkeypatch: pytest.
     pump.run_rounds(1, 0, LIAR)
     assert ("m0", str(Lie.SUM)) in pump.convicted(0, LIAR)
     assert votes == {(0, 2, 3, 4, 5, 6, 7)}
+
+
+@pytest.mark.parametrize(("protection", "outcome"), [(2, Outcome.VOID), (3, Outcome.FULL)])
+def test_uploads_that_lead_a_sum_beyond_its_range_cost_no_round(protection: int, outcome: Outcome) -> None:
+    """With a member missing, a quarter of all words are beyond the range."""
+    pump = type("Sums", (Federation,), {"protection": protection})(4, rounds=1)
+    pump.round_of = lambda place: Round(0)
+    liar = pump.nodes[LIAR]
+    liar.machine = LyingMachine(
+        liar.machine, faults.Lie(0, LIAR, "overflow"), LIAR, frozenset(), None, float, Random(0)
+    )
+    chain(pump, lambda s, r, m: s == 3 and is_upload(m))
+    pump.finish_round()
+    for node in pump.honest(LIAR, 3):
+        assert node.rounds[0].outcome == outcome
+        assert abs(node.adopted[Round(0)]).max() <= pump.masks(0).clip
