@@ -47,7 +47,7 @@ def run_peer(
     for _ in range(options.steps):
         together.wait(WAIT)
         began = time.perf_counter()
-        gathered = averager.step(timeout=WAIT, allow_retries=False)
+        gathered = averager.step(timeout=WAIT, allow_retries=True)
         whole = gathered is not None and len(gathered) == options.peers
         seconds.append(time.perf_counter() - began if whole else None)
     with averager.get_tensors() as tensors:
