@@ -460,6 +460,8 @@ class Check:
         context, holdings, session = self.context, self.holdings, self.enrolled.id
         holdings.settled[chunk] = digest
         held = context.statements.of(Result, session).get(chunk)
+        if held is not None and chunk in self.doubts and chunk in self.contradicted:
+            holdings.refuted.setdefault(chunk, Refuted(self.doubts[chunk][0], held.digest))
         if held is None or held.digest != digest:
             context.statements.forget(Result, session, chunk)
             holdings.unchecked.pop(chunk, None)
@@ -491,6 +493,9 @@ class Check:
 
     @property
     def refutations(self) -> tuple[tuple[int, Refuted, Verdict | None], ...]:
-        """Each chunk whose result was refuted, that result, and the verdict on the chunk."""
-        verdicts, refuted = self.holdings.verdicts, sorted(self.holdings.refuted.items())
-        return tuple((chunk, each, verdicts.get(chunk)) for chunk, each in refuted)
+        """Each chunk whose result was refuted, that result, and the verdict; None if another result took its place."""
+        verdicts, digests = self.holdings.verdicts, self.holdings.result_digests()
+        return tuple(
+            (chunk, each, verdicts.get(chunk) if each.digest == digests[chunk] else None)
+            for chunk, each in sorted(self.holdings.refuted.items())
+        )

@@ -278,7 +278,7 @@ class Progress:
 
     @property
     def refutations(self) -> tuple[tuple[int, Refuted, Verdict | None], ...]:
-        """Each chunk whose result was refuted, that result, and the verdict on the chunk."""
+        """Each chunk whose result was refuted, that result, and the verdict; see `Check.refutations`."""
         return () if self._check is None else self._check.refutations
 
     # The average, for others

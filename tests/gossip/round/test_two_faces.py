@@ -6,12 +6,24 @@ import pytest
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Received, Send
-from p2pfl.core.statements import Adopted, Challenge, Content, Enrollment, Mismatch, Products, Recount, Result
+from p2pfl.core.statements import (
+    Adopted,
+    Challenge,
+    Content,
+    Enrollment,
+    Mismatch,
+    Products,
+    Recount,
+    Result,
+    SecondProducts,
+    SecondRecount,
+)
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.round.release import released_base, results_digest
 from tests.gossip.group.test_group_machine import chain, says
+from tests.gossip.round.test_audit import added
 from tests.gossip.round.test_blame import LIAR, Protected
 from tests.gossip.round.test_false_sums import signed
 
@@ -49,6 +61,15 @@ def test_a_member_that_settles_on_the_liar_s_word_convinces_the_others() -> None
         tell(pump, who, Adopted(said.round, said.session, results_digest(said.digests) if who == 2 else bytes(32), 0))
     pump.run_rounds(1, LIAR)
     assert all(pump.holds(node, *range(5)) for node in pump.honest(LIAR))
+
+
+def test_the_log_does_not_call_a_false_sum_adopted_when_the_right_one_is_settled() -> None:
+    pump = Protected(5, rounds=1, lies={LIAR: added(4, 1)})
+    chain(pump, lambda s, r, m: r == 0 and (says(m, SecondProducts) or says(m, SecondRecount)))
+    pump.start()
+    pump.run_rounds(1, LIAR)
+    assert pump.nodes[0].rounds[0].audit == "refuted, settled"
+    assert [note.partition("refuted: ")[2] for note in pump.notes(0)] == ["the survivors' products contradict it"]
 
 
 def test_a_confirmation_for_one_member_alone_convicts_its_signer() -> None:
