@@ -95,6 +95,7 @@ bench: venv
 	$(BIN)/python benchmarks/paths.py
 	$(BIN)/python benchmarks/masks.py
 	$(BIN)/python benchmarks/compression.py
+	$(BIN)/python benchmarks/deaths.py
 	$(BIN)/python benchmarks/dense.py
 	$(BIN)/python benchmarks/moshpit.py
 	$(BIN)/python benchmarks/papers.py
