@@ -171,8 +171,8 @@ def test_the_sum_is_one_of_integers() -> None:
 def test_an_average_that_is_off_by_one_unit_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     right = chunks.decode_into
 
-    def off(ring, total, contributors, divisor, out, *others):  # type: ignore[no-untyped-def]
-        squared = right(ring, total, contributors, divisor, out, *others)
+    def off(ring, total, contributors, divisor, out, *others, **options):  # type: ignore[no-untyped-def]
+        squared = right(ring, total, contributors, divisor, out, *others, **options)
         out += np.float32(ring.step)
         return squared
 
