@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 import trio
+from libp2p.io.exceptions import ConnectionClosedError
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
@@ -225,7 +226,7 @@ async def everywhere(siege: Siege, attack: Callable[[PeerId], Awaitable[None]]) 
     """Attack all honest peers while the context lasts."""
 
     async def attack_one(victim: PeerId) -> None:
-        with suppress(TransportError):
+        with suppress(TransportError, ConnectionClosedError):  # It may lose its link; a raw channel raises the second.
             await attack(victim)
 
     async with trio.open_nursery() as nursery:
