@@ -13,7 +13,7 @@ same bytes. Whether a cipher runs in constant time depends on its library.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Protocol
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -32,7 +32,7 @@ from p2pfl.crypto.providers import (
     Keystream,
     Provider,
 )
-from p2pfl.crypto.providers.choice import Clock, fastest_aead, fastest_keystream
+from p2pfl.crypto.providers.choice import BySize, Clock, fastest_aead, fastest_keystream
 from p2pfl.crypto.providers.known_answers import is_right_aead, is_right_keystream
 from p2pfl.crypto.providers.openssl import OpenSsl
 from p2pfl.crypto.sm2_agreement import Sm2Agreement
@@ -140,7 +140,7 @@ class CipherSuite:
 
     @property
     def aead_provider(self) -> Provider:
-        """The library that encrypts messages."""
+        """The library that encrypts messages; with AES, the long ones."""
         return _serving(fastest_aead, self.aead_providers, self.terms.cipher, self.clock)
 
     @property
@@ -170,7 +170,10 @@ class CipherSuite:
 
     def aead(self, key: bytes) -> Aead:
         """Return the AEAD under `key`; see `Suite.aead`."""
-        return self.aead_provider.aead(self.terms.cipher, key)
+        cipher, first, fastest = self.terms.cipher, self.aead_providers[0], self.aead_provider
+        if cipher is Cipher.AES_256 and fastest is not first:
+            return BySize(first.aead(cipher, key), partial(fastest.aead, cipher, key))
+        return fastest.aead(cipher, key)
 
     def keystream(self, key: bytes) -> Keystream:
         """Return the keystream under `key`; see `Suite.keystream`."""

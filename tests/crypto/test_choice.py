@@ -6,9 +6,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from p2pfl.crypto.providers import Aead, Cipher, Keystream, Provider
-from p2pfl.crypto.providers.choice import BUDGET_SECONDS, MAX_TRIALS, fastest_aead, fastest_keystream
+from p2pfl.crypto.providers.choice import BUDGET_SECONDS, MAX_TRIALS, PIECE_BYTES, fastest_aead, fastest_keystream
+from p2pfl.crypto.suite import suite
 from tests.crypto.test_providers import Altered
 
 Choose = Callable[[list[Provider], Cipher, Callable[[], float]], Provider]
@@ -93,3 +95,14 @@ def test_the_cost_is_bounded(choose: Choose, seconds: float) -> None:
     choose(providers, Cipher.SM4, clock)
     a_round = 2 * seconds
     assert clock.seconds <= max(BUDGET_SECONDS + a_round, 2 * a_round) + 1e-9
+
+
+@pytest.mark.parametrize(("size", "calls"), [(100, 0), (PIECE_BYTES, 1), (1 << 20, 1)])
+def test_only_long_messages_go_to_the_library_that_is_fastest_for_them(size: int, calls: int) -> None:
+    clock, key, nonce, plain = Clock(), bytes(range(32)), bytes(12), b"x" * size
+    fast = Paced(clock, "libgcrypt", 0.0001)
+    aead = suite("aes", [Paced(clock, "openssl", 0.0002), fast], clock).aead(key)
+    fast.calls, sealed, opened = 0, memoryview(bytearray(size + 16)), memoryview(bytearray(size))
+    aead.seal_into(nonce, plain, b"header", sealed)
+    aead.open_into(nonce, sealed, b"header", opened)
+    assert (fast.calls, sealed, opened) == (calls, AESGCM(key).encrypt(nonce, plain, b"header"), plain)

@@ -4,27 +4,48 @@ All libraries give the same bytes, so the choice affects only the speed. The cal
 """
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 
-from p2pfl.crypto.providers import NONCE_BYTES, TAG_BYTES, Cipher, Provider
+from p2pfl.crypto.providers import NONCE_BYTES, TAG_BYTES, Aead, Buffer, Cipher, Provider
 
 Clock = Callable[[], float]
 """A function like `time.perf_counter`, which returns seconds."""
 Trial = Callable[[], object]
 
 PIECE_BYTES = 1 << 16
-"""The bytes that one trial processes. Measured: the fastest library is the same for this size, for the 256 KiB pieces
-of a masked sum and for the 1 MiB records of a channel. At 4 KiB the overhead of a call would decide."""
+"""The bytes that one trial processes. At 4 KiB the overhead of a call would decide."""
+AES_MESSAGE_BYTES = 1 << 19
+"""The same for AES-GCM, which is so fast that the overhead still decides at 64 KiB."""
 MIN_TRIALS, MAX_TRIALS = 2, 6
 BUDGET_SECONDS = 0.004
-"""After this time, only the first two rounds of trials may still begin. Measured: choosing takes 0.1 ms for AES-256,
-and 3.5 ms for SM4, with 0.6 ms for each round. A machine that is ten times slower needs 12 ms, or 24 ms for both
+"""After this time, only the first two rounds of trials may still begin. Measured: choosing takes
+3.5 ms for SM4, with 0.6 ms for each round. A machine that is ten times slower needs 12 ms, or 24 ms for both
 modes."""
 
 
+class BySize:
+    """An `Aead` that uses one library for short messages, where the overhead of a call decides, and one for long."""
+
+    def __init__(self, short: Aead, make_long: Callable[[], Aead]) -> None:
+        self._short, self._make_long = short, make_long
+
+    @cached_property
+    def _long(self) -> Aead:
+        return self._make_long()  # most keys never see a long message
+
+    def seal_into(self, nonce: bytes, plaintext: Buffer, associated: bytes, out: memoryview) -> None:
+        """See `Aead.seal_into`."""
+        (self._long if len(out) > PIECE_BYTES else self._short).seal_into(nonce, plaintext, associated, out)
+
+    def open_into(self, nonce: bytes, ciphertext: Buffer, associated: bytes, out: memoryview) -> None:
+        """See `Aead.open_into`."""
+        (self._long if len(out) > PIECE_BYTES else self._short).open_into(nonce, ciphertext, associated, out)
+
+
 def fastest_aead(providers: Sequence[Provider], cipher: Cipher, clock: Clock) -> Provider:
-    """Return the provider that encrypts messages fastest; the first one if several are equal."""
-    piece, out = bytes(PIECE_BYTES), memoryview(bytearray(PIECE_BYTES + TAG_BYTES))
+    """Return the provider that encrypts long messages fastest; the first one if several are equal."""
+    size = AES_MESSAGE_BYTES if cipher is Cipher.AES_256 else PIECE_BYTES
+    piece, out = bytes(size), memoryview(bytearray(size + TAG_BYTES))
 
     def trial(provider: Provider) -> Trial:
         # The key and nonce are constant because only zeros are encrypted, and the result is thrown away.

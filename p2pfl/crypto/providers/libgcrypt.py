@@ -12,6 +12,7 @@ import numpy as np
 
 from p2pfl.core.errors import BadTag
 from p2pfl.crypto.providers import (
+    BLOCK_BYTES,
     TAG_BYTES,
     Aead,
     Buffer,
@@ -47,7 +48,7 @@ _SIGNATURES = {
     "gcry_cipher_encrypt": (_HANDLE, _BYTES, _LENGTH, _BYTES, _LENGTH),
     "gcry_cipher_decrypt": (_HANDLE, _BYTES, _LENGTH, _BYTES, _LENGTH),
 }
-# Encrypting zeros gives the keystream. All streams read these zeros; 256 KiB is one piece of a masked sum.
+# Encrypting zeros gives the keystream. All streams read these zeros; 256 KiB hold a piece of a masked sum.
 _ZEROS = bytes(1 << 18)
 
 
@@ -174,8 +175,8 @@ class _Counter:
     def expand_into(self, offset: int, out: memoryview) -> None:
         target = bytes_of(out)
         library, handle = self._context.library, self._context.handle
-        counter = first_counter(offset)
-        if offset != self._next:
+        if offset != self._next or offset % BLOCK_BYTES:
+            counter = first_counter(offset)
             _verify(library.gcry_cipher_setctr(handle, counter, len(counter)))
         self._next = -1  # if this read fails, the next one sets the counter
         for start in range(0, len(target), len(_ZEROS)):
@@ -202,4 +203,6 @@ def _writable(view: memoryview) -> object:
 
 def _readable(buffer: Buffer) -> object:
     """Return the address of a buffer that the caller keeps alive. ctypes itself accepts only writable buffers."""
+    if isinstance(buffer, memoryview) and not buffer.readonly:
+        return _writable(buffer)  # faster than asking numpy
     return buffer if isinstance(buffer, bytes) else np.frombuffer(buffer, np.uint8).__array_interface__["data"][0]

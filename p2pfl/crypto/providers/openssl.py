@@ -21,7 +21,7 @@ from p2pfl.crypto.providers import (
     verify_seal,
 )
 
-# Encrypting zeros gives the keystream. All streams read these zeros; 256 KiB is one piece of a masked sum.
+# Encrypting zeros gives the keystream. All streams read these zeros; 256 KiB hold a piece of a masked sum.
 _ZEROS = memoryview(bytes(1 << 18))
 _WRONG_TAG = "an encrypted message does not decrypt"
 
