@@ -14,13 +14,14 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import LocalError
 from p2pfl.crypto.layout import Chunk, Layout
+from p2pfl.crypto.loops import PARTS, add_words, aligned, compiled
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.ring import Floats, Ring
 from p2pfl.crypto.suite import BLOCK_BYTES, Keystream, Suite
 from p2pfl.crypto.sum_header import HEADER_BYTES, HEADER_WORD, Metrics, header_of
 
-PIECE_BYTES = 1 << 18
-"""The bytes of a piece. Measured: pieces of 64 KiB are 7% slower."""
+PIECE_BYTES = 3 << 16
+"""The bytes of a piece. Measured: pieces of 64 KiB and of 512 KiB are a third slower."""
 
 Run = Callable[[Sequence[Callable[[], None]]], None]
 """Calls every function, one after the other or at once, waits for all, and raises what one of them raised."""
@@ -90,7 +91,7 @@ class MaskedVector:
         """Write the masked bytes of chunk `index` from `offset` on into `out`.
 
         Blocks of 1 MiB or more are the fastest, because every block sets up all ciphers, which takes microseconds. Each
-        part needs up to 768 KiB of memory besides `out`.
+        part needs up to 1.5 MiB of memory besides `out`.
 
         Args:
             index: the number of the chunk.
@@ -112,6 +113,8 @@ class MaskedVector:
         data = np.frombuffer(out, np.uint8)
         word, signed = self.ring.word, self.ring.signed
         rounded = np.empty(min(PIECE_BYTES, data.size) // word.itemsize, np.float32)
+        loops = compiled(self.values) if self.ring.bits == 32 else None
+        factor, largest = float(self.ring.factor(self.weight)), self.ring.largest
         for begin, end in _pieces(offset, data.size):
             piece = data[begin:end]
             if offset + begin == 0:
@@ -121,11 +124,14 @@ class MaskedVector:
             words: NDArray[Any] = piece.view(word)
             first = chunk.first + (offset + begin - HEADER_BYTES) // words.itemsize
             values: Any = self.values[first : first + words.size]
-            whole = values
-            if values.dtype == np.float32:
-                whole = rounded[: words.size]
-                self.ring.round_into(values, self.weight, whole, clip=self.clipped > 0)
-            np.copyto(words.view(signed), whole, casting="unsafe")
+            if loops is not None:
+                loops.encode(words, values, factor, largest)
+            else:
+                whole = values
+                if values.dtype == np.float32:
+                    whole = rounded[: words.size]
+                    self.ring.round_into(values, self.weight, whole, clip=self.clipped > 0)
+                np.copyto(words.view(signed), whole, casting="unsafe")
             masker.add(words, chunk.position + offset + begin)
 
 
@@ -141,11 +147,16 @@ def add_chunk(ring: Ring, total: memoryview, chunk: bytes | bytearray | memoryvi
     Raises:
         LocalError: the lengths differ, or no chunk has such a length.
     """
-    if len(total) != len(chunk) or len(total) < HEADER_BYTES or len(total) % ring.word.itemsize:
-        raise LocalError(f"a chunk of {len(chunk)} bytes cannot be added to a sum of {len(total)} bytes")
-    for word, begin, end in ((HEADER_WORD, 0, HEADER_BYTES), (ring.word, HEADER_BYTES, len(total))):
-        words: NDArray[Any] = np.frombuffer(total[begin:end], word)
-        (np.add if sign > 0 else np.subtract)(words, np.frombuffer(memoryview(chunk)[begin:end], word), out=words)
+    add_chunks(ring, total, [memoryview(chunk)], sign)
+
+
+def add_chunks(ring: Ring, total: memoryview, chunks: Sequence[memoryview], sign: int = 1) -> None:
+    """Add several chunks, with fewer passes over the sum; see `add_chunk`."""
+    for chunk in chunks:
+        if len(total) != len(chunk) or len(total) < HEADER_BYTES or len(total) % ring.word.itemsize:
+            raise LocalError(f"a chunk of {len(chunk)} bytes cannot be added to a sum of {len(total)} bytes")
+    for word, part in ((HEADER_WORD, slice(HEADER_BYTES)), (ring.word, slice(HEADER_BYTES, None))):
+        add_words(np.frombuffer(total[part], word), [(sign, np.frombuffer(chunk[part], word)) for chunk in chunks])
 
 
 def unmask(
@@ -194,7 +205,7 @@ class Masker:
     def __init__(self, suite: Suite, masks: Sequence[Mask]) -> None:
         self._suite, self._masks = suite, masks
         self._streams: dict[bytes, Keystream] = {}
-        self._scratch = np.empty(0, np.uint8)
+        self._scratch: NDArray[Any] = np.empty((min(PARTS, len(masks)), 0), np.uint8)
 
     def add_to_header(self, words: NDArray[Any], position: int) -> None:
         """Add every mask to a chunk's header, in place. `position` is where the chunk begins in the mask streams."""
@@ -205,16 +216,18 @@ class Masker:
         self._add(words, position, is_header=False)
 
     def _add(self, words: NDArray[Any], position: int, *, is_header: bool) -> None:
-        if self._scratch.size < words.nbytes:
-            self._scratch = np.empty(words.nbytes, np.uint8)
-        stream_bytes = self._scratch[: words.nbytes]
-        out, stream_words = stream_bytes.data, stream_bytes.view(words.dtype)
-        for mask in self._masks:
-            key = mask.header_key if is_header and mask.header_key else mask.key
-            if key not in self._streams:  # For a small chunk, setting up a cipher takes longer than using it.
-                self._streams[key] = self._suite.keystream(key)
-            self._streams[key].expand_into(position, out)
-            (np.add if mask.sign > 0 else np.subtract)(words, stream_words, out=words)
+        if self._scratch.shape[1] < words.size or self._scratch.dtype != words.dtype:
+            self._scratch = aligned(min(PARTS, len(self._masks)), words.size, words.dtype)
+        for first in range(0, len(self._masks), PARTS):
+            parts = []
+            for index, mask in enumerate(self._masks[first : first + PARTS]):
+                key = mask.header_key if is_header and mask.header_key else mask.key
+                if key not in self._streams:  # For a small chunk, setting up a cipher takes longer than using it.
+                    self._streams[key] = self._suite.keystream(key)
+                stream = self._scratch[index, : words.size]
+                self._streams[key].expand_into(position, stream.data)
+                parts.append((mask.sign, stream))
+            add_words(words, parts)
 
 
 def _pieces(offset: int, size: int) -> list[tuple[int, int]]:

@@ -17,13 +17,14 @@ which a single row misses half of the time. An odd error in words of 32 bits is 
 2^-128.
 
 **Speed.** A single matrix with a random word for each word of x would cost more than everything else. With two
-matrices, x is read once and A is small. Because its entries have only 8 bits, Y can be computed exactly in float64, by
-the linear algebra library under numpy: |x| <= 2^31, and the sum over 2^13 rows stays below 2^53.
+matrices, x is read once and A is small. `p2pfl.crypto.loops` computes Y. Without these loops the linear algebra library
+under numpy does, exactly, in float64: A has entries of 8 bits, |x| <= 2^31, and the sum over 2^13 rows is below 2^53.
 
 The header's four words are sent as they are.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -33,7 +34,8 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import LocalError
 from p2pfl.core.machine import Bytes
 from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import Masker
+from p2pfl.crypto.loops import LINE_BYTES, aligned, compiled
+from p2pfl.crypto.masked_vector import PIECE_BYTES, Masker
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.suite import Suite
 from p2pfl.crypto.sum_header import HEADER_BYTES, HEADER_WORD
@@ -45,11 +47,12 @@ PRODUCT_BYTES = HEADER_BYTES + 4 * PRODUCTS
 _MIN_WIDTH, _USUAL_WIDTH = 16, 512
 """The words in a row. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
 much larger than the chunk."""
-_PIECE_WORDS, _BLOCK_WORDS = 1 << 17, 1 << 14
-"""The words that are read at a time, and multiplied at a time. For larger blocks OpenBLAS starts more threads, which
-mostly wait and take six times the CPU time."""
-_EXACT_ROWS = 1 << 12
-"""After so many rows, sums are reduced modulo 2^32. The next 2^12 products below 2^39 then stay far below 2^53."""
+_PIECE_WORDS = 3 << 16
+"""The words that are read at a time: few enough for sums that are exact in float64, and for the C library to keep
+their memory (see `p2pfl.node.memory.LARGE`)."""
+_BLOCK_ROWS, _BLOCK_WORDS = 1 << 8, 1 << 14
+"""What numpy multiplies at a time. For larger blocks OpenBLAS starts more threads, which mostly wait and take six times
+the CPU time."""
 
 Source = Callable[[int, memoryview], None]
 """A function that writes a chunk's bytes from an offset on, a multiple of 16, into a buffer."""
@@ -74,32 +77,60 @@ def products(suite: Suite, layout: Layout, index: int, challenge: bytes, sources
     height = max(1, min(_PIECE_WORDS // width, -(-count // width)))
     random, right = suite.keystream(challenge), np.empty((PRODUCTS, PRODUCTS * width), "<u4")
     lefts: Bytes = np.empty((height, PRODUCTS), np.uint8)
-    data: Bytes = np.empty(height * width * size, np.uint8)
-    floats, scratch = np.empty((height, width)), np.empty((PRODUCTS, width))
-    totals = [np.zeros((PRODUCTS, width)) for _ in sources]
+    data: Bytes = aligned(1, height * width * size, np.dtype(np.uint8))[0]
+    # Rows that are a power of two apart would compete for the same places in the cache.
+    totals = [aligned(PRODUCTS, width + LINE_BYTES // 4, np.dtype(np.uint32)) for _ in sources]
+    for total in totals:
+        total.fill(0)
+    loops = compiled()
     for first in range(0, -(-count // width), height):
-        words = min(height * width, count - first * width)
-        used = -(-words // width)
-        random.expand_into(right.nbytes + first * PRODUCTS, lefts[:used].data.cast("B"))
-        left = lefts[:used].T.astype(np.float64)
-        flat, strip = floats.reshape(-1)[: used * width], _BLOCK_WORDS // used
+        length, offset = min(height * width, count - first * width), HEADER_BYTES + first * width * size
+        left = lefts[: -(-length // width)]
+        random.expand_into(right.nbytes + first * PRODUCTS, left.data.cast("B"))
         for total, source in zip(totals, sources, strict=True):
-            source(HEADER_BYTES + first * width * size, data[: words * size].data)
-            flat[:words], flat[words:] = data[: words * size].view(f"<i{size}"), 0
-            for low in range(0, width, strip):
-                np.matmul(left, floats[:used, low : low + strip], out=scratch[:, low : low + strip])
-            np.add(total, scratch, out=total)
-            if (first + height) % _EXACT_ROWS < height:
-                total[:] = _reduced(total)
-    mixed = [_reduced(total).reshape(-1) for total in totals]
+            words = _read(source, offset, data[: length * size]).view(f"<i{size}")
+            if loops is None:
+                _multiply(total[:, :width], left, words)
+            else:
+                loops.multiply(total, left, words.astype(np.int32, copy=False), width)
+    mixed = [total[:, :width].reshape(-1) for total in totals]
     random.expand_into(0, right.data.cast("B"))
     results = np.array([np.einsum("ij,j->i", right, each) for each in mixed], "<u4") & _mask(layout.bits)
     return [_header(source) + each.tobytes() for source, each in zip(sources, results, strict=True)]
 
 
-def _reduced(whole: NDArray[np.float64]) -> NDArray[np.uint32]:
-    """Return whole numbers below 2^53 modulo 2^32. `np.mod` is slow, because it divides."""
-    return whole.astype(np.int64).astype(np.uint32)
+def _multiply(total: NDArray[np.uint32], left: Bytes, words: NDArray[Any]) -> None:
+    """Do what `Loops.multiply` does, with numpy, for signed words of any size."""
+    width = total.shape[1]
+    floats = np.empty((min(_BLOCK_ROWS, len(left)), width))
+    exact, scratch = np.zeros(total.shape), np.empty(total.shape)
+    for first in range(0, len(left), _BLOCK_ROWS):
+        factors = left[first : first + _BLOCK_ROWS].T.astype(np.float64)
+        rows, block = floats[: factors.shape[1]], words[first * width : (first + _BLOCK_ROWS) * width]
+        flat, strip = rows.reshape(-1), _BLOCK_WORDS // len(rows)
+        flat[: block.size], flat[block.size :] = block, 0
+        for low in range(0, width, strip):
+            np.matmul(factors, rows[:, low : low + strip], out=scratch[:, low : low + strip])
+        exact += scratch
+    total += exact.astype(np.int64).astype(np.uint32)  # `np.mod` is slow, because it divides
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class _Stored:
+    """A source whose bytes are in memory, so that they can be read without a copy."""
+
+    chunk: Bytes
+
+    def __call__(self, offset: int, out: memoryview) -> None:
+        out[:] = self.chunk[offset : offset + len(out)].data
+
+
+def _read(source: Source, offset: int, scratch: Bytes) -> Bytes:
+    """Return as many bytes of a source as `scratch` has, from `offset` on."""
+    if isinstance(source, _Stored) and offset + len(scratch) <= len(source.chunk):
+        return source.chunk[offset : offset + len(scratch)]
+    source(offset, scratch.data)
+    return scratch
 
 
 def _header(source: Source) -> bytes:
@@ -115,11 +146,7 @@ def _width(count: int) -> int:
 
 def words_of(chunk: Bytes) -> Source:
     """Return a source for the bytes of a chunk, uint8 [size]."""
-
-    def write(offset: int, out: memoryview) -> None:
-        out[:] = chunk[offset : offset + len(out)].data
-
-    return write
+    return _Stored(np.ascontiguousarray(chunk))
 
 
 def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequence[Mask]) -> Source:
@@ -136,7 +163,8 @@ def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequ
     def write(offset: int, out: memoryview) -> None:
         out[:] = chunk[offset : offset + len(out)].data
         if offset:
-            masker.add(np.frombuffer(out, word), place.position + offset)
+            for begin in range(0, len(out), PIECE_BYTES):
+                masker.add(np.frombuffer(out[begin : begin + PIECE_BYTES], word), place.position + offset + begin)
         else:
             masker.add_to_header(np.frombuffer(out, HEADER_WORD), place.position)
 

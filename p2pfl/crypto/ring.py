@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.arrays import extremes
 from p2pfl.core.errors import InvalidConfig, LocalError, RemoteError, RoundFailed
+from p2pfl.crypto.loops import compiled, magnitude
 from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE
 
 MAX_CLIPPED = 0.001
@@ -130,8 +131,8 @@ class Ring:
             return 0 if self._fits(values, factor) else sum(self._clipped(block, factor) for block in blocks)
 
     def _fits(self, values: Floats, factor: np.float32) -> bool:
-        # Rounding keeps the order, so checking the extremes is enough. The comparison is false for NaN.
-        return bool((np.abs(np.rint(extremes(values) * factor)) <= np.float32(self.largest)).all())
+        # Rounding keeps the order, so checking the largest is enough. The comparison is false for NaN.
+        return bool(np.rint(magnitude(values) * factor) <= np.float32(self.largest))
 
     def _clipped(self, block: Floats, factor: np.float32) -> int:
         largest = np.float32(self.largest)
@@ -233,9 +234,12 @@ def decode_into(
         raise LocalError(f"a sum of {len(total)} bytes does not hold {out.size} values of {ring.bits} bits")
     words = np.frombuffer(total, ring.signed, offset=HEADER_BYTES)
     limit = contributors * (ring.largest_noisy if ring.noise else ring.largest)
-    if any(abs(word) > limit for word in extremes(words).tolist()):
-        if not cuts_off:
-            raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
+    if not cuts_off and _exceeds(words, limit):
+        raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
+    is_whole_model = ring.bits == 32 and base is None and units is None
+    if is_whole_model and own is not None and limit < 2**31 and (loops := compiled(out, own)):
+        return loops.decode(out, words, own, limit, ring.step / divisor)
+    if cuts_off and _exceeds(words, limit):
         words = np.clip(words, -limit, limit)
     distance, step, scratch = 0.0, ring.step / divisor, np.empty((2, min(_BLOCK, words.size)), np.float64)
     for begin in range(0, words.size, _BLOCK):
@@ -256,3 +260,7 @@ def decode_into(
             decoded += base[begin : begin + block.size]
         out[begin : begin + block.size] = decoded
     return distance
+
+
+def _exceeds(words: NDArray[np.signedinteger], limit: int) -> bool:
+    return any(abs(word) > limit for word in extremes(words).tolist())

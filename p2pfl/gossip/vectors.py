@@ -8,8 +8,8 @@ from functools import cache
 
 import numpy as np
 
-from p2pfl.core.arrays import extremes
 from p2pfl.core.machine import Vector
+from p2pfl.crypto.loops import magnitude
 
 _BLOCK = 1 << 16
 """Values that are processed at a time: 256 KiB of float32, which stay in a core's cache."""
@@ -22,7 +22,7 @@ finite."""
 
 def is_sane(vector: Vector) -> bool:
     """Return whether no value is NaN, infinite, or so large that sums of such values could overflow float32."""
-    return bool((np.abs(extremes(vector)) <= LARGEST).all())
+    return bool(magnitude(vector) <= LARGEST)
 
 
 def squared_distance(left: Vector, right: Vector) -> float:

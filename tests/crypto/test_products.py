@@ -73,6 +73,8 @@ def test_the_largest_words_are_multiplied_exactly(word: int, monkeypatch: pytest
     layout = Layout(rows * 512, 1, 32)
     chunk = np.full(layout.chunk(0).size // 4, word, "<u4").view(np.uint8)
     (found,) = products(of, layout, 0, key(of, 1), [words_of(chunk)])
+    monkeypatch.setattr("p2pfl.crypto.loops._COMPILED", None)
+    assert products(of, layout, 0, key(of, 1), [words_of(chunk)]) == [found]
     expected = (2**32 - 1) * 255 * word * rows * 512 * PRODUCTS % 2**32
     assert np.frombuffer(found, "<u4")[4:].tolist() == [expected] * PRODUCTS
 
@@ -134,6 +136,7 @@ def test_a_lie_is_missed_as_seldom_as_is_said(
     """Of fewer products, so that misses can be counted; with all of them the worst case is below 2^-15."""
     assert expected_misses(PRODUCTS, 1) < 2**-15
     monkeypatch.setattr(module, "PRODUCTS", rows)
+    monkeypatch.setattr("p2pfl.crypto.loops._COMPILED", None)  # they have a fixed number of rows
     of, layout, trials = suite("aes"), Layout(4, 1, 32), 4000
     error = np.zeros(8, "<u4")
     error[5] = 2**power

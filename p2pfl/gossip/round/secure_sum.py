@@ -13,7 +13,7 @@ from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Bytes
 from p2pfl.core.privacy import Noise
 from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector, add_chunk, unmask
+from p2pfl.crypto.masked_vector import MaskedVector, add_chunks, unmask
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.ring import Ring
 from p2pfl.crypto.suite import Suite
@@ -100,8 +100,7 @@ def sum_chunk(
     """
     total = chunks[0] if chunks[0].flags.writeable else chunks[0].copy()
     view = total.data
-    for chunk in chunks[1:]:
-        add_chunk(ring, view, chunk.data)
+    add_chunks(ring, view, [chunk.data for chunk in chunks[1:]])
     unmask(terms.suite, layout, index, view, masks)
     read_header(view, len(chunks), ring.members)
     return total
@@ -133,6 +132,5 @@ def is_sum(
     """
     rest = result.copy()
     unmask(terms.suite, layout, index, rest.data, [replace(mask, sign=-mask.sign) for mask in masks])
-    for chunk in chunks:
-        add_chunk(ring, rest.data, chunk.data, -1)
+    add_chunks(ring, rest.data, [chunk.data for chunk in chunks], -1)
     return digest(rest) == missing if missing else not rest.any()

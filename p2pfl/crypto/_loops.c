@@ -1,0 +1,221 @@
+/* The inner loops over words of 32 bits. `loops.py` says what each computes, and why they are in C.
+ *
+ * Only arithmetic belongs here: no cipher, no parsing, no allocation, and no address that depends on a value.
+ * Each function checks the lengths of all its buffers before it touches one.
+ */
+
+#define Py_LIMITED_API 0x030B0000
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <float.h>
+#include <math.h>
+#include <stdint.h>
+#include <string.h>
+
+#if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__ || FLT_EVAL_METHOD == 1 || FLT_EVAL_METHOD == 2 || defined(__FAST_MATH__)
+#error "these loops would give other bits than numpy here"
+#endif
+
+/* Without AVX2 numpy is no slower, so there the module refuses to load. */
+#ifdef __x86_64__
+#define LOOP __attribute__((target("avx2"), noinline)) static
+#define IS_SUPPORTED __builtin_cpu_supports("avx2")
+#else
+#define LOOP static
+#define IS_SUPPORTED 1
+#endif
+
+/* Buffers may begin at any address. */
+typedef uint32_t Word __attribute__((aligned(1)));
+typedef int32_t Signed __attribute__((aligned(1)));
+typedef float Value __attribute__((aligned(1)));
+
+enum {
+    LINE = 16,     /* words in a cache line */
+    AHEAD = 512,   /* words that are requested from memory before they are needed */
+    PARTS = 4,     /* what one pass adds */
+    PRODUCTS = 16, /* as in products.py */
+    STRIP = 8,     /* rows that are multiplied at a time, each in a register */
+    LANES = 8,     /* words in a register */
+    TILE = 64,     /* values that are decoded at a time */
+};
+
+typedef uint32_t Lanes __attribute__((vector_size(4 * LANES)));
+typedef Lanes Words __attribute__((aligned(1), may_alias));
+
+/* A hint that never faults, so it may point beyond a buffer. */
+static inline void prefetch(const void *words, Py_ssize_t index) {
+    __builtin_prefetch((const void *)((uintptr_t)words + 4 * (uintptr_t)index));
+}
+
+static PyObject *refuse(void) {
+    PyErr_SetString(PyExc_ValueError, "the arguments do not fit each other");
+    return NULL;
+}
+
+LOOP float magnitude_loop(const Word *values, Py_ssize_t count) {
+    /* Without their signs, floats have the order of their bits, and NaN comes last. */
+    uint32_t most = 0;
+    for (Py_ssize_t i = 0; i < count; i++) most = Py_MAX(most, values[i] & INT32_MAX);
+    float found;
+    memcpy(&found, &most, sizeof found);
+    return found;
+}
+
+static PyObject *magnitude(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer values;
+    float found;
+    if (!PyArg_ParseTuple(arguments, "y*", &values)) return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    found = magnitude_loop(values.buf, values.len / 4);
+    Py_END_ALLOW_THREADS
+    PyBuffer_Release(&values);
+    return PyFloat_FromDouble(found);
+}
+
+LOOP void encode_loop(Signed *out, const Value *values, Py_ssize_t count, float factor, float largest) {
+    for (Py_ssize_t i = 0; i < count; i++) {
+        float whole = rintf(values[i] * factor);
+        whole = whole < largest ? whole : largest; /* also NaN, whose conversion would be undefined */
+        whole = whole > -largest ? whole : -largest;
+        out[i] = (int32_t)whole;
+    }
+}
+
+static PyObject *encode(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer out, values;
+    float factor, largest;
+    if (!PyArg_ParseTuple(arguments, "w*y*ff", &out, &values, &factor, &largest)) return NULL;
+    int fits = out.len % 4 == 0 && values.len == out.len && largest >= 0 && largest < 0x1p31f;
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        encode_loop(out.buf, values.buf, out.len / 4, factor, largest);
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&values);
+    return fits ? Py_NewRef(Py_None) : refuse();
+}
+
+LOOP void add_loop(Word *total, Py_ssize_t count, const Py_buffer *parts, const uint32_t *signs, int used) {
+    /* A missing part is another one again, with the sign 0. */
+    const Word *a = parts[0].buf, *b = parts[1 % used].buf, *c = parts[2 % used].buf, *d = parts[3 % used].buf;
+    uint32_t sign_a = signs[0], sign_b = signs[1], sign_c = signs[2], sign_d = signs[3];
+    if (used == 1)
+        for (Py_ssize_t i = 0; i < count; i++) total[i] += sign_a * a[i];
+    else
+        for (Py_ssize_t i = 0; i < count; i++) total[i] += sign_a * a[i] + sign_b * b[i] + sign_c * c[i] + sign_d * d[i];
+}
+
+static PyObject *add(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer total, parts[PARTS];
+    uint32_t signs[PARTS] = {0};
+    if (!PyArg_ParseTuple(arguments, "w*(Iy*)|(Iy*)(Iy*)(Iy*)", &total, &signs[0], &parts[0], &signs[1], &parts[1],
+                          &signs[2], &parts[2], &signs[3], &parts[3]))
+        return NULL;
+    int used = (int)PyTuple_Size(arguments) - 1, fits = total.len % 4 == 0;
+    for (int part = 0; part < used; part++) fits = fits && parts[part].len == total.len;
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        add_loop(total.buf, total.len / 4, parts, signs, used);
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&total);
+    for (int part = 0; part < used; part++) PyBuffer_Release(&parts[part]);
+    return fits ? Py_NewRef(Py_None) : refuse();
+}
+
+LOOP void multiply_loop(Word *restrict total, const uint8_t *left, const Word *restrict words, Py_ssize_t count,
+                        Py_ssize_t width, Py_ssize_t stride) {
+    Py_ssize_t strip = STRIP * width;
+    for (; width % LANES == 0 && count >= strip; count -= strip, words += strip, left += STRIP * PRODUCTS) {
+        Lanes factors[STRIP * PRODUCTS], rows[STRIP];
+        for (int i = 0; i < STRIP * PRODUCTS; i++) factors[i] = (Lanes){0} + (uint32_t)left[i];
+        for (Py_ssize_t i = 0; i < width; i += LANES) {
+            for (int line = 0; line < STRIP * LANES; line += LINE) prefetch(words, strip + i * STRIP + line);
+            for (int row = 0; row < STRIP; row++) rows[row] = *(const Words *)(words + row * width + i);
+            for (int product = 0; product < PRODUCTS; product++) {
+                Lanes sum = {0};
+                for (int row = 0; row < STRIP; row++) sum += factors[row * PRODUCTS + product] * rows[row];
+                *(Words *)(total + product * stride + i) += sum;
+            }
+        }
+    }
+    for (Py_ssize_t first = 0; first < count; first += width, left += PRODUCTS) {
+        Py_ssize_t length = Py_MIN(width, count - first);
+        for (int product = 0; product < PRODUCTS; product++)
+            for (Py_ssize_t i = 0; i < length; i++) total[product * stride + i] += left[product] * words[first + i];
+    }
+}
+
+static PyObject *multiply(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer total, left, words;
+    Py_ssize_t width;
+    if (!PyArg_ParseTuple(arguments, "w*y*y*n", &total, &left, &words, &width)) return NULL;
+    Py_ssize_t stride = total.len / (4 * PRODUCTS), count = words.len / 4;
+    int fits = width > 0 && width <= stride && total.len % (4 * PRODUCTS) == 0 && words.len % 4 == 0 &&
+               left.len % PRODUCTS == 0 && left.len / PRODUCTS == (count + width - 1) / width;
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        multiply_loop(total.buf, left.buf, words.buf, count, width, stride);
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&total);
+    PyBuffer_Release(&left);
+    PyBuffer_Release(&words);
+    return fits ? Py_NewRef(Py_None) : refuse();
+}
+
+LOOP double decode_loop(Value *out, const Signed *words, const Value *own, Py_ssize_t count, int limit, double step) {
+    /* The compiler may not reorder one sum of floats, but it can compute many side by side. */
+    double squares[TILE] = {0}, distance = 0;
+    for (Py_ssize_t first = 0; first < count; first += TILE) {
+        for (int i = 0; i < TILE; i += LINE) {
+            prefetch(words, first + AHEAD + i);
+            prefetch(own, first + AHEAD + i);
+        }
+        Py_ssize_t length = Py_MIN(TILE, count - first);
+        for (Py_ssize_t i = 0; i < length; i++) {
+            int32_t word = Py_MIN(words[first + i], limit);
+            double decoded = Py_MAX(word, -limit) * step, difference = own[first + i] - decoded;
+            squares[i] += difference * difference;
+            out[first + i] = (float)decoded;
+        }
+    }
+    for (int i = 0; i < TILE; i++) distance += squares[i];
+    return distance;
+}
+
+static PyObject *decode(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer out, words, own;
+    int limit;
+    double step, distance = 0;
+    if (!PyArg_ParseTuple(arguments, "w*y*y*id", &out, &words, &own, &limit, &step)) return NULL;
+    int fits = out.len % 4 == 0 && words.len == out.len && own.len == out.len && limit >= 0;
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        distance = decode_loop(out.buf, words.buf, own.buf, out.len / 4, limit, step);
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&words);
+    PyBuffer_Release(&own);
+    return fits ? PyFloat_FromDouble(distance) : refuse();
+}
+
+static PyMethodDef functions[] = {
+    {"magnitude", magnitude, METH_VARARGS, NULL},
+    {"encode", encode, METH_VARARGS, NULL},
+    {"add", add, METH_VARARGS, NULL},
+    {"multiply", multiply, METH_VARARGS, NULL},
+    {"decode", decode, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "p2pfl.crypto._loops", .m_methods = functions};
+
+PyMODINIT_FUNC PyInit__loops(void) {
+    if (IS_SUPPORTED) return PyModuleDef_Init(&definition);
+    PyErr_SetString(PyExc_ImportError, "this processor has no AVX2");
+    return NULL;
+}

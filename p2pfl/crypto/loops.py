@@ -1,0 +1,86 @@
+"""The compiled inner loops of a masked sum, `_loops.c`, if they were built when p2pfl was installed.
+
+numpy passes over memory once for each operation, and has no fast product of integer matrices. These loops pass once.
+They are optional: each caller computes the same words and values with numpy where they are missing.
+"""
+
+from importlib import import_module
+from typing import Any, Protocol, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.arrays import extremes
+
+Array = NDArray[Any]
+LINE_BYTES = 64
+"""The size of a cache line."""
+PARTS = 4
+"""The most parts that `Loops.add` takes."""
+
+
+class Loops(Protocol):
+    """Arithmetic on contiguous arrays of 32-bit words and float32 values, without the interpreter lock.
+
+    Each function raises `ValueError` if lengths do not fit each other, and then changes nothing.
+    """
+
+    def magnitude(self, values: Array, /) -> float:
+        """See the function `magnitude`."""
+
+    def encode(self, out: Array, values: Array, factor: float, largest: float, /) -> None:
+        """Write the words clip(round(values * factor), -largest, largest), computed in float32."""
+
+    def add(self, total: Array, /, *parts: tuple[int, Array]) -> None:
+        """Add 1 to `PARTS` parts, each a sign and words, to `total`, modulo 2^32."""
+
+    def multiply(self, total: Array, left: Array, words: Array, width: int, /) -> None:
+        """Add the transpose of `left`, uint8 [rows, 16], times the rows of `words` to `total[:, :width]`.
+
+        `total` has 16 rows. Those of `words` have `width` words, but the last may be shorter.
+        """
+
+    def decode(self, out: Array, words: Array, own: Array, limit: int, step: float, /) -> float:
+        """Write clip(words, -limit, limit) * step, computed in float64; return its squared distance to `own`.
+
+        `own` may be `out`. The distance is summed in another order than by numpy, so its last bits can differ.
+        """
+
+
+def _load() -> Loops | None:
+    try:
+        return cast(Loops, import_module("p2pfl.crypto._loops"))
+    except ImportError:
+        return None
+
+
+_COMPILED = _load()
+
+
+def compiled(*values: Array) -> Loops | None:
+    """Return the loops; None if they are missing, or if any of `values` is not contiguous float32."""
+    return _COMPILED if all(each.dtype == np.float32 and each.flags.c_contiguous for each in values) else None
+
+
+def magnitude(values: NDArray[np.float32]) -> np.float32:
+    """Return the largest absolute value of `values` [n]; 0 if there is none, and NaN if any value is."""
+    loops = compiled(values)
+    return np.float32(np.abs(extremes(values)).max() if loops is None else loops.magnitude(values))
+
+
+def aligned(rows: int, columns: int, word: np.dtype[Any]) -> Array:
+    """Return new memory [rows, columns] that begins at a cache line, so that no register has to be read from two."""
+    whole = np.empty(rows * columns * word.itemsize + LINE_BYTES, np.uint8)
+    # Asking for the address takes longer than a small array could gain.
+    begin = -whole.ctypes.data % LINE_BYTES if whole.size > 1 << 15 else 0
+    return np.ndarray((rows, columns), word, whole, begin)
+
+
+def add_words(total: Array, parts: list[tuple[int, Array]]) -> None:
+    """Add parts, each +1 or -1 and words like those of `total`, to these contiguous unsigned words of any size."""
+    if _COMPILED is not None and total.itemsize == 4:
+        for first in range(0, len(parts), PARTS):
+            _COMPILED.add(total, *parts[first : first + PARTS])
+        return
+    for sign, words in parts:
+        (np.add if sign > 0 else np.subtract)(total, words, out=total)

@@ -1,0 +1,14 @@
+"""Declares the compiled loops, which `pyproject.toml` can do only experimentally. All other settings are there."""
+
+from setuptools import Extension, setup
+
+LOOPS = Extension(
+    "p2pfl.crypto._loops",
+    ["p2pfl/crypto/_loops.c"],
+    # A fused multiplication and addition would round differently from machine to machine.
+    extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math"],
+    py_limited_api=True,
+    optional=True,  # where it cannot be compiled, numpy computes the same more slowly
+)
+
+setup(ext_modules=[LOOPS])

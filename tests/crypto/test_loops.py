@@ -1,0 +1,121 @@
+"""The compiled loops give what numpy gives, and refuse arrays that do not fit."""
+
+import platform
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pfl.crypto import loops
+from p2pfl.crypto.layout import Layout
+from p2pfl.crypto.masked_vector import MaskedVector, add_chunks
+from p2pfl.crypto.masks import Mask
+from p2pfl.crypto.products import products, words_of
+from p2pfl.crypto.ring import Ring, decode_into
+from p2pfl.crypto.suite import suite
+from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE
+
+needs_loops = pytest.mark.skipif(loops.compiled() is None, reason="not built: python setup.py build_ext --inplace")
+COUNTS = [0, 1, 63, 1_283, 4_097, 500_003]
+
+
+def both(work: Callable[[], Any]) -> tuple[Any, Any]:
+    compiled = work()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loops, "_COMPILED", None)
+        return compiled, work()
+
+
+def chunk_of(count: int, bits: int = 32, seed: int = 0) -> Any:
+    """Random bytes at an odd address."""
+    return np.random.default_rng(seed).integers(0, 256, 1 + HEADER_BYTES + count * bits // 8, np.uint8)[1:]
+
+
+def test_an_installation_on_linux_has_the_loops() -> None:
+    """Their build is optional, so an error in it would only make rounds slower and skip the tests below."""
+    is_installed = any(Path(__file__).parents[2].glob("*.egg-info"))
+    if not is_installed or platform.system() != "Linux" or "avx2" not in Path("/proc/cpuinfo").read_text():
+        pytest.skip("needs this folder installed, on Linux with AVX2")
+    assert loops.compiled() is not None, "see what `python setup.py build_ext --inplace` says"
+
+
+@needs_loops
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.parametrize("members", [1, 2, 3, 4, 9])
+@pytest.mark.parametrize("kind", ["any", "ties", "strided"])
+def test_masked_words_are_equal(count: int, members: int, kind: str) -> None:
+    random, ring = np.random.default_rng(count), Ring(32, members, 8.0)
+    values = (random.uniform(-3, 3, count) * 10.0 ** random.integers(-45, 39, count)).astype(np.float32)
+    if kind == "ties":
+        ring, values = Ring(32, members, ring.largest), np.arange(count, dtype=np.float32) - count // 2 + 0.5
+    masks = tuple(Mask(bytes([number]) * 32, (-1) ** number) for number in range(members))
+
+    def masked() -> tuple[int, bytes]:
+        given, out = values[::-1] if kind == "strided" else values, chunk_of(count)
+        hidden = MaskedVector(suite("aes"), ring, Layout(count, 1, 32), given, WEIGHT_ONE, masks)
+        hidden.block_into(0, 0, out.data)
+        return hidden.clipped, out.tobytes()
+
+    compiled, plain = both(masked)
+    assert compiled == plain
+
+
+@needs_loops
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.parametrize("bits", [8, 16, 32])
+def test_sums_and_their_products_are_equal(count: int, bits: int) -> None:
+    def summed() -> list[bytes]:
+        total = chunk_of(count, bits)
+        add_chunks(Ring(bits, 8, 1.0), total.data, [chunk_of(count, bits, seed).data for seed in range(1, 8)], -1)
+        return [total.tobytes(), *products(suite("aes"), Layout(count, 1, bits), 0, bytes(32), [words_of(total)])]
+
+    compiled, plain = both(summed)
+    assert compiled == plain
+
+
+@needs_loops
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.parametrize("in_place", [False, True])
+def test_decoded_values_are_equal(count: int, in_place: bool) -> None:
+    def decoded() -> tuple[bytes, float]:
+        own = np.linspace(-1, 1, count, dtype=np.float32)
+        out = own if in_place else np.empty_like(own)
+        distance = decode_into(Ring(32, 5, 8.0), chunk_of(count).data, 3, 2.7, out, own, cuts_off=True)
+        return out.tobytes(), distance
+
+    compiled, plain = both(decoded)
+    assert compiled == (plain[0], pytest.approx(plain[1], rel=1e-12))
+
+
+@pytest.mark.parametrize("value", [-0.0, 1e-45, -3.0, np.inf, -np.inf, np.nan, -np.nan])
+@pytest.mark.parametrize("place", [0, 50, 100])
+def test_the_magnitude_finds_one_value_anywhere(value: float, place: int) -> None:
+    values = np.zeros(101, np.float32)
+    values[place] = value
+    np.testing.assert_array_equal(both(partial(loops.magnitude, values)), np.float32(abs(value)))
+
+
+@needs_loops
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("encode", (bytes(60), 1.0, 1.0)),
+        ("encode", (bytes(64), 1.0, 2.0**31)),
+        ("add", ((1, bytes(64)), (1, bytes(68)))),
+        ("multiply", (bytes(16), bytes(8), 1)),
+        ("multiply", (bytes(16), bytes(8), 2)),
+        ("multiply", (bytes(16), bytes(4), 0)),
+        ("decode", (bytes(60), bytes(64), 1, 1.0)),
+        ("decode", (bytes(64), bytes(60), 1, 1.0)),
+        ("decode", (bytes(64), bytes(64), -1, 1.0)),
+    ],
+)
+def test_arguments_that_do_not_fit_are_refused(name: str, arguments: tuple[object, ...]) -> None:
+    out = bytearray(range(64))
+    with pytest.raises(ValueError, match="do not fit"):
+        getattr(loops.compiled(), name)(out, *arguments)
+    assert out == bytes(range(64))
+    out.clear()  # fails if the buffer was not released
