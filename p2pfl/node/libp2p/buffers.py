@@ -101,7 +101,7 @@ class ReceiveBuffer:
                 self._unyielded += size
                 return size
             self._unyielded = 0
-            return await self._socket.receive_into(view)
+            return await self._socket.receive_into(view, min(wanted, len(view)))
         try:
             data = await self._connection.read(min(wanted, len(self._view) - self._end))
         except (IOException, RawConnError) as error:

@@ -46,7 +46,9 @@ class Limits:
     """All windows of such streams together, besides `buffered`; further streams keep the initial one. The ends of
     circuits keep no data in them, and the relay has a limit of its own (`relay.MAX_WIDE`)."""
     frame: int = 256 * 1024
-    """Largest payload of a frame. Measured: larger ones delay other streams, and are not faster."""
+    """Largest payload of a frame. Larger ones delay other streams."""
+    fast_frame: int = 1020 * 1024
+    """The same while the connection is fast (see `Pace`): with the frames before it, about the largest record."""
     plain_frame: int = 4 * 65519 - HEADER.size
     """The same over standard Noise: four full records of 65,519 bytes."""
     incoming: int = 32
@@ -159,6 +161,28 @@ class SendWindow:
         if size > LARGEST - self.left:
             raise Violation("enlarged a window beyond 4 GiB")
         self.left += size
+
+
+class Pace:
+    """Tells whether a connection is so fast that large frames, which take less processor time, delay nothing."""
+
+    RATE = 16e6
+    """Bytes a second that count as fast: a large frame then takes 65 ms. A guess."""
+    PROOF, MOST = 24 << 20, 28 << 20
+    """By how many bytes writes must be ahead of that rate: more than a socket's buffer and a relay's window take in at
+    once. And the most that counts, so that a connection is slow again after a quarter of a second without progress."""
+
+    def __init__(self) -> None:
+        self._ahead = 0.0
+
+    @property
+    def is_fast(self) -> bool:
+        """Whether the next frame may be large."""
+        return self._ahead >= self.PROOF
+
+    def note(self, size: int, seconds: float) -> None:
+        """Count a write of so many bytes."""
+        self._ahead = min(self.MOST, max(0.0, self._ahead + size - seconds * self.RATE))
 
 
 class ReceiveWindow:

@@ -203,7 +203,7 @@ class Channel(BaseSession):
     async def _send_slowly(self, rest: memoryview) -> None:
         with trio.CancelScope(shield=True, deadline=trio.current_time() + SEND_DEADLINE) as waiting:
             if self._socket is not None:
-                await self._socket.write(rest)
+                await self._socket.send_rest(rest)
             else:
                 await self._connection.write(bytes(rest))
         if waiting.cancelled_caught:

@@ -8,7 +8,9 @@ import ipaddress
 import logging
 import os
 import socket
+import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import trio
@@ -66,6 +68,7 @@ class SocketConnection(ReadWriteCloser):
         self._transport = transport
         self._leftover = bytearray()
         self._is_drained = False
+        self._low_water = 1
         self.closed = trio.Event()
         self.peer: PeerId | None = None
 
@@ -116,14 +119,19 @@ class SocketConnection(ReadWriteCloser):
 
     async def _receive(self, most: int = READ_SIZE) -> bytes:
         try:
+            self._wake_at(1)
             piece = await self._stream.receive_some(min(most, STRANGER_READ_SIZE if self.peer is None else READ_SIZE))
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise ConnectionClosedError("the TCP connection is gone", transport="tcp") from error
         self._transport.count.received += len(piece)
         return bytes(piece)
 
-    async def receive_into(self, view: memoryview) -> int:
+    async def receive_into(self, view: memoryview, expected: int = 1) -> int:
         """Wait for data, and receive it directly into `view`; return its size, or 0 at the end of the connection.
+
+        Args:
+            view: writable bytes.
+            expected: the caller has no use for fewer bytes, so this may wait for all of them.
 
         Raises:
             ConnectionClosedError: the connection broke or was closed here.
@@ -134,6 +142,7 @@ class SocketConnection(ReadWriteCloser):
             del self._leftover[:size]
             return size
         try:
+            self._wake_at(expected)
             # trio's `recv_into` tries before it waits, which is in vain if the last call took all that there was.
             if self._is_drained and (descriptor := self._stream.socket.fileno()) >= 0:
                 await trio.lowlevel.wait_readable(descriptor)
@@ -145,6 +154,16 @@ class SocketConnection(ReadWriteCloser):
         self._transport.count.received += size
         self._is_drained = size < len(view)
         return size
+
+    def _wake_at(self, size: int) -> None:
+        """Have the socket count as readable only with so many bytes, and not with every packet.
+
+        Linux still reports it when its buffer is full, and at the end of the connection. Other systems are untested.
+        """
+        if size != self._low_water and sys.platform == "linux":
+            with suppress(OSError):  # some sandboxes lack the option
+                self._stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+            self._low_water = size
 
     def receive_now(self, view: memoryview) -> int:
         """Receive available data into `view`, without waiting and without a checkpoint; return its size.
@@ -181,6 +200,18 @@ class SocketConnection(ReadWriteCloser):
             raise ConnectionClosedError("the TCP connection is gone", transport="tcp") from error
         self._transport.count.sent += size
         return size
+
+    async def send_rest(self, data: memoryview) -> None:
+        """Send what `send_now` has left. `write` would try in vain before each wait, for another turn of the loop.
+
+        Raises:
+            ConnectionClosedError: the connection broke or was closed here.
+        """
+        while data:
+            with suppress(trio.ClosedResourceError):  # `send_now` reports that
+                if (descriptor := self._stream.socket.fileno()) >= 0:
+                    await trio.lowlevel.wait_writable(descriptor)
+            data = data[self.send_now(data) :]
 
     async def write(self, data: bytes | memoryview) -> None:
         """Send all of `data`.

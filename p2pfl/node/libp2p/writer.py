@@ -11,7 +11,7 @@ import trio
 from libp2p.abc import ISecureConn
 from libp2p.stream_muxer.exceptions import MuxedStreamReset
 
-from p2pfl.node.libp2p.frames import DATA, Limits, encode
+from p2pfl.node.libp2p.frames import DATA, Limits, Pace, encode
 from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.turn import Turn
 
@@ -57,6 +57,7 @@ class FrameWriter:
         self._records = records_of(channel)
         self._limits = limits
         self._frame_size = limits.plain_frame if self._records is None else limits.frame
+        self._pace = Pace()
         self._on_broken = on_broken
         self._outbox: list[bytes] = []
         self._posted = trio.Event()
@@ -111,7 +112,7 @@ class FrameWriter:
         """
         await self._turn.take()
         try:
-            size = stream.claim(min(len(data), self._frame_size))
+            size = stream.claim(min(len(data), self._limits.fast_frame if self._pace.is_fast else self._frame_size))
             if size:
                 await self._write(encode(DATA, 0, stream.stream_id, size), data[:size])
             return size
@@ -136,6 +137,7 @@ class FrameWriter:
                 await self._records.write_vec((b"".join((head, body)),))
             else:
                 await self._records.write_vec((head, body))
+                self._pace.note(len(body), trio.current_time() - self._began)
         except Exception as error:  # libp2p raises many types
             reason = f"the connection broke: {error}"
             self._on_broken(reason)

@@ -422,6 +422,7 @@ class Links:
                     payload = await read_payload(lane, message, is_hashed=is_hashed)
                     reading.deadline = float("inf")
                 self._events.bulk(link.peer, message, payload)
+                del payload  # or it would stay in memory until the next one has arrived
             elif not _is_banned(link):
                 await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
 

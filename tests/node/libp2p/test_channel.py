@@ -781,7 +781,7 @@ class Tireless:
         del self.held[:size]
         return size
 
-    async def receive_into(self, view: memoryview) -> int:
+    async def receive_into(self, view: memoryview, expected: int = 1) -> int:
         await trio.lowlevel.checkpoint()
         return self.receive_now(view)
 

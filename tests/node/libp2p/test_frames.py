@@ -21,6 +21,8 @@ from p2pfl.node.libp2p.frames import (
     WINDOW,
     Deframer,
     Frame,
+    Limits,
+    Pace,
     Pulse,
     ReceiveWindow,
     SendWindow,
@@ -226,3 +228,17 @@ def test_a_silent_peer_is_asked_once_and_then_given_up() -> None:
     assert (pulse.deadline, pulse.is_due(144), pulse.is_dead(144), pulse.is_dead(145)) == (145, False, False, True)
     pulse.hear(144)
     assert (pulse.deadline, pulse.is_dead(158)) == (159, False)
+
+
+def test_frames_are_large_only_while_the_connection_is_fast() -> None:
+    pace, limits = Pace(), Limits()
+    pace.note(limits.circuit + (4 << 20), 0.0)
+    assert not pace.is_fast, "buffers on the way take so much at once"
+    for _ in range(1000):
+        pace.note(limits.frame, limits.frame / 12.5e6)
+        assert not pace.is_fast
+    for _ in range(1000):
+        pace.note(limits.frame, limits.frame / 40e6)
+    assert pace.is_fast
+    pace.note(limits.fast_frame, 0.5)
+    assert not pace.is_fast

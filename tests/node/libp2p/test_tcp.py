@@ -1,6 +1,8 @@
 """Which connection is closed when there are too many, and which errors a listener survives."""
 
 import errno
+import socket
+import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -202,3 +204,46 @@ async def test_where_the_system_has_no_room_a_stranger_makes_some_and_a_member_n
         full = OSError(errno.EMFILE, "Too many open files")
         assert [transport.make_room(full) for _ in range(3)] == [True, True, False]
         assert [c.closed.is_set() for c in connections] == [False, True, True]
+
+
+@asynccontextmanager
+async def connected() -> AsyncIterator[tuple[SocketConnection, SocketConnection]]:
+    transport = TcpTransport(ByteCount())
+    async with (await trio.open_tcp_listeners(0, host="127.0.0.1"))[0] as listener:
+        try:
+            yield await transport.connect(*listener.socket.getsockname()), transport.adopt(await listener.accept())
+        finally:
+            transport.abort_all()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems wake the reader for each packet")
+@pytest.mark.parametrize("ends", [False, True])
+@trio_test
+async def test_a_reader_sleeps_until_a_record_is_complete_or_the_connection_ends(ends: bool) -> None:
+    async def send(*sizes: int) -> None:
+        for size in sizes:
+            await trio.testing.wait_all_tasks_blocked()
+            await (writer.write(bytes(size)) if size else writer.close())
+
+    view = memoryview(bytearray(30_000))
+    async with connected() as (reader, writer), trio.open_nursery() as nursery:
+        nursery.start_soon(send, 10_000, 0 if ends else 10_000)
+        assert await reader.receive_into(view, 20_000) == (10_000 if ends else 20_000)
+        if not ends:
+            nursery.start_soon(send, 1)
+        assert await reader.receive_into(view) == (0 if ends else 1)
+
+
+@pytest.mark.slow
+@trio_test
+async def test_a_record_larger_than_the_buffer_of_the_socket_arrives() -> None:
+    data = bytes(range(256)) * 4096
+    received = bytearray(len(data))
+    async with connected() as (reader, writer), trio.open_nursery() as nursery:
+        reader._stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+        nursery.start_soon(writer.send_rest, memoryview(data))
+        rest = memoryview(received)
+        while rest:
+            rest = rest[await reader.receive_into(rest, len(rest)) :]
+    assert received == data
