@@ -1,5 +1,7 @@
 """Allocating and scanning large arrays, where the speed of memory decides. Knows nothing of what they hold."""
 
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
@@ -9,6 +11,8 @@ HUGE_PAGE = 2 << 20
 """Bytes of a huge page of Linux on x86-64 and on most ARM systems."""
 _BLOCK = 1 << 16
 """Values that are scanned at a time: 256 KiB of float32, which stay in a core's cache."""
+ALLOCATOR: ContextVar[Callable[[int], NDArray[np.uint8]] | None] = ContextVar("allocator", default=None)
+"""Where `empty_bytes` gets large arrays, if an engine reuses their memory."""
 
 
 def empty_bytes(size: int) -> NDArray[np.uint8]:
@@ -20,6 +24,8 @@ def empty_bytes(size: int) -> NDArray[np.uint8]:
     """
     if size < 4 * HUGE_PAGE:
         return np.empty(size, np.uint8)
+    if (allocate := ALLOCATOR.get()) is not None:
+        return allocate(size)
     whole = np.empty(size + HUGE_PAGE, np.uint8)
     begin = -whole.ctypes.data % HUGE_PAGE
     return whole[begin : begin + size]

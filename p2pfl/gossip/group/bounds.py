@@ -8,10 +8,10 @@ import math
 
 import numpy as np
 
-from p2pfl.core.arrays import extremes
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
+from p2pfl.crypto.loops import magnitude
 from p2pfl.crypto.ring import MAX_CLIPPED
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.plan import GroupPlan
@@ -68,7 +68,7 @@ class Bounds:
 def _beyond(vector: Vector, clip: float) -> int:
     """Return how many values a sum would clip, if they are too many for it; else 0."""
     most = np.float32(clip * _INSIDE)
-    if np.abs(extremes(vector)).max() <= most:
+    if magnitude(vector) <= most:
         return 0
     beyond = int(np.count_nonzero(np.abs(vector) > most))
     return beyond if beyond > MAX_CLIPPED * len(vector) else 0
