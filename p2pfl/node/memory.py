@@ -1,15 +1,19 @@
 """Controls when freed memory goes back to the system, and moves rarely used vectors to the disk."""
 
 import ctypes
+import mmap
 import tempfile
+import weakref
+from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
 
+from p2pfl.core.arrays import ALLOCATOR, HUGE_PAGE
 from p2pfl.core.errors import StoreFailed
-from p2pfl.core.machine import Vector
+from p2pfl.core.machine import Bytes, Vector
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4  # malloc.h of glibc
 _LARGEST_INT = 2**31 - 1
@@ -21,6 +25,8 @@ MAX_KEPT = 32 << 20
 LARGE = 1 << 20
 """Blocks from this size on, in bytes, are returned to the system when they are freed. A guess: little else than chunks
 of vectors is larger."""
+KEPT_VECTORS = 1.8
+"""The memory for chunks that a peer keeps, in vectors. With its own vector it stays below three."""
 
 
 def return_large_blocks() -> bool:
@@ -68,6 +74,70 @@ def _set(options: Mapping[int, int]) -> bool:
         return False
     accepted = [bool(mallopt(option, value)) for option, value in options.items()]
     return all(accepted)
+
+
+class ChunkPool:
+    """Reuses the memory of chunks. The system clears new memory, which takes longer than encrypting it.
+
+    A block is reused only when no array or view refers to it any more. The pool never has more memory than was in use
+    at one time, and the system may take back the pages of idle blocks whenever it needs them (MADV_FREE). Any thread
+    may use it; it has no lock, because a block can come back in the middle of any call.
+
+    Args:
+        limit: a block is kept only if all blocks, in use or idle, have at most so many bytes.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._blocks = weakref.WeakSet[mmap.mmap]()
+        self._idle: deque[mmap.mmap] = deque()
+
+    def take(self, size: int) -> Bytes:
+        """Return memory with any content, uint8 [size], that begins at a huge page."""
+        block = self._block((-(-size // HUGE_PAGE) + 1) * HUGE_PAGE)
+        whole = np.frombuffer(block, np.uint8)  # all views of it keep this array alive
+        weakref.finalize(whole, self._give_back, block).atexit = False
+        begin = -whole.ctypes.data % HUGE_PAGE
+        return whole[begin : begin + size]
+
+    def _block(self, size: int) -> mmap.mmap:
+        with suppress(IndexError):
+            while True:  # Blocks of another size go back to the system.
+                if len(block := self._idle.pop()) == size:
+                    return block
+        try:
+            block = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+        except OSError as error:  # which the network would take for a broken connection
+            raise MemoryError(f"no memory for a chunk of {size} bytes") from error
+        _advise(block, "MADV_HUGEPAGE")
+        self._blocks.add(block)
+        return block
+
+    def _give_back(self, block: mmap.mmap) -> None:
+        # Chunks of one sum have one size, and the page for the alignment is never touched.
+        if len(self._blocks) * (len(block) - HUGE_PAGE) <= self._limit and _advise(block, "MADV_FREE"):
+            self._idle.append(block)
+        else:
+            self._blocks.discard(block)
+
+
+def _advise(block: mmap.mmap, advice: str) -> bool:
+    """Tell the system how memory is used; return whether it knows this advice."""
+    try:
+        block.madvise(getattr(mmap, advice))
+    except (AttributeError, OSError):
+        return False
+    return True
+
+
+@contextmanager
+def reusing_chunks(parameters: int) -> Iterator[None]:
+    """Take large chunks from a `ChunkPool`, also in the tasks and threads that trio starts inside this context."""
+    token = ALLOCATOR.set(ChunkPool(int(KEPT_VECTORS * 4 * parameters)).take)
+    try:
+        yield
+    finally:
+        ALLOCATOR.reset(token)
 
 
 def mapped(vector: Vector, folder: Path) -> Vector:

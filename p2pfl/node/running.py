@@ -29,7 +29,7 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.turns import RUNNING
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.local_training import LocalTraining, pay_for_steps
-from p2pfl.node.memory import mapped, return_large_blocks
+from p2pfl.node.memory import mapped, return_large_blocks, reusing_chunks
 from p2pfl.node.model_keeper import ModelKeeper, open_history
 from p2pfl.node.network.lan import meet_on_lan
 from p2pfl.node.operations.doctor_messages import RELEASE, MemberInfo
@@ -74,11 +74,14 @@ def run_charter(peer: Peer) -> Ended:
     home = peer.home
     torch.set_num_threads(home.config.threads)
     return_large_blocks()
+    # Sums of changes need most memory after their uploads are gone, so idle chunks would add to the peak.
+    sums_changes = peer.federation.charter.averaging.bits in (8, 16)
     with (
         _private(home.run_path),
         _restoring_signal_handlers(),
         exclusive(home.run_path, RUNNING),
         logging_to(home.config.logging, home.path),
+        reusing_chunks(0 if sums_changes else peer.initial.size),
         ExitStack() as files,
     ):
         _verify_unfinished(home.run_path / FINISHED_FILE, peer.plan.charter)

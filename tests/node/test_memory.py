@@ -2,13 +2,18 @@
 
 import subprocess
 import sys
+import weakref
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
+import trio
 
+from p2pfl.core.arrays import ALLOCATOR, HUGE_PAGE, empty_bytes
 from p2pfl.core.errors import StoreFailed
-from p2pfl.node.memory import LARGE, mapped
+from p2pfl.node.memory import LARGE, ChunkPool, mapped, reusing_chunks
 
 SCRIPT = """
 import numpy as np
@@ -122,3 +127,46 @@ def test_a_large_vector_is_left_to_the_disk_and_its_file_has_no_name(tmp_path: P
     assert mapped(small, tmp_path) is small
     with pytest.raises(StoreFailed, match="make room"):
         mapped(vector, tmp_path / "nowhere")
+
+
+CHUNK = 4 * HUGE_PAGE
+
+
+def block_of(chunk: Any) -> weakref.ref[Any]:
+    return weakref.ref(chunk.base.base.obj)
+
+
+@pytest.mark.parametrize(
+    "view",
+    [lambda chunk: chunk[16:].view(np.float32), lambda chunk: np.frombuffer(chunk.data.cast("B")[16:], np.uint32)[1:]],
+)
+def test_a_chunk_is_reused_only_after_its_last_view(view: Callable[[Any], object]) -> None:
+    pool = ChunkPool(10 * CHUNK)
+    first = pool.take(CHUNK - 3 * 4)
+    assert (first.size, first.ctypes.data % HUGE_PAGE) == (CHUNK - 3 * 4, 0)
+    block, held = block_of(first), view(first)
+    del first
+    second = pool.take(CHUNK)
+    assert block_of(second)() is not block()
+    del held
+    third = pool.take(CHUNK)
+    assert block() is not None
+    assert block_of(third)() is block()
+
+
+def test_the_pool_keeps_no_more_than_its_limit_and_no_chunks_of_an_old_size() -> None:
+    pool = ChunkPool(3 * CHUNK)
+    chunks = [pool.take(CHUNK) for _ in range(5)]
+    blocks = [block_of(chunk) for chunk in chunks]
+    chunks.clear()
+    assert sum(block() is not None for block in blocks) == 3
+    pool.take(2 * CHUNK)
+    assert all(block() is None for block in blocks)
+
+
+def test_worker_threads_of_a_peer_use_its_pool() -> None:
+    with reusing_chunks(CHUNK):
+        block = block_of(empty_bytes(CHUNK))
+        chunk = trio.run(trio.to_thread.run_sync, empty_bytes, CHUNK)
+        assert block_of(chunk)() is block()
+    assert ALLOCATOR.get() is None

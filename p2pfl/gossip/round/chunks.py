@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from blake3 import blake3
 
+from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Block, Bytes, Payload, Vector
 from p2pfl.crypto.layout import Layout
@@ -52,7 +53,11 @@ def cut(vector: Vector, chunks: int, chunk: int, weight: int, metrics: Metrics) 
     loss = bounded(metrics.loss or 0.0, MAX_LOSS)
     steps = bounded(float(metrics.steps), MAX_STEPS) if has_metrics else 0.0
     header = np.array([weight / WEIGHT_ONE, loss, steps, has_metrics], np.float32)
-    return np.concatenate((header, vector[start:end]))
+    return np.concatenate((header, vector[start:end]), out=_empty(HEADER + end - start))
+
+
+def _empty(values: int) -> Vector:
+    return empty_bytes(4 * values).view(np.float32)
 
 
 def averaged(chunks: Sequence[Vector]) -> Vector:
@@ -62,7 +67,7 @@ def averaged(chunks: Sequence[Vector]) -> Vector:
         float32, as long as each chunk: the total weight, and then the average of all other values.
     """
     total = float(sum(float(chunk[0]) for chunk in chunks))
-    result: Vector = np.empty(len(chunks[0]), np.float32)
+    result = _empty(len(chunks[0]))
     for begin in range(0, len(result), _BLOCK):
         block = np.zeros(len(result[begin : begin + _BLOCK]))
         for chunk in chunks:
