@@ -53,6 +53,8 @@ decoding, also happen without masks, or check the sums."""
 VICTIMS = (2, 5)
 """The numbers of the peers that are killed. They are not adjacent: one would be the deputy of the other."""
 KILL_ROUND = 1
+UPDATE = 1e-2
+"""What the first peer adds to all values in a round. The second adds twice as much, and so on."""
 SAMPLE_SECONDS = 0.01
 GIGABIT = "1gbit"
 DEADLINES = {"start": 300.0, "round": 60.0, "heartbeat": 5.0, "silence": 60.0}
@@ -142,6 +144,7 @@ class RoundCost:
         anonymous: the peak of anonymous memory from `trained` to `averaged`, minus that of a process without vectors.
         resident: the same for all resident memory, with the pages of mapped files.
         stages: seconds from `trained` to this peer's first statement of each kind.
+        given, adopted: some values of its vector and of the average, from all chunks.
     """
 
     round: int = 0
@@ -159,6 +162,8 @@ class RoundCost:
     anonymous: int = 0
     resident: int = 0
     stages: dict[str, float] = field(default_factory=dict)
+    given: list[float] = field(default_factory=list)
+    adopted: list[float] = field(default_factory=list)
 
     @property
     def secure_cpu(self) -> float:
@@ -240,6 +245,7 @@ class Watched:
         """Pass an input to the machine, and record its effects."""
         match input:
             case Trained():
+                self._cost.given = _some(input.vector)
                 self._cost.trained, self._cpu_trained = time.monotonic(), time.process_time()
                 self._memory.start()
             case Received(_, StatementMessage(_, _, statement)) if self._awaited:
@@ -270,10 +276,11 @@ class Watched:
                 ):
                     return None
                 self._cost.stages.setdefault(type(statement.content).__name__.lower(), time.monotonic())
-            case Persist(_, Checkpoint()) if self._cost.trained and not self._cost.averaged:
+            case Persist(_, Checkpoint(_, average)) if self._cost.trained and not self._cost.averaged:
                 self._cost.averaged = time.monotonic()
                 self._cost.cpu = time.process_time() - self._cpu_trained
                 self._cost.anonymous, self._cost.resident = self._memory.stop()
+                self._cost.adopted = _some(average)
             case Emit(RoundEnded() as record):
                 self._end(record)
         return effect
@@ -307,6 +314,10 @@ class Watched:
         self._cpu_ended, self._sent_ended = cpu, sent
 
 
+def _some(vector: Any) -> list[float]:
+    return list(map(float, vector[:: max(1, len(vector) // 32)]))
+
+
 def _kind(key: Key) -> str:
     """Return the kind of a computation."""
     return key.step.partition("/")[0] if isinstance(key, WorkKey) else key
@@ -332,7 +343,8 @@ def run_peer(path: str, awaited: int, cable: Connection | None) -> None:
     class ReadyTrainer(Trainer):
         def train(self, vector: Any, round: int, seconds: float = 0.0, mixed: bool = True) -> TrainedVector:
             del round, seconds, mixed
-            return TrainedVector(vector + vector.dtype.type(1e-3), 0.0, 0.0, clipped=False, steps=1)
+            update = vector.dtype.type(UPDATE * (1 + peer.plan.me))
+            return TrainedVector(vector + update, 0.0, 0.0, clipped=False, steps=1)
 
         def evaluate(self, vector: Any) -> dict[str, float]:
             del vector
@@ -381,6 +393,7 @@ def _federation(path: Path, case: Case) -> LocalFederation:
         "group_size": case.members,
         "masks": "on" if case.masks else "off",
         "settle_rounds": 0,
+        **({} if case.masks else {"audit": "off"}),  # masked rounds are compared with the cheapest ones
         **({} if case.protected else {"protection": None}),
         **({} if case.bits is None or not case.masks else {"bits": case.bits}),
     }

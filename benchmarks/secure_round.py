@@ -41,10 +41,12 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from calibration import report
-from measured_peers import KILL_ROUND, VICTIMS, Case, CaseFailed, RoundCost, ring_bits, run_case
+from measured_peers import KILL_ROUND, UPDATE, VICTIMS, Case, CaseFailed, RoundCost, ring_bits, run_case
 from round import run_demo
 
+from p2pfl.crypto.loops import compiled
 from p2pfl.demo.launcher import interrupted_by_signals
 
 MILLION = 1_000_000
@@ -106,7 +108,7 @@ def summed(case: Case, peers: list[list[RoundCost]]) -> Row:
 
     Raises:
         CaseFailed: a counted round was not full, or a peer that was not killed was missing in it; or masks or links
-            were not as the case says.
+            were not as the case says; or a peer did not get the average.
     """
     first = KILL_ROUND if case.dropouts else 1
     counted = [[rounds[number] for rounds in peers] for number in range(first, case.rounds)]
@@ -117,6 +119,9 @@ def summed(case: Case, peers: list[list[RoundCost]]) -> Row:
             raise CaseFailed(f"round {bad[0].round} was {bad[0].outcome} with {bad[0].heard} others")
         if any(("hide" in cost.computed) != case.masks for cost in costs):
             raise CaseFailed(f"masks were not {'on' if case.masks else 'off'} in round {costs[0].round}")
+        mean_given = np.mean([cost.given for cost in costs], axis=0)
+        if not all(np.allclose(cost.adopted, mean_given, rtol=0, atol=UPDATE / 20) for cost in costs):
+            raise CaseFailed(f"a peer did not get the average in round {costs[0].round}")
         # The peer that has its vector last must send all of its uploads before anybody has the average.
         last = max(costs, key=lambda cost: cost.trained)
         least = (last.payload["upload"] - BURST_BYTES) / LINK_BYTES
@@ -323,11 +328,24 @@ def targets_of(rows: Sequence[Row], millions: float, steps: Sequence[float], dem
         found["sent_over_vector_16_bits"] = target(short.sent / short.case.vector_bytes, 1.0)
     if shaped[0] is not None and shaped[1] is not None:
         found["masked_over_plain_4_peers_1_gbit"] = target(shaped[1].best / shaped[0].best, 1.3)
-    if four is not None and steps:
-        ours, theirs = four.case.vector_bytes / four.best, HIVEMIND_BYTES / min(steps)
-        found["speed_over_hivemind"] = target(ours / theirs, 3.0, least=True)
+    if shaped[1] is not None and shaped[1].case.vector_bytes >= HIVEMIND_BYTES:
+        found |= growth_of(shaped[1], rows)
+    if four is not None and steps and four.case.vector_bytes == HIVEMIND_BYTES:
+        found["speed_over_hivemind"] = target(min(steps) / four.best, 3.0, least=True)
     if demo is not None:
         found["demo_masked_round_seconds"] = target(demo, 0.16)
+    return found
+
+
+def growth_of(large: Row, rows: Sequence[Row]) -> dict[str, Any]:
+    """Return the targets for a large model: its memory, and its cost per value relative to the next smaller one."""
+    found = {"vectors_4_peers_1_gbit": target(large.anonymous / large.case.vector_bytes, 3.0)}
+    alike = [row for row in rows if replace(row.case, parameters=large.case.parameters) == large.case != row.case]
+    if alike:
+        small = max(alike, key=lambda row: row.case.parameters)
+        times = large.case.parameters / small.case.parameters
+        found["time_over_linear_growth"] = target(large.best / small.best / times, 1.0)
+        found["memory_over_linear_growth"] = target(large.anonymous / max(1, small.anonymous) / times, 1.0)
     return found
 
 
@@ -411,6 +429,8 @@ def run(options: argparse.Namespace, millions: Sequence[float]) -> None:
     print(
         f"{CORES} cores, load {load:.1f} before; {options.rounds} rounds, the first not counted; |x| is 4 bytes a value"
     )
+    if compiled() is None:
+        print("the compiled loops are missing, so masked rounds are slower: python setup.py build_ext --inplace")
     print(HEAD)
     is_wanted = re.compile("|".join(options.only)).search
     wanted = [case for case in cases(millions, options.rounds, options.seconds) if is_wanted(name_of(case))]
