@@ -14,8 +14,8 @@ Trial = Callable[[], object]
 
 PIECE_BYTES = 1 << 16
 """The bytes that one trial processes. At 4 KiB the overhead of a call would decide."""
-AES_MESSAGE_BYTES = 1 << 19
-"""The same for AES-GCM, which is so fast that the overhead still decides at 64 KiB."""
+AES_PIECE_BYTES = 1 << 19
+"""The same for AES, which is so fast that the overhead still decides at 64 KiB."""
 MIN_TRIALS, MAX_TRIALS = 2, 6
 BUDGET_SECONDS = 0.004
 """After this time, only the first two rounds of trials may still begin. Measured: choosing takes
@@ -44,7 +44,7 @@ class BySize:
 
 def fastest_aead(providers: Sequence[Provider], cipher: Cipher, clock: Clock) -> Provider:
     """Return the provider that encrypts long messages fastest; the first one if several are equal."""
-    size = AES_MESSAGE_BYTES if cipher is Cipher.AES_256 else PIECE_BYTES
+    size = _trial_bytes(cipher)
     piece, out = bytes(size), memoryview(bytearray(size + TAG_BYTES))
 
     def trial(provider: Provider) -> Trial:
@@ -57,12 +57,16 @@ def fastest_aead(providers: Sequence[Provider], cipher: Cipher, clock: Clock) ->
 
 def fastest_keystream(providers: Sequence[Provider], cipher: Cipher, clock: Clock) -> Provider:
     """Return the provider that expands keystreams fastest; the first one if several are equal."""
-    out = memoryview(bytearray(PIECE_BYTES))
+    out = memoryview(bytearray(_trial_bytes(cipher)))
 
     def trial(provider: Provider) -> Trial:
         return partial(provider.keystream(cipher, bytes(cipher.key_bytes)).expand_into, 0, out)
 
     return _fastest(providers, trial, clock)
+
+
+def _trial_bytes(cipher: Cipher) -> int:
+    return AES_PIECE_BYTES if cipher is Cipher.AES_256 else PIECE_BYTES
 
 
 def _fastest(providers: Sequence[Provider], trial: Callable[[Provider], Trial], clock: Clock) -> Provider:
