@@ -14,8 +14,7 @@ rounds. Let u_g be what steps and noise add to group g's average in a round, and
 were from x_j. A value of a median over m of G averages is beyond B_j only if at least m / 2 of the u_g lead as far. So
 what it adds to B has a norm of at most sqrt(2 / m sum |u_g|^2), which is below 2 max |u_g| for m > G / 2.
 
-The bound is measured from the initial model and not from a peer's last average. Members may hold different ones and
-cannot know each other's, and each would then limit an average differently. The initial model is common to all.
+This bound holds for a whole run, and `p2pfl.gossip.step_limit` for each round.
 """
 
 import math
@@ -26,7 +25,8 @@ import numpy as np
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
-from p2pfl.gossip.vectors import squared_distance, weighted_sum
+from p2pfl.gossip.step_limit import clipped
+from p2pfl.gossip.vectors import squared_distance
 
 _FLOAT_ERROR = 2.0**-18
 """More than the relative error of one average in float32, of up to 64 members."""
@@ -85,11 +85,4 @@ class Reach:
             round: its round.
             initial: the same part of the initial model; None for all of it.
         """
-        initial = self.initial if initial is None else initial
-        distance, radius = math.sqrt(squared_distance(average, initial)), self.radius(round)
-        if distance <= radius:
-            return average
-        # Rounded down to 12 bits, because processors may add up the distance in another order.
-        digits, exponent = math.frexp(radius / distance)
-        share = math.ldexp(math.floor(digits * 4096), exponent - 12)
-        return weighted_sum([initial, average], [1.0 - share, share])
+        return clipped(average, self.initial if initial is None else initial, self.radius(round))[0]

@@ -165,7 +165,8 @@ class DenseRun:
         }
 
     def _restore(self, state: Mapping[str, Any]) -> None:
-        for part, kept in zip(self._memories, state["exchange"], strict=True):
+        # Older states lack the first part, the last averages. Then the step limit begins at the peers' own models.
+        for part, kept in zip(reversed(self._memories), reversed(state["exchange"]), strict=False):
             part.kept = [rows.numpy() for rows in kept]
         for bill, (size, seconds) in zip(self._bills, state["bills"], strict=True):
             bill.bytes, bill.seconds = size, seconds

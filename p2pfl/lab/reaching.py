@@ -13,6 +13,7 @@ from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.ring import Ring
 from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.rules import min_masked
+from p2pfl.gossip.step_limit import StepLimit, clipped
 from p2pfl.lab.dense.engine import Exchange
 from p2pfl.lab.matrices import seed_slices
 from p2pfl.lab.noise import noise_of_scenario
@@ -22,33 +23,48 @@ from p2pfl.learning.space import Space
 
 
 class Reached:
-    """An exchange whose averages of models are limited to the reach of honest peers; see `p2pfl.gossip.reach`.
+    """An exchange whose averages of models are within bounds; see `p2pfl.gossip.step_limit` and `p2pfl.gossip.reach`.
+
+    Nobody pauses here, as real peers do after far averages. The engine `peers` shows that.
 
     Args:
         exchange: makes the averages.
         reaches: the reach in each seed.
+
+    Attributes:
+        kept: the last averages, float32 [seeds * peers, P], and their age in rounds, [seeds * peers]; empty at first.
     """
 
     def __init__(self, exchange: Exchange, reaches: Sequence[Reach]) -> None:
         self._exchange, self._reaches = exchange, reaches
+        self.kept: list[NDArray[np.float32]] = []
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
+        sent = space.rows(request.vectors[0]).cpu().numpy().copy()
         reply = self._exchange(round, request, space, spare)
         rows = space.rows(reply.vectors[0]).cpu().numpy()
-        limited = np.concatenate([
-            _limited(rows[part], reach, Round(round))
-            for part, reach in zip(seed_slices(len(rows), len(self._reaches)), self._reaches, strict=True)
-        ])  # fmt: skip
+        before, ages = self.kept or (sent, np.ones(len(rows), np.float32))
+        limited, is_alone = rows.copy(), (rows == sent).all(axis=1)
+        for part, reach in zip(seed_slices(len(rows), len(self._reaches)), self._reaches, strict=True):
+            _limit(limited[part], before[part], ages[part], reach, Round(round))
+        self.kept = [limited.copy(), ages * is_alone + np.float32(1)]
         if np.array_equal(limited, rows):
             return reply
         models = space.from_rows(torch.from_numpy(limited).to(space.device, space.dtype))
         return dataclasses.replace(reply, vectors=(models, *reply.vectors[1:]))
 
 
-def _limited(rows: NDArray[np.float32], reach: Reach, round: Round) -> NDArray[np.float32]:
-    far = np.linalg.norm(rows - reach.initial, axis=1) > 0.99 * reach.radius(round)
-    return np.stack([reach.limit(row, round) if is_far else row for row, is_far in zip(rows, far, strict=True)])
+def _limit(
+    rows: NDArray[np.float32], before: NDArray[np.float32], ages: NDArray[np.float32], reach: Reach, round: Round
+) -> None:
+    """Move averages into their bounds, in place. The arguments are those of one seed."""
+    size = rows.shape[1]
+    radii = ages * StepLimit(reach.step + (reach.noise + reach.rounding) * size**0.5, size).radius(1)
+    for peer in np.flatnonzero(np.linalg.norm(rows - before, axis=1) > radii):
+        rows[peer], _ = clipped(rows[peer], before[peer], float(radii[peer]))
+    for peer in np.flatnonzero(np.linalg.norm(rows - reach.initial, axis=1) > 0.99 * reach.radius(round)):
+        rows[peer] = reach.limit(rows[peer], round)
 
 
 def reaches_of(scenario: Scenario, initial: NDArray[np.float32], *, grouped: bool, median: bool) -> list[Reach]:

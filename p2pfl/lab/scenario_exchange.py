@@ -57,7 +57,7 @@ class ScenarioExchange:
     def __init__(self, scenario: Scenario, setup: Setup, schedules: Sequence[Present]) -> None:
         self._scenario, self._setup, self._schedules = scenario, setup, schedules
         self._schedule = SideBySide(schedules)
-        self.memories: list[Compressed | Attacked] = []
+        self.memories: list[Reached | Compressed | Attacked] = []
         self._rule = _rule_of(scenario)
         for schedule in schedules:
             self._verify(schedule)
@@ -74,6 +74,7 @@ class ScenarioExchange:
             made = Global(made, terms.global_every, self._schedules)
         if scenario.training.clip_norm:
             made = Reached(made, reaches_of(scenario, start, grouped=self._grouped, median=is_median))
+            self.memories.append(made)
         limit = None
         if terms.masks == "on":
             groups = max(1, scenario.peers // terms.group_size)

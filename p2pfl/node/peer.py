@@ -24,7 +24,9 @@ from p2pfl.gossip.group.star_machine import StarMachine
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.learning.devices import device_of
+from p2pfl.learning.honest_steps import honest_step
 from p2pfl.learning.make_trainer import largest_step, make_trainer
 from p2pfl.learning.private_trainer import ExampleNoise
 from p2pfl.learning.ranges import MaskedTrainer, for_sums
@@ -117,6 +119,8 @@ class Peer:
         load_model(start if start.exists() else federation.model_path, trainer.model)
         initial = InitialVector(trainer.begin(flatten(trainer.model)))
         plan = _plan_of(charter, identity.peer_id, initial.size, trainer.fixed, largest_step(task, charter))
+        values = min(trainer.size, initial.size - trainer.fixed)
+        plan = replace(plan, step_limit=StepLimit.of(charter, honest_step(task, charter), values))
         if charter.continues is not None:
             plan = replace(plan, gather=GATHER_SECONDS)
         started = PeerStarted(

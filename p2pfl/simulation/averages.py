@@ -260,7 +260,7 @@ class AveragesComputed(Check):
         if base is before or base.tobytes() in self._released or base.tobytes() == before.tobytes():
             return
         sessions = self._sessions.values()
-        is_moved = self._is_moved_back(base, Round(checkpoint.round - 1))
+        is_moved = self._is_moved_back(base, before, Round(checkpoint.round - 1))
         if is_moved or any(self._is_made_of(base, None, sums) for sums in sessions):
             self._released.add(base.tobytes())
             return
@@ -269,14 +269,22 @@ class AveragesComputed(Check):
         if not any(self._is_made_of(base, each, sums) for each in (before, *others) for sums in sessions):
             raise InvariantViolated(f"{peer.name} adopts a base in round {checkpoint.round - 1} that nobody computed")
 
-    def _is_moved_back(self, base: Vector, round: Round) -> bool:
-        """Return whether a base is a released average that was too far away, moved towards the initial model."""
-        radius, moved = self._radius(round), np.float64(np.linalg.norm(base - self._initial))
-        if not 0.99 * radius <= moved <= radius:
+    def _is_moved_back(self, base: Vector, before: Vector, round: Round) -> bool:
+        """Return whether a base can be an average that was moved towards the last base and the initial model.
+
+        `p2pfl.simulation.distance` checks how far. The peer may have caught up with such an average before, and chunks
+        may be lost. So each value must lie between those of the averages, the last base and the initial model.
+        """
+        if math.isinf(self._radius(round)):
             return False
-        moves = [np.frombuffer(average, np.float32) - self._initial for average in sorted(self._complete_averages())]
-        far = [move for move in moves if np.linalg.norm(move) > radius]
-        return any(np.allclose(base - self._initial, move * (moved / np.linalg.norm(move)), 1e-4) for move in far)
+        low, high, is_far = np.minimum(before, self._initial), np.maximum(before, self._initial), False
+        for sums in self._sessions.values():
+            average = before.copy()
+            for chunk, (_, values) in sums.results.items():
+                average[slice(*self._bounds(len(base), sums.chunks, chunk))] = values
+            low, high = np.minimum(low, average), np.maximum(high, average)
+            is_far = is_far or bool(np.linalg.norm(average - before) > np.linalg.norm(base - before))
+        return is_far and bool(np.allclose(base, np.clip(base, low, high), 1e-4))
 
     def _complete_averages(self) -> set[bytes]:
         """Return the averages of all sessions of which every result is known, and the initial model."""

@@ -8,6 +8,7 @@ The bounds are those of docs/secure-averaging.md, computed a second time, indepe
 | masks | within `averaging.clip` / `alpha_min` of zero, in each value |
 | the same with `bits = 16` | within `averaging.change_clip` / `alpha_min` of the base |
 | `training.clip_norm` | also within R of the initial model, and so is the honest members' mean |
+| | and in training within 4 k C of the peer's base from k rounds before, which takes precedence |
 | `defense = "norm-check"` | also within (h C + 3.5 t C) / (h + t) of the base, for h honest and t other survivors |
 | a median over groups | between the smallest and the largest value of all honest members |
 | after training, without `protection` | anywhere: there is no bound |
@@ -22,7 +23,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
 from p2pfl.core.ledger import Checkpoint, Uploading
-from p2pfl.core.machine import Emit, Persist, Vector
+from p2pfl.core.machine import Emit, Persist, Started, Vector
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.wire import MAX_WEIGHT
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
@@ -102,24 +103,40 @@ class NearHonestMean(Check):
         """By round, the smallest and the largest values that honest members contributed, in all groups."""
         self._bases: dict[int, tuple[Vector, Vector]] = {}
         """By place, the last average that a peer adopted, and the one before."""
+        self._released: dict[int, int | None] = {}
+        """By place, the round of the last whole average that a peer adopted; None after a restart."""
         self._full: dict[int, int] = {}
         """By place, the last round in whose average the peer's own update is."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
         peer = step.peer
+        if isinstance(step.input, Started):
+            self._released[peer.place] = None if peer.place in self._released else -1
         for effect in step.effects:
             if isinstance(effect, Persist) and isinstance(effect.record, Uploading):
                 self._note_upload(peer, effect.record)
             elif isinstance(effect, Persist) and isinstance(effect.record, Checkpoint):
                 before = self._bases.get(peer.place, (self._promise.initial,))[0]
                 self._bases[peer.place] = effect.record.base, before
+                self._verify_step(peer, effect.record, before)
             elif isinstance(effect, Emit) and isinstance(effect.event, RoundEnded):
                 self._verify(peer, effect.event)
 
     def disk_lost(self, peer: PeerView) -> None:
         """See `Check`."""
         self._bases.pop(peer.place, None)
+        self._released.pop(peer.place, None)
+
+    def _verify_step(self, peer: PeerView, checkpoint: Checkpoint, before: Vector) -> None:
+        """Check the step limit. A restarted peer may not have the checkpoint that it asked for last."""
+        promise, known = self._promise, self._released.get(peer.place, -1)
+        self._released[peer.place] = checkpoint.released
+        if known is None or not promise.clip_norm or checkpoint.round > promise.rounds:
+            return
+        step = float(np.linalg.norm(checkpoint.base.astype(np.float64) - before))
+        if step > 1.01 * 4 * promise.clip_norm * (checkpoint.round - 1 - known):
+            raise InvariantViolated(f"{peer.name} adopts in round {checkpoint.round - 1} a step of {step:g}")
 
     def _note_upload(self, peer: PeerView, record: Uploading) -> None:
         vector, base, weight = peer.contribution(), peer.changed_from(), peer.weight() / MAX_WEIGHT
@@ -143,6 +160,9 @@ class NearHonestMean(Check):
             return
         changed = average != before  # In a chunk whose sum is lost, the old values stay.
         low, high = self._range(honest, len(survivors), record)
+        if promise.clip_norm and self._may_be_clipped(honest, before, record):
+            low = np.minimum.reduce([low, before - 1e-4, promise.initial - 1e-4])
+            high = np.maximum.reduce([high, before + 1e-4, promise.initial + 1e-4])
         beyond = changed & ((average < low) | (average > high))
         who = f"{peer.name} adopts in round {record.round}"
         if beyond.any():
@@ -163,6 +183,15 @@ class NearHonestMean(Check):
         distance = float(np.linalg.norm(average.astype(np.float64) - self._promise.initial))
         if distance > self._promise.radius(Round(record.round)):
             raise InvariantViolated(f"{who} an average that is {distance:g} away from the initial model")
+
+    def _may_be_clipped(self, honest: Mapping[str, _Upload], before: Vector, record: RoundEnded) -> bool:
+        """Return whether an honest model in a sum is out of this peer's bounds, as after an earlier lie."""
+        promise = self._promise
+        return any(
+            np.linalg.norm(each.model - before) > 4 * promise.clip_norm
+            or np.linalg.norm(each.model - promise.initial) > promise.radius(Round(record.round))
+            for each in honest.values()
+        )
 
     def _is_in_sum(self, peer: PeerView, record: RoundEnded, session: bytes) -> bool:
         """Return whether a peer's own update is in the average. Of a partial one only the total weight says so."""

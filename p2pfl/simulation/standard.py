@@ -30,6 +30,7 @@ from p2pfl.gossip.group.star_machine import StarMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.simulation.averages import AveragesComputed, FixedPoint
 from p2pfl.simulation.distance import NearHonestMean, Promise
 from p2pfl.simulation.faults import Lie, Schedule, decode_schedule, encode_schedule
@@ -138,8 +139,10 @@ def _plans(case: Case) -> tuple[tuple[GroupPlan, ...], tuple[Plan, ...], tuple[i
     settling = () if case.topology == "groups" else tuple(Plan.for_peer(charter, peer) for peer in charter.roster())
     weights = tuple(weight_for(charter.averaging, place + 1) for place in range(case.peers))
     plans = (GroupPlan.for_peer(charter, peer) for peer in charter.roster())
+    limit = StepLimit.of(charter, case.clip_norm, case.words)
     changed = (
-        replace(plan, max_step=case.clip_norm, has_median=case.median, are_measured=case.measured) for plan in plans
+        replace(plan, max_step=case.clip_norm, has_median=case.median, are_measured=case.measured, step_limit=limit)
+        for plan in plans
     )
     return tuple(changed), settling, weights
 

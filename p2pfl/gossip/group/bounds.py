@@ -1,7 +1,7 @@
 """What a peer does with averages and models that are out of bounds, because somebody contributed a false update.
 
-An average is moved back to where honest members can have taken it. A model beyond the range of a masked sum is cut off
-at the range. Neither ends the run, and neither touches what honest members make of an honest average.
+An average is moved back to within the step limit of the last one, and to where honest members can have taken it. A
+model beyond the range of a masked sum is cut off at the range. Neither ends the run.
 """
 
 import math
@@ -14,9 +14,12 @@ from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.loops import magnitude
 from p2pfl.crypto.ring import MAX_CLIPPED
 from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.gossip.group.carried import Carried
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.step_limit import clipped
 
 _INSIDE = 1.0 - 2.0**-20
 """The share of the range up to which no rounding leads out of it."""
@@ -39,9 +42,24 @@ class Bounds:
         self._clip = math.inf if masks is None or _beyond(initial, masks.clip) else masks.clip
         self._has_noise = masks is not None and masks.noise is not None
         self._weight = weight
+        self._moved_in = NO_ROUND
+        """The last round of which this peer adopted an average, or some chunks of it."""
+
+    def step(self, average: Vector, round: Round, before: Carried) -> tuple[Vector, float]:
+        """Return what this peer takes over of an average, float32 [values], and how many step limits that is away.
+
+        After training there is no step limit, because all members must end with the same bits, whatever they had.
+        """
+        plan, limit, distance = self._plan, self._plan.step_limit, 0.0
+        if limit is not None and round < plan.rounds and not (limit.skips_first and before.released == NO_ROUND):
+            part, rounds = plan.part(round), max(1, round - max(before.released, self._moved_in)) + plan.parts - 1
+            values = len(range(part.first, limit.values, part.step))
+            average, distance = clipped(average, part.of(before.base), limit.radius(rounds), values)
+        self._moved_in = round
+        return self.adopted(average, round), distance
 
     def adopted(self, average: Vector, round: Round) -> Vector:
-        """Return what this peer takes over of an average, float32 [values]; the same object if it is in bounds.
+        """Return an average, float32 [values], within the bounds of the whole run; the same object if it is there.
 
         Whichever other average they had before, all members take over the same.
         """

@@ -117,10 +117,18 @@ def given_up(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Rou
 
 
 def moved_back(round: Round) -> Note:
-    """Return a note that a round's average was out of the reach of honest members."""
+    """Return a note that a round's average was out of bounds."""
     return Note(
-        f"round {round}: a member contributed a false update: the average was farther from the initial model than "
-        "updates within training.clip_norm can lead, and was moved back"
+        f"round {round}: the average was farther away than training.clip_norm allows, and was moved back; a member "
+        "contributed a false update, or a very old model"
+    )
+
+
+def always_far(round: Round, name: str, sums: int) -> Note:
+    """Return a note that this peer leaves out the only member that was in all sums with a far average."""
+    return Note(
+        f"round {round}: only {name} was in all sums whose average was too far away, so this peer leaves its updates "
+        f"out of the next {sums} sums; if this goes on, remove it in the next charter"
     )
 
 

@@ -7,6 +7,7 @@ neighbors. The machine passes each input on to the part that it concerns:
     carried.py          what becomes of base and update when the sum has ended
     part.py             the same if the sum was of a part of the model
     bounds.py           averages and models that somebody's false update has led out of bounds
+    far_sums.py         who pauses because of such averages
     training.py         the local steps
     presence.py         who is here, and who is waited for
     star_pace.py        on an overlay, when a round is passed without a sum, and when the next one begins
@@ -83,6 +84,7 @@ from p2pfl.gossip.group.carried import Carried, SumResult, read_only
 from p2pfl.gossip.group.catch_up import CatchUp, FallingBehind
 from p2pfl.gossip.group.ending import Ending
 from p2pfl.gossip.group.excluded import Excluded
+from p2pfl.gossip.group.far_sums import FarSums
 from p2pfl.gossip.group.group_median import COMBINED, OPENED, GroupMedian
 from p2pfl.gossip.group.members import MESSAGE_BURST, Members
 from p2pfl.gossip.group.part import after_part
@@ -175,7 +177,7 @@ class GroupMachine:
         self._past, self._early = PastRounds(plan, self._members), EarlyStatements()
         self._ending = Ending(plan, self._members)
         self._excluded = Excluded(plan, self._members)
-        self._elimination, self._pauses = Elimination(), Pauses()
+        self._elimination, self._pauses, self._far = Elimination(), Pauses(), FarSums()
         self._median = GroupMedian(plan, self._members, keyring, masks)
         self._announced = Announcements(plan, self._members)
 
@@ -197,6 +199,11 @@ class GroupMachine:
     def session(self) -> Session | None:
         """The sum of the round this peer is in; None between two rounds."""
         return self._session
+
+    @property
+    def released(self) -> Round:
+        """The round of the last average that this peer adopted; -1 before the first."""
+        return self._carried.released
 
     @property
     def released_base(self) -> Vector | None:
@@ -497,7 +504,7 @@ class GroupMachine:
             session.convict(conviction)
             self._elimination.exclude(conviction.who)
         session.rest(self._elimination.resting(self._round))
-        session.pause(self._pauses.paused)
+        session.pause(tuple(dict.fromkeys((*self._far.paused(terms), *self._pauses.paused))))
         effects += self._announced.end_round(Round(self._round - 1), None)
         effects += map(self._ping, self._members.linked())
         if self._round < plan.rounds:
@@ -653,7 +660,7 @@ class GroupMachine:
             average, outcome, effects = self._median.end(outcome, has_left=has_left)
         patched = session.patch(part.of(self._carried.base)) if outcome is Outcome.PARTIAL else None
         adopted, patched = (
-            None if vector is None else self._bounds.adopted(vector, self._round) for vector in (average, patched)
+            None if vector is None else self._limited(vector, session, effects) for vector in (average, patched)
         )
         self._carried = after_part(
             self._carried,
@@ -686,11 +693,20 @@ class GroupMachine:
         self._ended = replace(ended, clipped=self._cut or ended.clipped, outcome=str(outcome))
         self._is_kept = False
         self._pace.enter_at = now + self._plan.deadlines.round
-        effects += [] if adopted is average else [Emit(events.moved_back(self._round))]
         if self._cut and not self._is_cut_noted:
             self._is_cut_noted = True
             effects.append(Emit(events.cut_off(self._round, self._cut, self._plan.parameters)))
         return [*effects, Persist(CHECKPOINT, self._carried.checkpoint(Round(self._round + 1), session.results()))]
+
+    def _limited(self, average: Vector, session: Session, notes: list[Effect]) -> Vector:
+        """Return what this peer takes over of its round's average; add to the notes if that is out of bounds."""
+        plan, (limited, distance) = self._plan, self._bounds.step(average, self._round, self._carried)
+        if limited is not average:
+            notes.append(Emit(events.moved_back(self._round)))
+        may_pause = plan.protection > 1 and not plan.has_median and session.terms.center in (None, plan.me)
+        if may_pause and (pause := self._far.note(session.terms, session.survivors or (), distance)):
+            notes.append(Emit(events.always_far(self._round, plan.names[pause[0]], pause[1])))
+        return limited
 
     def _may_enter_next(self, now: Seconds) -> bool:
         had_sum = self._session is not None and self._session.is_released
@@ -769,7 +785,8 @@ class GroupMachine:
             return effects
         median, _, notes = self._median.end(Outcome.LATE, has_left=False)
         if median is not None:
-            self._carried = Carried(read_only(self._bounds.adopted(median, round)), self._carried.update, round)
+            adopted, _ = self._bounds.step(median, round, self._carried)
+            self._carried = Carried(read_only(adopted), self._carried.update, round)
             notes.append(Emit(events.caught_up(round)))
         self._round = Round(max(self._round, self._front()))
         return [*effects, *notes, self._adopt(self._round - 1), *self._begin_round(now)]
@@ -824,7 +841,7 @@ class GroupMachine:
             return self._drop_sender(place, error)
         if self._state is not State.SYNCING or released.round < self._wanted:
             return []
-        adopted = self._bounds.adopted(average, released.round)
+        adopted, _ = self._bounds.step(average, released.round, self._carried)
         base = self._plan.part(released.round).put(self._carried.base, adopted)
         self._carried = Carried(read_only(base), self._carried.update, released.round)
         self._ending.common = released if self._ending.is_common(released.round) else None

@@ -16,6 +16,7 @@ from p2pfl.gossip.group.grouping import cohort_size, cohorts, groups, groups_of_
 from p2pfl.gossip.group.part import Part
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import Terms, max_colluders
+from p2pfl.gossip.step_limit import StepLimit
 
 
 @dataclass(frozen=True)
@@ -51,6 +52,7 @@ class GroupPlan:
         gather: seconds after which this peer begins with those who are there, if `deadlines.start` is longer.
         parts: in how many rounds each value of the vector is averaged once; see `p2pfl.gossip.group.part`.
         are_measured: whether members prove that their updates are not longer than `max_step`.
+        step_limit: how far an average may move this peer's model; None for no limit.
     """
 
     me: int
@@ -78,6 +80,7 @@ class GroupPlan:
     gather: float = float("inf")
     parts: int = 1
     are_measured: bool = False
+    step_limit: StepLimit | None = None
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":

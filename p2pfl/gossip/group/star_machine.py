@@ -77,7 +77,7 @@ class StarMachine:
         masks: MaskTerms | None = None,
         weight: int = WEIGHT_ONE,
     ) -> None:
-        self._plan = settling
+        self._plan = replace(settling, step_limit=plan.step_limit)
         self.weight = weight
         self._rounds = GroupMachine(plan, keyring, initial, resume, masks, weight)
         self._settle: PeerMachine | None = None
@@ -156,9 +156,8 @@ class StarMachine:
     def _hand_over(self, base: Vector, now: Seconds) -> list[Effect]:
         """Begin to settle: pass the links and the received messages of the neighbors to the settling machine."""
         self._handed_over = True
-        self._settle = machine = PeerMachine(
-            self._plan, base, Resume(Checkpoint(Round(self._plan.rounds), base, None, mixed=False), -1), self.weight
-        )
+        trained = Checkpoint(Round(self._plan.rounds), base, None, self._rounds.released, mixed=False)
+        self._settle = machine = PeerMachine(self._plan, base, Resume(trained, -1), self.weight)
         effects: list[Effect] = [each for each in machine.handle(Started(), now) if not isinstance(each, Emit)]
         charter = self._plan.charter
         for peer in self._linked:

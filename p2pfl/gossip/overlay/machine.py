@@ -76,10 +76,10 @@ from p2pfl.core.wire import Bye, Hello, Message, Ping, Update
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.overlay.average import Average, average
+from p2pfl.gossip.overlay.bounds import Bounds
 from p2pfl.gossip.overlay.neighborhood import MAX_LIARS, Neighborhood, NeighborUpdate
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.settle import Claim, Settling
-from p2pfl.gossip.reach import Reach
 
 LOOKAHEAD = 2
 """Updates are kept up to this many rounds ahead of the peer's own round."""
@@ -102,11 +102,11 @@ class PeerMachine:
         self._plan = plan
         self._weight = weight
         self._vector, self._round, self._mixed = initial, Round(0), False
-        # Steps are in every average from their own round on, so the bound counts one step for each round.
-        self._reach = Reach(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
+        self._bounds = Bounds(plan, initial)
         if resume is not None:
             checkpoint = resume.checkpoint
             self._vector, self._round, self._mixed = checkpoint.base, checkpoint.round, checkpoint.mixed
+            self._bounds.missed = max(0, min(checkpoint.round, plan.rounds) - 1 - checkpoint.released)
         self._round_began = Seconds(0.0)
         self._heartbeat_due = Seconds(0.0)
         self._state = State.STARTING
@@ -322,6 +322,7 @@ class PeerMachine:
             return []
         before, self._round = self._round, self._neighborhood.front()
         self._settling = self._settling_from(self._round)
+        self._bounds.missed += max(0, min(self._round, self._plan.rounds) - before)
         self._neighborhood.drop_updates_before(self._round)
         text = f"went from round {before} to {self._round}, where the neighbors are"
         return [Emit(Note(text)), Adopt(Round(self._round - 1), self._vector, self._mixed)]
@@ -373,11 +374,12 @@ class PeerMachine:
             if peer in contributions
         }
         size = own.nbytes * (1 + len(contributions))
-        round, reach = self._round, self._reach
+        round, bounds = self._round, self._bounds
+        bounds.missed += not contributions and not self._is_settling
 
         def work() -> Average:
             result = average(own, contributions, weights)
-            return result if reach is None else replace(result, vector=reach.limit(result.vector, round))
+            return replace(result, vector=bounds.adopted(result.vector, own, round))
 
         return [CancelTimer("round"), Compute("average", work, size)]
 

@@ -24,6 +24,7 @@ from p2pfl.lab.peers.peer import CheckpointWatch, SimulatedPeer
 from p2pfl.lab.peers.recorder import Recorder
 from p2pfl.lab.scenario import Scenario
 from p2pfl.lab.setup import Setup
+from p2pfl.learning.honest_steps import honest_step
 from p2pfl.learning.make_trainer import largest_step, make_trainer
 from p2pfl.learning.ranges import MaskedTrainer, for_sums
 from p2pfl.learning.task import Data, Examples, Task, with_learning_rate
@@ -100,6 +101,7 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
             SimulatedPeer(
                 charter, roster[place], number, seed, start, make, len(examples), largest_step(task, charter),
                 may_return=scenario.faults.leave > 0, liar=_liar(scenario, setup, seed, number),
+                step=honest_step(task, charter),
             )
         )  # fmt: skip
     return peers

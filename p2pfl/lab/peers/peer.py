@@ -15,6 +15,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.lab.attacks import LoneLiar
 from p2pfl.lab.scenario import Scenario
 from p2pfl.learning.ranges import MaskedTrainer
@@ -41,12 +42,13 @@ class SimulatedPeer:
         max_step: the largest L2 norm of its update in a round; 0 for no limit.
         may_return: whether to keep the trainer's state, for a peer that leaves and returns.
         liar: makes what it sends in place of what it has trained; None: it is honest.
+        step: see `p2pfl.learning.honest_steps`.
     """
 
     def __init__(
         self, charter: Charter, peer: PeerId, place: int, seed: int, start: Vector,
         make: Callable[[], Trainer | MaskedTrainer], samples: int, max_step: float, *, may_return: bool,
-        liar: LoneLiar | None,
+        liar: LoneLiar | None, step: float = 0.0,
     ) -> None:  # fmt: skip
         averaging = charter.averaging
         self._start, self._make, self._may_return = start, make, may_return
@@ -60,13 +62,18 @@ class SimulatedPeer:
         """The trainer's state that belongs to the last checkpoint."""
         self._machine: Callable[[Resume | None], Machine]
         weight = weight_for(averaging, samples)
+        limit = StepLimit.of(charter, step, min(self._trainer.size, self._width))
         if averaging.topology != "groups":
-            plan = replace(Plan.for_peer(charter, peer), parameters=len(begun), max_step=max_step)
+            plan = replace(Plan.for_peer(charter, peer), parameters=len(begun), max_step=max_step, step_limit=limit)
             self._neighbors = tuple(plan.weights)
             self._machine = lambda known: PeerMachine(plan, begun, known, weight)
             return
         group = replace(
-            GroupPlan.for_peer(charter, peer), parameters=len(begun), fixed=self._trainer.fixed, max_step=max_step
+            GroupPlan.for_peer(charter, peer),
+            parameters=len(begun),
+            fixed=self._trainer.fixed,
+            max_step=max_step,
+            step_limit=limit,
         )
         keyring = SimulatedKeyring(SECRET, group.me, len(charter.members))
         entropy = random.Random(f"{seed}/entropy/{place}")  # noqa: S311 - a simulation must be repeatable

@@ -1,0 +1,61 @@
+"""Finds the member because of which averages are far beyond the step limit, and leaves it out of the next sums.
+
+Masks hide whose update was too long. But that member was in every such sum, so each of them clears all others. Where
+groups change, that is enough. Where they do not, the members that are left take turns to pause. This proves nothing, so
+nobody is excluded: a member that pauses still adopts the averages, and returns by itself.
+"""
+
+from collections.abc import Collection
+
+from p2pfl.gossip.round.pauses import FORGIVEN
+from p2pfl.gossip.round.rules import Terms
+
+FAR = 4.0
+"""How many step limits away an average counts as far. Members that have adopted a clipped one are up to one limit away
+from the others, and must not come under suspicion for it."""
+TURNS, FIRST_PAUSE, PAUSE = 2, 16, 64
+"""For how many sums members take turns after a far one; and for how many the only one left pauses, at first and later.
+Guesses: a member that always lies ends up in one sum of 65."""
+
+
+class FarSums:
+    """Whom one peer leaves out because of far averages."""
+
+    def __init__(self) -> None:
+        self._possible: frozenset[int] = frozenset()
+        """The other members that were in all far sums."""
+        self._take_turns = self._has_paused = False
+        self._left = 0
+        """For how many sums one of them still pauses; below zero, how many there were since."""
+
+    def paused(self, terms: Terms) -> tuple[int, ...]:
+        """Return who pauses in a round: one member or none. Peers that saw the same sums draw the same one."""
+        present = self._possible.intersection(terms.group) if self._left > 0 else ()
+        return tuple(sorted(present, key=lambda who: terms.leader_rank(b"pause", who))[:1])
+
+    def note(self, terms: Terms, survivors: Collection[int], distance: float) -> tuple[int, int] | None:
+        """Count a sum.
+
+        Args:
+            terms: of its round.
+            survivors: who was in it.
+            distance: of its average from this peer's last one, in step limits.
+
+        Returns:
+            The member that is left as the only cause, and for how many sums it pauses; None if no such pause begins.
+        """
+        if distance <= FAR:
+            self._left -= not self._possible.isdisjoint(terms.group)
+            self._possible = self._possible if self._left > -FORGIVEN else frozenset()
+            return None
+        others = frozenset(survivors) - {terms.me}
+        if self._possible.isdisjoint(others):  # A single far sum can be an accident, such as a member's lost disk.
+            self._possible, self._left, self._take_turns, self._has_paused = others, 0, False, False
+            return None
+        self._take_turns = self._take_turns or self._possible <= others
+        self._possible &= others
+        if len(self._possible) > 1:
+            self._left = TURNS if self._take_turns else 0
+            return None
+        self._left, self._has_paused = PAUSE if self._has_paused else FIRST_PAUSE, True
+        return min(self._possible), self._left

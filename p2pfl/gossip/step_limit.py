@@ -1,0 +1,78 @@
+"""Clip on adoption: no average takes a peer farther from its last one than a few honest steps.
+
+A peer whose last average b is k rounds old adopts
+
+    b + min(1, k L / |a - b|) (a - b)        L = 4 C
+
+in place of an average a, where C is the length of an honest step. So whatever members contribute or sign, they move its
+model by at most L in a round.
+"""
+
+import math
+from dataclasses import dataclass
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.machine import Vector
+from p2pfl.core.statements import MAX_GROUP
+from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.gossip.group.contribution import min_survivors, min_weight, noise_of
+from p2pfl.gossip.vectors import squared_distance, weighted_sum
+
+STEPS = 4
+"""L / C. With 1, honest averages would be clipped, too: members come from groups with other averages, and a member that
+was late brings the steps of several rounds."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepLimit:
+    """What the charter says of the steps of honest members.
+
+    Attributes:
+        step: C, the largest L2 norm by which a member moves its model in a round, with noise and rounding.
+        values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
+        skips_first: whether a peer's first average has statistics of the members' data, which can be anywhere.
+    """
+
+    step: float
+    values: int
+    skips_first: bool = False
+
+    @classmethod
+    def of(cls, charter: Charter, step: float, values: int) -> "StepLimit | None":
+        """Return a charter's limit, given the attributes before noise and rounding; None if the step is 0."""
+        if not step:
+            return None
+        averaging, noise, error = charter.averaging, noise_of(charter), 0.0
+        if averaging.masks == "on":
+            members, deviation = min(len(charter.members), MAX_GROUP), 0.0 if noise is None else noise.deviation
+            word = max(averaging.clip / 2**31, (averaging.max_change or 0.0) / 2**15) * members
+            error = word * WEIGHT_ONE / min_weight(averaging) + deviation / math.sqrt(min_survivors(charter))
+        return cls(step + error * math.sqrt(values), values, skips_first=charter.task.all_member_rounds > 0)
+
+    def radius(self, rounds: float) -> float:
+        """Return k L for so many rounds."""
+        return rounds * STEPS * self.step
+
+
+def clipped(vector: Vector, center: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:
+    """Move a vector into a ball. Members with equal arguments get equal bits.
+
+    Args:
+        vector: float32 [size].
+        center: float32 [size].
+        radius: an L2 norm above 0.
+        values: how many values at the start count, and are moved; None for all.
+
+    Returns:
+        The vector in the ball, which is the same object if it was there; and its distance before, in radii.
+    """
+    distance = math.sqrt(squared_distance(vector[:values], center[:values]))
+    if distance <= radius:
+        return vector, distance / radius
+    # Rounded down to 12 bits, because processors may add up the distance in another order.
+    digits, exponent = math.frexp(radius / distance)
+    share = math.ldexp(math.floor(digits * 4096), exponent - 12)
+    moved = weighted_sum([center, vector], [1.0 - share, share])
+    if values is not None:
+        moved[values:] = vector[values:]
+    return moved, distance / radius
