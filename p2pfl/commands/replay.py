@@ -50,7 +50,7 @@ def replay(
         Path | None, typer.Option(help="Write the trace to this file, and print only how the run ended.")
     ] = None,
     protection: Annotated[
-        int, typer.Option(min=1, max=3, help="With --seed: averaging.protection; 1 for a charter without it.")
+        int, typer.Option(min=1, max=4, help="With --seed: averaging.protection; 1 for a charter without it.")
     ] = 1,
 ) -> None:
     """Explain a trace of the simulated network line by line: when, which peer, its input and its reaction.

@@ -9,9 +9,10 @@ from p2pfl.node.operations.progress import LastRound, Progress
 from p2pfl.node.operations.status import Status
 
 PROTECTIONS = {
-    1: "one can cost rounds; the next charter can exclude them, with averaging.protection = 3",
-    2: "excluded by proof (averaging.protection = 2); with 3 in the next charter, also for false sums",
-    3: "excluded by proof (averaging.protection = 3)",
+    1: "one can cost rounds; the next charter can exclude them, with averaging.protection = 4",
+    2: "excluded by proof (averaging.protection = 2); with 4 in the next charter, also for false sums",
+    3: "excluded by proof (averaging.protection = 3); with 4 in the next charter, all kinds of sums are checked",
+    4: "excluded by proof (averaging.protection = 4)",
 }
 """What happens to members that lie, by `averaging.protection`."""
 

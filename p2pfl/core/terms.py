@@ -34,7 +34,7 @@ CHANGE_CLIP = 0.5
 change of a parameter is 0.54 in round 0 and 0.09 in round 59, and half of the changes are always below 0.002."""
 WEIGHT_CLASSES = 4
 """The `weight_classes` of new charters. They show 2 bits about a member, and change its weight by at most 12%."""
-PROTECTION: Literal[3] = 3
+PROTECTION: Literal[4] = 4
 """The `protection` of new charters."""
 ABSENT = 86_400.0
 """The `absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
@@ -193,10 +193,12 @@ class AveragingTerms(Settings):
             larger change goes into later sums. The default is `CHANGE_CLIP`.
         parts: into how many parts the model is divided. Each round averages one of them, which divides the traffic by
             that number. None to average the whole model in each round.
-        audit: with masks, whether random inner products check each sum before anybody adopts it.
+        audit: whether random inner products check each sum before anybody adopts it; without masks, only in groups and
+            with `protection = 4`.
         protection: which protections against dishonest members are in force. 2: members that lie are found by proof and
-            excluded, and the last average is checked like all others. 3: also those that sign false sums. None for
-            the protections of the first release.
+            excluded, and the last average is checked like all others. 3: also those that sign false sums. 4: sums
+            of stars and sums without masks are checked, too, and members with different last averages end with their
+            median. None for the protections of the first release.
         defense: `group-median` lets each group announce its average to all members, and all take the median of each
             value over the groups. With `norm-check` members prove that no update is longer than `training.clip_norm`.
             None: each group takes its own average, and updates can have any length.
@@ -221,7 +223,7 @@ class AveragingTerms(Settings):
     change_clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] | None = None
     parts: Annotated[int, Field(ge=2, le=MOST_PARTS)] | None = None
     audit: Literal["full", "off"] = "full"
-    protection: Literal[2, 3] | None = None
+    protection: Literal[2, 3, 4] | None = None
     defense: Literal["group-median", "norm-check"] | None = None
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500

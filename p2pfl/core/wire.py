@@ -176,13 +176,15 @@ class Part(IntEnum):
     """What a peer asks for or sends.
 
     `ANNOUNCED` is what groups announce to each other if the charter has `averaging.defense`. Peers that do not know it
-    cannot read such a charter.
+    cannot read such a charter. The same holds for `SUMMANDS` and `averaging.protection = 4`: all survivors' uploads of
+    a chunk in the clear, one after the other, by which a member shows what the chunk's result has to be.
     """
 
     UPLOAD = 0
     RESULT = 1
     AVERAGE = 2
     ANNOUNCED = 3
+    SUMMANDS = 4
 
 
 @dataclass(frozen=True, slots=True)

@@ -130,9 +130,13 @@ class AveragesComputed(Check):
             results of sessions.
         changes: the words of masked sums of changes.
         radius: how far from the initial model an average of a round may be. One that is farther is moved back to there.
+
+    Attributes:
+        medians_from: the first round whose results are the medians of the uploads.
     """
 
     watches_liars = True
+    medians_from = math.inf
 
     def __init__(
         self,
@@ -158,7 +162,7 @@ class AveragesComputed(Check):
                 self._of(got.round, got.session).received.add((step.peer.place, got.chunk, bytes(payload)))
         for effect in step.effects:
             if isinstance(effect, SendBulk):
-                if isinstance(effect.message, Chunk) and effect.message.part is not Part.AVERAGE:
+                if isinstance(effect.message, Chunk) and effect.message.part not in (Part.AVERAGE, Part.SUMMANDS):
                     self._see_chunk(step.peer, effect.message, effect.payload)
             elif isinstance(effect, Send):
                 if isinstance(effect.message, StatementMessage):
@@ -228,7 +232,9 @@ class AveragesComputed(Check):
     def _average(self, result: Payload, chunk: int, sums: _Sums) -> Vector:
         if result.dtype == np.float32:
             return np.asarray(result[HEADER:], np.float32)
-        weight, _, words = self._words_of(sums).read(result)
+        weight, contributors, words = self._words_of(sums).read(result)
+        most = contributors * self._words_of(sums).largest(sums.members)
+        words = np.clip(words, -most, most)
         if sums.base is None:
             return self._words.average(words, weight, sums.members)
         first, end = self._bounds(len(sums.base), sums.chunks, chunk)
@@ -239,16 +245,21 @@ class AveragesComputed(Check):
         for survivors in sorted(sums.survivors):
             contents = [sums.uploads.get((chunk, place), {}) for place in survivors]
             for uploads in product(*(each.values() for each in contents)):
-                if any(upload is None for upload in uploads) or self._is_sum(uploads, result, self._words_of(sums)):
+                if any(upload is None for upload in uploads) or self._is_sum(uploads, result, sums):
                     return True
         return False
 
-    def _is_sum(self, uploads: Sequence[_Upload], result: Payload, form: FixedPoint) -> bool:
+    def _is_sum(self, uploads: Sequence[_Upload], result: Payload, sums: _Sums) -> bool:
         masked = [upload for upload in uploads if isinstance(upload, tuple)]
         plain = [upload for upload in uploads if isinstance(upload, np.ndarray)]
         if result.dtype == np.float32:
-            return not masked and np.allclose(weighted_average(plain), result, rtol=1e-6, atol=1e-30)
-        weight, contributors, words = form.read(result)
+            if masked:
+                return False
+            right = weighted_average(plain)
+            if sums.round >= self.medians_from:
+                right[HEADER:] = np.median(np.stack(plain), axis=0)[HEADER:]
+            return np.allclose(right, result, rtol=1e-6, atol=1e-30)
+        weight, contributors, words = self._words_of(sums).read(result)
         weighs = weight == sum(alpha for alpha, _ in masked) and contributors == len(uploads)
         return not plain and weighs and np.array_equal(sum(each for _, each in masked), words)
 

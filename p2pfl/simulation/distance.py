@@ -11,6 +11,7 @@ The bounds are those of docs/secure-averaging.md, computed a second time, indepe
 | | and in training within 4 k C of the peer's base from k rounds before, which takes precedence |
 | `defense = "norm-check"` | also within (h C + 3.5 t C) / (h + t) of the base, for h honest and t other survivors |
 | a median over groups | between the smallest and the largest value of all honest members |
+| after training, with `protection = 4` | between the smallest and the largest value of the honest members in it |
 | after training, without `protection` | anywhere: there is no bound |
 """
 
@@ -47,6 +48,7 @@ class Promise:
         protection: see `p2pfl.core.terms.AveragingTerms`.
         has_median: whether members take the median over the groups' averages.
         are_measured: whether members prove that no update is longer than `clip_norm`.
+        longest_wait: the most rounds from one sum of a member to its next, if nothing fails; above 1 in stars.
     """
 
     initial: Vector
@@ -60,6 +62,7 @@ class Promise:
     protection: int = 1
     has_median: bool = False
     are_measured: bool = False
+    longest_wait: int = 1
 
     def radius(self, round: Round) -> float:
         """Return R of docs/secure-averaging.md, how far honest members can lead an average of this round."""
@@ -135,7 +138,7 @@ class NearHonestMean(Check):
         if known is None or not promise.clip_norm or checkpoint.round > promise.rounds:
             return
         step = float(np.linalg.norm(checkpoint.base.astype(np.float64) - before))
-        if step > 1.01 * 4 * promise.clip_norm * (checkpoint.round - 1 - known):
+        if step > 1.01 * 4 * promise.clip_norm * (checkpoint.round - 1 - known) * promise.longest_wait:
             raise InvariantViolated(f"{peer.name} adopts in round {checkpoint.round - 1} a step of {step:g}")
 
     def _note_upload(self, peer: PeerView, record: Uploading) -> None:
@@ -143,6 +146,7 @@ class NearHonestMean(Check):
         if vector is None or not np.isfinite(vector).all():  # with noise these are words, not values
             return
         largest = (self._promise.clip if base is None else self._promise.change_clip) / weight
+        largest = math.inf if self._promise.protection > 3 and record.round >= self._promise.rounds else largest
         model = np.clip(vector.astype(np.float64), -largest, largest) + (0.0 if base is None else base)
         self._uploads[record.session, peer.name] = _Upload(weight, model, base)
         low, high = self._spans.get(record.round, (model, model))
@@ -209,10 +213,12 @@ class NearHonestMean(Check):
         if promise.has_median and not record.settling:
             low, high = self._spans[record.round]
             return low - rounding, high + rounding
+        if record.settling and promise.protection > 3 and 2 * len(honest) > survivors:
+            return models.min(axis=0) - rounding, models.max(axis=0) + rounding
         if len(honest) == survivors:
             mean = weights @ models / weights.sum()
             return mean - rounding, mean + rounding
-        if record.settling and promise.protection == 1:
+        if record.settling and promise.protection not in (2, 3):
             return np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf)
         middle = np.zeros_like(models[0]) if base is None else base.astype(np.float64)
         largest = (promise.clip if base is None else promise.change_clip) / promise.least_weight + rounding

@@ -146,6 +146,7 @@ LIES: dict[str, Way] = {
     "abandon": Way("does not send its result, and keeps its own part from the deputy", summing.abandon),
     "withhold": Way("does not send its result", summing.withhold),
     "falsify": Way("signs a wrong masked sum", summing.falsify),
+    "cover": Way("signs a wrong masked sum, and hides the error in its own product", summing.falsify_and_cover),
     "ghost": Way("signs a wrong masked sum, and sends it to nobody", summing.sign_only),
     "misname": Way("signs a wrong masked sum as that of other uploads", summing.falsify_and_misname),
     "hush": Way("signs a wrong masked sum, and does not take part in its check", summing.falsify_and_hush),
@@ -160,7 +161,11 @@ LIES: dict[str, Way] = {
     "frame": Way("signs that the right sum of an honest aggregator is false", summing.frame),
     # What was learned
     "poison": Way("trains to NaN", learn=updating.learn_nan),
-    "clip": Way("contributes the largest values that a sum represents", learn=updating.learn_the_largest),
+    "clip": Way(
+        "contributes the largest values that a sum represents",
+        session=updating.WithoutPauses,
+        learn=updating.learn_the_largest,
+    ),
     "far": Way(
         "contributes the same, and does not say how long its update is",
         session=updating.Overlong,

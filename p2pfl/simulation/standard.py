@@ -10,6 +10,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache, partial
+from itertools import chain
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -110,6 +111,7 @@ def charter_of(case: Case) -> Charter:
     """Return the charter of a simulated federation, without salts and signatures."""
     masks: Literal["on", "off"] = "on" if case.masked else "off"
     topology: Any = case.topology
+    protection: Any = case.protection if case.protection > 1 else None
     members = tuple(
         Member(name=f"m{place:0{len(str(case.peers - 1))}}", peer_id=f"peer-{place}", addresses=("/memory",))
         for place in range(case.peers)
@@ -126,7 +128,7 @@ def charter_of(case: Case) -> Charter:
             settle_rounds=10 if topology == "groups" else 100,
             weights="samples" if case.weighted else "equal",
             samples_max=case.peers if case.weighted else None,
-            protection=3 if case.protection == 3 else 2 if case.protection == 2 else None,
+            protection=protection,
         ),
         deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
         members=members,
@@ -192,6 +194,7 @@ def standard_network(
     averages = (MediansComputed if case.median else AveragesComputed)(
         initial, bounds, FixedPoint(CLIP), last, FixedPoint(CHANGE_CLIP, 16), promise.radius
     )
+    averages.medians_from = case.rounds if case.protection > 3 else math.inf
     if isinstance(averages, MediansComputed):
         averages.groups, averages.training = len(plans[0].groups(Round(0))), case.rounds
     return Network(
@@ -240,7 +243,16 @@ def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
         protection=case.protection,
         has_median=case.median,
         are_measured=case.measured,
+        longest_wait=1 if plan.graph is None else _longest_wait(plan),
     )
+
+
+def _longest_wait(plan: GroupPlan) -> int:
+    last, longest = dict.fromkeys(range(len(plan.roster)), -1), 1
+    for round in range(plan.rounds):
+        for who in chain(*plan.groups(Round(round))):
+            longest, last[who] = max(longest, round - last[who]), round
+    return longest
 
 
 def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, case: Case) -> PeerSpec:

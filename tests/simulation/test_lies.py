@@ -61,6 +61,7 @@ FOUND = {
     "header": (MemberConvicted, "uploaded an impossible header"),
     "falsify": (MemberConvicted, "signed a false sum"),
     "hoard": (MemberConvicted, "signed a false sum"),
+    "cover": (MemberConvicted, "signed a false sum"),
     "hush": (MemberConvicted, "signed a false sum"),
     "dodge": (MemberConvicted, "signed a false sum"),
     "wreck": (MemberConvicted, "signed a false sum"),
@@ -190,5 +191,5 @@ def test_an_average_that_is_too_far_from_the_honest_members_mean_is_found(
 
 
 def test_each_lie_has_words_for_people() -> None:
-    assert set(LIARS_OUTCOMES) <= set(LIES)
+    assert set(LIARS_OUTCOMES) == set(LIES)
     assert all(way.does and not way.does.endswith(".") for way in LIES.values())

@@ -78,7 +78,10 @@ DRAWN = {
     "masked groups of 4": Drawn(20_000, 20, 400, network={"masked": True}),
     "masked groups of 8": Drawn(20_000, 10, 100, network={"masked": True, "group": 8}),
     "masked changes in 16 bits": Drawn(0, 10, 120, network={"masked": True, "group": 8, "bits": 16}),
-    "protected groups of 4": Drawn(0, 20, 100, network={"masked": True, "protection": 3}),
+    "protected groups of 4": Drawn(0, 20, 100, network={"masked": True, "protection": 4}),
+    "checked groups without masks": Drawn(0, 10, 100, network={"protection": 4}),
+    "checked stars": Drawn(0, 5, 50, network={"masked": True, "protection": 4, "topology": "torus", "peers": 9}),
+    "limited steps": Drawn(0, 5, 50, network={"masked": True, "protection": 4, "clip_norm": 1.0, "rounds": 6}),
     "protected, worse than any TCP": Drawn(
         40, 10, 50, "hostile", {"masked": True, "protection": 3, "peers": 5, "group": 5}
     ),

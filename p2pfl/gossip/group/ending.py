@@ -75,6 +75,11 @@ class Ending:
         left = sum(known.linked and known.left_after is not None for _, known in self._members.items())
         return left > self._plan.colluders
 
+    def have_left_after(self, round: Round) -> bool:
+        """Return whether more members than may collude have ended the run in a later round; they do not wait long."""
+        ends = [known.left_after for _, known in self._members.items() if known.linked and known.left_after]
+        return sum(end > round and self.is_common(end) for end in ends) > self._plan.colluders
+
     # Goodbyes
 
     def goodbye(self, place: int, round: Round, released: Round) -> list[Effect]:

@@ -124,11 +124,11 @@ def moved_back(round: Round) -> Note:
     )
 
 
-def always_far(round: Round, name: str, sums: int) -> Note:
-    """Return a note that this peer leaves out the only member that was in all sums with a far average."""
+def common_cause(round: Round, name: str, sums: int) -> Note:
+    """Return a note that this peer leaves out the only member that was in all spoiled sums."""
     return Note(
-        f"round {round}: only {name} was in all sums whose average was too far away, so this peer leaves its updates "
-        f"out of the next {sums} sums; if this goes on, remove it in the next charter"
+        f"round {round}: only {name} was in all sums with a far average or wrong products, so this peer leaves its "
+        f"updates out of the next {sums} sums; if this goes on, remove it in the next charter"
     )
 
 

@@ -7,7 +7,7 @@ neighbors. The machine passes each input on to the part that it concerns:
     carried.py          what becomes of base and update when the sum has ended
     part.py             the same if the sum was of a part of the model
     bounds.py           averages and models that somebody's false update has led out of bounds
-    far_sums.py         who pauses because of such averages
+    left_out.py         members that pause, because sums with them were lost or spoiled
     training.py         the local steps
     presence.py         who is here, and who is waited for
     star_pace.py        on an overlay, when a round is passed without a sum, and when the next one begins
@@ -79,13 +79,13 @@ from p2pfl.crypto.scales import write_ranges
 from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE, Metrics
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStatements, PastRounds
-from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.bounds import FAR, Bounds
 from p2pfl.gossip.group.carried import Carried, SumResult, read_only
 from p2pfl.gossip.group.catch_up import CatchUp, FallingBehind
 from p2pfl.gossip.group.ending import Ending
 from p2pfl.gossip.group.excluded import Excluded
-from p2pfl.gossip.group.far_sums import FarSums
 from p2pfl.gossip.group.group_median import COMBINED, OPENED, GroupMedian
+from p2pfl.gossip.group.left_out import LeftOut
 from p2pfl.gossip.group.members import MESSAGE_BURST, Members
 from p2pfl.gossip.group.part import after_part
 from p2pfl.gossip.group.plan import GroupPlan
@@ -98,7 +98,6 @@ from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.deals import WrongKeys
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.pauses import Pauses
 from p2pfl.gossip.round.release import Keyring, verified_release
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
@@ -177,7 +176,7 @@ class GroupMachine:
         self._past, self._early = PastRounds(plan, self._members), EarlyStatements()
         self._ending = Ending(plan, self._members)
         self._excluded = Excluded(plan, self._members)
-        self._elimination, self._pauses, self._far = Elimination(), Pauses(), FarSums()
+        self._elimination, self._left_out = Elimination(), LeftOut(plan)
         self._median = GroupMedian(plan, self._members, keyring, masks)
         self._announced = Announcements(plan, self._members)
 
@@ -441,7 +440,7 @@ class GroupMachine:
             return self._drop_sender(place, Malformed("announced a kind of payload that groups do not use"))
         # The average of changes is sent with its base, and has half the bytes of the base.
         changes = self._masks is not None and self._masks.change_clip is not None
-        limit = (6 if changes else 4) * self._plan.parameters + HEADER_BYTES * MAX_GROUP
+        limit = (6 if changes else 4) * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
         if message.length > limit:
             return self._drop_sender(
                 place, TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
@@ -504,7 +503,7 @@ class GroupMachine:
             session.convict(conviction)
             self._elimination.exclude(conviction.who)
         session.rest(self._elimination.resting(self._round))
-        session.pause(tuple(dict.fromkeys((*self._far.paused(terms), *self._pauses.paused))))
+        session.pause(self._left_out.paused(terms))
         effects += self._announced.end_round(Round(self._round - 1), None)
         effects += map(self._ping, self._members.linked())
         if self._round < plan.rounds:
@@ -539,8 +538,8 @@ class GroupMachine:
 
         In the first rounds that have all members in one group, they agree on values that are no change from a base.
         With words of 8 bits, nobody knows the ranges of changes in the first round with training, and in the last one
-        nothing must stay behind. After training, only bases are averaged, which are known. They are masked all the
-        same, so that the sum is checked like all others. The protections of the first release do without both.
+        nothing must stay behind. After training, only bases are averaged, which are known. They are masked only
+        where that is the one way to check the sum.
         """
         masks, plan = self._masks, self._plan
         if masks is not None and masks.ranges and round in (plan.all_member_rounds, plan.rounds - 1):
@@ -549,7 +548,7 @@ class GroupMachine:
             return masks
         if round < plan.rounds:
             return replace(masks, change_clip=None)
-        return replace(masks, change_clip=None, noise=None) if plan.protection > 1 else None
+        return replace(masks, change_clip=None, noise=None) if plan.protection > 1 and not plan.checks_all else None
 
     def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         start, base = self._training.end(trained, now), self._carried.base
@@ -610,6 +609,8 @@ class GroupMachine:
         is_over = is_deserted and not terms.after_training
         if not session.spent and (is_over or is_short or self._may_stop(session)):
             session.give_up()
+        if terms.after_training and self._ending.have_left_after(self._round):
+            session.give_up()
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
         effects: list[Effect] = []
@@ -659,9 +660,10 @@ class GroupMachine:
         if self._median.round is not None:
             average, outcome, effects = self._median.end(outcome, has_left=has_left)
         patched = session.patch(part.of(self._carried.base)) if outcome is Outcome.PARTIAL else None
-        adopted, patched = (
-            None if vector is None else self._limited(vector, session, effects) for vector in (average, patched)
-        )
+        adopted, distance = patched if average is None else average, 0.0
+        if (released := adopted) is not None:
+            adopted, distance = self._bounds.step(released, self._round, self._carried)
+            effects += [] if adopted is released else [Emit(events.moved_back(self._round))]
         self._carried = after_part(
             self._carried,
             SumResult(
@@ -671,16 +673,15 @@ class GroupMachine:
                 is_still_training=self._training.is_under_way,
                 contribution=session.contribution,
                 has_left=has_left,
-                average=adopted,
+                average=None if average is None else adopted,
                 rounding_error=session.residual() if has_left and outcome is not Outcome.SKIP else None,
-                patched=patched,
+                patched=None if patched is None else adopted,
             ),
             part,
             self._trained,
         )
         self._trained = None
-        if pause := self._pauses.note(session.acknowledged_for, session.causes_of_loss()):
-            effects.append(Emit(events.paused(self._round, self._plan.names[pause[0]], pause[1])))
+        effects += self._left_out.note(session, is_far=distance > FAR)
         self._elimination.note(self._round, session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._convict(convict((session.terms,), self._keyring, None, proof))
@@ -697,16 +698,6 @@ class GroupMachine:
             self._is_cut_noted = True
             effects.append(Emit(events.cut_off(self._round, self._cut, self._plan.parameters)))
         return [*effects, Persist(CHECKPOINT, self._carried.checkpoint(Round(self._round + 1), session.results()))]
-
-    def _limited(self, average: Vector, session: Session, notes: list[Effect]) -> Vector:
-        """Return what this peer takes over of its round's average; add to the notes if that is out of bounds."""
-        plan, (limited, distance) = self._plan, self._bounds.step(average, self._round, self._carried)
-        if limited is not average:
-            notes.append(Emit(events.moved_back(self._round)))
-        may_pause = plan.protection > 1 and not plan.has_median and session.terms.center in (None, plan.me)
-        if may_pause and (pause := self._far.note(session.terms, session.survivors or (), distance)):
-            notes.append(Emit(events.always_far(self._round, plan.names[pause[0]], pause[1])))
-        return limited
 
     def _may_enter_next(self, now: Seconds) -> bool:
         had_sum = self._session is not None and self._session.is_released

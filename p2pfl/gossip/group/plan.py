@@ -53,6 +53,7 @@ class GroupPlan:
         parts: in how many rounds each value of the vector is averaged once; see `p2pfl.gossip.group.part`.
         are_measured: whether members prove that their updates are not longer than `max_step`.
         step_limit: how far an average may move this peer's model; None for no limit.
+        is_audited: whether the charter asks to check sums.
     """
 
     me: int
@@ -81,6 +82,7 @@ class GroupPlan:
     parts: int = 1
     are_measured: bool = False
     step_limit: StepLimit | None = None
+    is_audited: bool = True
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":
@@ -120,7 +122,13 @@ class GroupPlan:
             has_median=averaging.defense == "group-median",
             parts=averaging.parts or 1,
             are_measured=averaging.defense == "norm-check",
+            is_audited=averaging.audit == "full",
         )
+
+    @property
+    def checks_all(self) -> bool:
+        """See `Terms.checks_all`. A check needs a third member, and a charter that reckons with a liar."""
+        return self.protection > 3 and self.is_audited and self.colluders > 0
 
     @cached_property
     def neighbors(self) -> tuple[int, ...]:
@@ -205,4 +213,5 @@ class GroupPlan:
             lot=self.beacon if self.protection > 1 else b"",
             max_update=self.max_step if self.are_measured and self.all_member_rounds <= round < self.rounds else 0.0,
             after_training=self.protection > 1 and self.graph is None and round >= self.rounds,
+            checks_all=self.checks_all,
         )

@@ -7,8 +7,8 @@ short pad for each pair of survivors, which cancels in the sum, hides the single
 The signer of a result could hide a false sum in its own product. So the chunk's other holder tells the signer's
 product: it holds the signer's upload. That upload still has the masks that the signer shares with the other survivors.
 These put the same masks on their own words instead of a pad, so nobody has to make more than one stream of masks again.
-If the other holder did not survive, or there is none, as in stars, the signer's own word has to do, and the verdict is
-`UNBOUND`.
+In a star, a leaf takes the other holder's part (`Certificate.witness`). If the other holder did not survive, or there
+is none, the signer's own word has to do, and the verdict is `UNBOUND`.
 
 Only pure functions are here; `p2pfl.gossip.round.check` exchanges the statements.
 """
@@ -34,6 +34,7 @@ from p2pfl.crypto.masked_vector import MaskedVector
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.products import PRODUCT_BYTES, Source, add_up, pads, products, unmasked, words_of
 from p2pfl.crypto.suite import Suite
+from p2pfl.gossip.round.plain_sum import add_up_to
 from p2pfl.gossip.round.statement_store import Statements
 
 CHALLENGES: tuple[type[Challenge], ...] = (Challenge, SecondChallenge)
@@ -97,7 +98,7 @@ class Refuted:
 
 
 def challenge_key(
-    suite: Suite,
+    suite: Suite | None,
     session: bytes,
     run: int,
     result: Result,
@@ -112,7 +113,7 @@ def challenge_key(
     aggregator if any of them was signed by a member that holds its signature.
 
     Args:
-        suite: the charter's cryptographic algorithms.
+        suite: the charter's cryptographic algorithms; None for a sum in the clear.
         session: the session's id.
         run: of the check.
         result: of the chunk.
@@ -134,8 +135,9 @@ def challenge_key(
     if not nonces:
         return None
     all_by_deputy = all(said[who].by_deputy >> chunk & 1 for who in survivors if who not in holders)
-    drawn = suite.hash(canonical([run, chunk, result.digest, list(survivors), nonces]))
-    key = suite.hkdf(drawn, session, canonical(["p2pfl/audit/1", suite.name]), suite.key_bytes)
+    key = canonical([run, chunk, result.digest, list(survivors), nonces])
+    if suite is not None:
+        key = suite.hkdf(suite.hash(key), session, canonical(["p2pfl/audit/1", suite.name]), suite.key_bytes)
     return key, holders[1 if all_by_deputy else 0]
 
 
@@ -233,7 +235,7 @@ def is_own_part_missing(
 
 
 def verdict_of(
-    bits: int,
+    bits: int | None,
     chunk: int,
     signer: int,
     other: int | None,
@@ -244,7 +246,7 @@ def verdict_of(
     """Compare the sum of the survivors' products with the product of the result.
 
     Args:
-        bits: of the words.
+        bits: of the words; None for a sum in the clear.
         chunk: the chunk's number.
         signer: of the result.
         other: the chunk's other holder; None if there is none.
@@ -269,4 +271,5 @@ def verdict_of(
     if len(summands) < len(survivors) or result is None:
         return None
     is_own_word = signer in survivors and not bound
-    return Verdict.UNBOUND if is_own_word else Verdict.PASSED, add_up(bits, summands) == result
+    are_equal = add_up_to(summands, result) if bits is None else add_up(bits, summands) == result
+    return Verdict.UNBOUND if is_own_word else Verdict.PASSED, are_equal

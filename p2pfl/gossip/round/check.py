@@ -4,8 +4,10 @@
 another result of the same chunk is signed, the chunk's deputy sums it again, and the second run checks what it made.
 """
 
+import hashlib
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -21,6 +23,7 @@ from p2pfl.core.statements import (
 )
 from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.masked_vector import MaskedVector
+from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.audit import (
     CHALLENGES,
     PRODUCTS,
@@ -46,7 +49,7 @@ MULTIPLY = Step.MULTIPLY, Step.MULTIPLY_AGAIN
 
 
 class Check:
-    """The last stage of a round, only under masks.
+    """The stage between the sums and their adoption.
 
     A peer that only follows the session checks the results, too, but signs nothing.
     """
@@ -57,7 +60,8 @@ class Check:
         self.enrolled = holdings.enrolled
         self._secrets = secrets
         self._masked: MaskedVector | None = None
-        """The own vector, if it is in the sum; else this peer only looks on."""
+        self._is_in_sum = False
+        """Whether the own vector is in the sum; else this peer only looks on."""
         self._run = 0
         self._began_at: float | None = None
         """When this peer began to wait for the results of this run."""
@@ -166,7 +170,12 @@ class Check:
     # One run
 
     def advance(
-        self, masked: MaskedVector | None, decode: Callable[[], list[Effect]], is_hopeless: Callable[[], bool]
+        self,
+        masked: MaskedVector | None,
+        decode: Callable[[], list[Effect]],
+        is_hopeless: Callable[[], bool],
+        *,
+        is_in_sum: bool = False,
     ) -> list[Effect]:
         """Check the results that are here, once all are; then those that replace refuted ones.
 
@@ -174,11 +183,12 @@ class Check:
             masked: the own vector under its masks, if it is in the sum.
             decode: decodes results that passed the check.
             is_hopeless: tells whether missing results will never come.
+            is_in_sum: whether the own vector is in a sum without masks.
         """
         context, holdings, deadlines = self.context, self.holdings, self.context.deadlines
         if not context.is_checked or holdings.certificate is None or self.is_over:
             return []
-        self._masked = masked
+        self._masked, self._is_in_sum = masked, is_in_sum if context.masks is None else masked is not None
         self._began_at = deadlines.now if self._began_at is None else self._began_at
         effects = [*self._take_rivals(), *self._show_rivals()]
         if self._pending is None:
@@ -225,12 +235,14 @@ class Check:
     def _challenge(self) -> list[Effect]:
         """Sign a nonce, which goes into the random words."""
         context, session, kind = self.context, self.enrolled.id, CHALLENGES[self._run]
-        if context.masks is None or self._masked is None or self._has_signed(kind):
+        if not self._is_in_sum or self._has_signed(kind):
             return []
         signed = context.statements.signed(Result, session)
         by_deputy = sum(1 << chunk for chunk, each in signed.items() if each.signer != self.enrolled.holders(chunk)[0])
-        nonce = context.masks.entropy(DIGEST_BYTES)
-        return context.state(kind(context.terms.round, session, self.holdings.result_digests(), nonce, by_deputy))
+        challenge = kind(context.terms.round, session, self.holdings.result_digests(), bytes(DIGEST_BYTES), by_deputy)
+        if context.masks is None:  # There is no source of entropy, but nobody can predict a signature that is not sent.
+            return context.state(replace(challenge, nonce=hashlib.sha256(context.sign(challenge).signature).digest()))
+        return context.state(replace(challenge, nonce=context.masks.entropy(DIGEST_BYTES)))
 
     def _has_signed(self, kind: type[Content]) -> bool:
         return self.context.terms.me in self.context.statements.signed(kind, self.enrolled.id)
@@ -238,42 +250,52 @@ class Check:
     def _multiply(self) -> list[Effect]:
         """Multiply chunks with the random words, as soon as these are known."""
         context, effects = self.context, list[Effect]()
-        if context.masks is None:
-            return []
-        layout = Layout(context.terms.parameters, len(self.holdings.chunks), self._bits)
         for chunk in sorted(self.pending - self._signers.keys()):
             drawn = self._drawn(chunk, self._run)
-            if drawn is None and self._masked is None:
+            if drawn is None and not self._is_in_sum:
                 drawn = self._drawn(chunk, len(CHALLENGES) - 1)
                 if drawn is not None:
                     self._of_second_run.add(chunk)
             if drawn is None:
                 continue
-            (key, signer), result = drawn, np.asarray(self.holdings.unchecked[chunk], np.uint8)
-            self._signers[chunk] = signer
-            own, vouched = self._own_part(chunk, signer), self._vouched(chunk, signer)
-            task = partial(multiply, context.masks.suite, layout, chunk, key, result, own, vouched)
-            effects.append(Compute(context.key(MULTIPLY[self._run], chunk), task, 2 * result.nbytes))
+            key, signer = drawn
+            if self.holdings.awaits_center():
+                continue
+            self._signers[chunk], size = signer, 2 * self.holdings.unchecked[chunk].nbytes
+            effects.append(Compute(context.key(MULTIPLY[self._run], chunk), self._work(chunk, key, signer), size))
         return effects
 
+    def _work(self, chunk: int, key: bytes, signer: int) -> Callable[[], tuple[bytes, bytes, bytes]]:
+        """Return the computation of a chunk's products."""
+        context, holdings, result = self.context, self.holdings, self.holdings.unchecked[chunk]
+        if context.masks is not None and self._bits is not None:
+            layout = Layout(context.terms.parameters, len(holdings.chunks), self._bits)
+            parts = self._own_part(chunk, signer), self._vouched(chunk, signer)
+            return partial(multiply, context.masks.suite, layout, chunk, key, np.asarray(result, np.uint8), *parts)
+        if context.terms.takes_median:
+            return lambda: (b"", b"", b"")  # It is not linear, so members compute it again.
+        is_witness = holdings.other_holder(chunk, signer) == context.terms.me and holdings.is_whole(chunk, signer)
+        uploads = holdings.sent.get(chunk), holdings.uploads[chunk, signer][0] if is_witness else None
+        return partial(plain_sum.multiply, self.enrolled.format, chunk, len(self._survivors), key, result, *uploads)
+
     @property
-    def _bits(self) -> int:
+    def _bits(self) -> int | None:
         ring = self.enrolled.format.ring
-        return 32 if ring is None else ring.bits
+        return None if ring is None else ring.bits
 
     def _drawn(self, chunk: int, run: int) -> tuple[bytes, int] | None:
         """Return the key of a chunk's random words and the result's signer; None until they are known."""
         session, statements = self.enrolled.id, self.context.statements
         result = statements.of(Result, session).get(chunk)
-        if result is None or self.context.masks is None:
+        if result is None:
             return None
-        suite, holders = self.context.masks.suite, self.enrolled.holders(chunk)
+        suite, holders = None if self.context.masks is None else self.context.masks.suite, self.enrolled.holders(chunk)
         return challenge_key(suite, session, run, result, self._survivors, holders, statements)
 
     def _own_part(self, chunk: int, signer: int) -> Own | None:
         """Return this peer's part in a chunk; None if it signed the result and the other holder tells its product."""
         me, masked, secrets, survivors = self.context.terms.me, self._masked, self._secrets, self._survivors
-        bound = is_bound(survivors, signer, self.enrolled.other_holder(chunk, signer))
+        bound = is_bound(survivors, signer, self.holdings.other_holder(chunk, signer))
         if masked is None or secrets is None or (bound and me == signer):
             return None
         others = [who for who in survivors if not (bound and who == signer)]
@@ -282,8 +304,8 @@ class Check:
     def _vouched(self, chunk: int, signer: int) -> Vouched | None:
         """Return the upload of a result's signer, if this peer is the other holder and tells its product."""
         secrets, certificate = self._secrets, self.holdings.certificate
-        is_mine = self.enrolled.other_holder(chunk, signer) == self.context.terms.me and signer in self._survivors
-        if not is_mine or self._masked is None or secrets is None or certificate is None:
+        is_mine = self.holdings.other_holder(chunk, signer) == self.context.terms.me and signer in self._survivors
+        if not is_mine or not self._is_in_sum or secrets is None or certificate is None:
             return None
         if not self.holdings.is_whole(chunk, signer):
             return None
@@ -298,7 +320,7 @@ class Check:
     def _tell_products(self) -> list[Effect]:
         """Sign the products once all are computed, or those that are when the time is over."""
         kind, deadlines, chunks = PRODUCTS[self._run], self.context.deadlines, self.holdings.chunks
-        if self._masked is None or self._has_signed(kind):
+        if not self._is_in_sum or self._has_signed(kind):
             return []
         is_over = deadlines.is_over(Wait.PRODUCTS, self._run)
         is_late = is_over or self._are_silent_gone(Wait.CHALLENGERS_GONE, CHALLENGES[self._run])
@@ -319,7 +341,7 @@ class Check:
     def _judge(self) -> list[Effect]:
         """Compare the products, and decide on each chunk as far as possible; on all once the time is over."""
         context, session, kind, effects = self.context, self.enrolled.id, PRODUCTS[self._run], list[Effect]()
-        has_spoken = self._masked is None or self._has_signed(kind)
+        has_spoken = not self._is_in_sum or self._has_signed(kind)
         is_over = context.deadlines.is_over(Wait.VERDICTS, self._run) or (
             has_spoken and self._are_silent_gone(Wait.TELLERS_GONE, kind)
         )
@@ -330,7 +352,7 @@ class Check:
                 PRODUCTS[-1] if chunk in self._of_second_run else kind, session
             )
             product = self._products[chunk][2] if chunk in self._products else None
-            other = self.enrolled.other_holder(chunk, signer)
+            other = self.holdings.other_holder(chunk, signer)
             judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, product)
             is_open = judged == (Verdict.INCOMPLETE, True)
             if is_open and other in self._survivors and other not in said and not is_over:
@@ -354,7 +376,7 @@ class Check:
         signer, run = self.doubts[chunk]
         said, other = (
             self.context.statements.of(PRODUCTS[run], self.enrolled.id),
-            self.enrolled.other_holder(chunk, signer),
+            self.holdings.other_holder(chunk, signer),
         )
         judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, self._of_results.get((run, chunk)))
         return judged == (Verdict.PASSED, True) and chunk in self.holdings.unchecked
@@ -395,8 +417,10 @@ class Check:
         if self.context.is_recounted:
             signed = self.context.statements.signed(Result, self.enrolled.id)[chunk]
             self.doubts[chunk] = self._signers.get(chunk, signed.signer), self._run
-            if is_signers_fault:
+            if is_signers_fault or self.context.masks is None:  # In the clear, a signer can show all uploads.
                 self.withheld.add(chunk)
+        elif self.context.terms.checks_all:  # The center of a star can make any leaf look dead to the others.
+            return self._refute(chunk, is_unchecked=True)
         elif is_signers_fault or is_replacement:
             return self._refute(chunk, is_unchecked=is_signers_fault)
         else:
@@ -469,7 +493,10 @@ class Check:
             known = (each for each in self.results_of(chunk) if said_as(Result, each).digest == digest)
             for each in known:
                 context.statements.add(each)
+        is_here = chunk in holdings.unchecked
         self.close(chunk, Verdict.SETTLED)
+        if is_here:  # Waiting longer than the others for lost chunks would cost this peer the next round.
+            return
         context.deadlines.restart(Wait.REPEAT)
         context.deadlines.cancel(Wait.RESULTS, Wait.HOPELESS)
         context.await_results(self.enrolled)

@@ -49,6 +49,7 @@ class Step(StrEnum):
     MULTIPLY = "multiply/0"
     MULTIPLY_AGAIN = "multiply/1"
     RECOUNT = "recount"
+    SUMMANDS = "summands"
     PROJECT = "project"
 
 
@@ -110,7 +111,7 @@ class Context:
     @property
     def is_checked(self) -> bool:
         """Whether results are checked before anybody adopts them."""
-        return self.masks is not None and self.masks.audit
+        return self.terms.checks_all if self.masks is None else self.masks.audit
 
     @property
     def is_recounted(self) -> bool:

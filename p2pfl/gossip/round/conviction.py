@@ -76,6 +76,13 @@ SIGNED_ONCE_CHECKED = *SIGNED_ONCE_MASKED, Result, Challenge, Products, Recount
 """The same with `averaging.protection = 3`. Members with an older program would refuse such proofs."""
 
 
+def signed_once(terms: Terms, *, is_masked: bool) -> tuple[type[Content], ...]:
+    """Return the kinds of statements of which a second one convicts its signer in a round."""
+    if is_masked:
+        return SIGNED_ONCE_CHECKED if terms.protection > 2 else SIGNED_ONCE_MASKED
+    return (*SIGNED_ONCE, Challenge, Products, Recount) if terms.checks_all else SIGNED_ONCE
+
+
 class Lie(StrEnum):
     """What a member is convicted of; the value completes "was found to have ..."."""
 
@@ -161,7 +168,8 @@ def _convict(sessions: Sequence[Terms], masks: MaskTerms | None, statements: tup
         return _false_sum(sessions, statements)
     is_of_length = isinstance(contents[0], Projection) and isinstance(contents[-1], Enrollment)
     if len(statements) == 2 and not is_of_length:
-        return _signed_twice(statements, SIGNED_ONCE if masks is None else SIGNED_ONCE_CHECKED)
+        plain = signed_once(sessions[0], is_masked=False) if sessions else SIGNED_ONCE
+        return _signed_twice(statements, plain if masks is None else SIGNED_ONCE_CHECKED)
     enrollment = contents[-1 if is_of_length else 0]
     terms = next((each for each in sessions if isinstance(enrollment, Enrollment) and _is_of(each, enrollment)), None)
     if terms is None or masks is None or not isinstance(enrollment, Enrollment):

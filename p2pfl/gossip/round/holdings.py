@@ -2,12 +2,13 @@
 
 import hashlib
 from collections import Counter
+from collections.abc import Sequence
 
 import numpy as np
 
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.errors import Malformed, TooLarge
-from p2pfl.core.machine import Block, Compute, Effect, Payload
+from p2pfl.core.machine import Block, Compute, Effect, Payload, Vector
 from p2pfl.core.statements import DIGEST_BYTES, Commitments, Headers, Result, Statement
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.crypto.sum_header import HEADER_BYTES
@@ -46,6 +47,8 @@ class Holdings:
         settled: by chunk, the digest of the result that counts because enough others have adopted it.
         spare: by chunk, another result than the one that is held, signed by the chunk's other holder.
         differing: members that signed a result of other uploads than this peer knows, and are not answered yet.
+        asked: chunk and member, if this peer has asked that member for all uploads of the chunk.
+        answered: the same once they have come. Each member may send them once.
         are_held_back: whether results stay in `unchecked` after their check, because the lengths of the updates in them
             are not known yet; see `p2pfl.gossip.round.lengths`.
         is_closed: whether this peer has acknowledged its uploads, so that only those of survivors are still needed.
@@ -71,6 +74,8 @@ class Holdings:
         self.settled: dict[int, bytes] = {}
         self.spare: dict[int, Statement] = {}
         self.differing: set[int] = set()
+        self.asked: set[tuple[int, int]] = set()
+        self.answered: set[tuple[int, int]] = set()
         self.are_held_back = False
         self.is_closed = False
         self.is_deputy = False
@@ -106,9 +111,27 @@ class Holdings:
         is_rejected = (chunk, self.context.terms.me) in self.rejected
         return self.has_result(chunk) or chunk in self.summing or is_rejected
 
+    def other_holder(self, chunk: int, signer: int) -> int | None:
+        """Return who else holds the upload of a result's signer; None if nobody does."""
+        if self.context.terms.center is None:
+            return self.enrolled.other_holder(chunk, signer)
+        return None if self.certificate is None else self.certificate.witness
+
+    @property
+    def is_witness(self) -> bool:
+        """Whether this peer is the leaf of a star that has to tell the center's product."""
+        return self.certificate is not None and self.certificate.witness == self.context.terms.me and not self.verdicts
+
+    def awaits_center(self) -> bool:
+        """Return whether this peer is that leaf, and lacks the center's upload."""
+        return self.is_witness and not self.is_whole(0, self.enrolled.aggregators[0])
+
+    def _needs_uploads(self, chunk: int) -> bool:
+        return not self.is_summed(chunk) or chunk in self.recounting or self.is_witness
+
     def is_missing(self, chunk: int, uploader: int) -> bool:
         """Return whether an upload that is in the certified sum is not here, and this peer has to sum its chunk."""
-        if self.certificate is None or (self.is_summed(chunk) and chunk not in self.recounting):
+        if self.certificate is None or not self._needs_uploads(chunk):
             return False
         return uploader in self.certificate.survivors and (chunk, uploader) not in self.uploads
 
@@ -118,12 +141,14 @@ class Holdings:
         A deputy always holds its aggregator's own chunk, which nobody else could give if the aggregator died.
         """
         me, (aggregator, deputy) = self.context.terms.me, self.enrolled.holders(chunk)
-        if chunk in self.recounting:
+        if chunk in self.recounting or (uploader == aggregator and self.is_witness):
             return True
         return aggregator == me or (deputy == me and (uploader == aggregator or self.is_deputy))
 
     def wanted(self) -> list[tuple[int, int]]:
         """Return every (chunk, uploader) that this peer is to hold."""
+        if self.is_witness:
+            return [(0, self.enrolled.aggregators[0])]
         key = self.is_deputy, frozenset(self.recounting)
         if key not in self._wanted:
             chunks = dict.fromkeys((*self.enrolled.own_chunks, *sorted(self.recounting)))
@@ -154,11 +179,13 @@ class Holdings:
             return b""
         statements, session = self.context.statements, self.enrolled.id
         roots, headers = statements.of(Commitments, session), statements.of(Headers, session)
-        if self.certificate is None or not roots.keys() & headers.keys() >= set(self.certificate.survivors):
+        known = roots.keys() & headers.keys() if self.context.are_headers_signed else set(roots)
+        if self.certificate is None or not known >= set(self.certificate.survivors):
             return None
         part = slice(chunk, chunk + 1)
         signed: list[Value] = [
-            [who, *roots[who].digests[part], *headers[who].headers[part]] for who in self.certificate.survivors
+            [who, *roots[who].digests[part], *(headers[who].headers[part] if self.context.are_headers_signed else ())]
+            for who in self.certificate.survivors
         ]
         return hashlib.sha256(canonical(signed)).digest()
 
@@ -200,6 +227,10 @@ class Holdings:
         if number >= len(self.chunks):
             raise Malformed(f"offered chunk {number}, but there are only {len(self.chunks)} chunks")
         size = enrolled.format.size(number)
+        if chunk.part is Part.SUMMANDS:
+            is_asked = (number, sender) in self.asked
+            survivors = () if self.certificate is None else self.certificate.survivors
+            return None if is_asked and chunk.length == size * len(survivors) else "this peer did not ask for it"
         if chunk.length != size:
             kind = TooLarge if chunk.length > size else Malformed
             raise kind(f"offered a chunk of {chunk.length} bytes instead of {size}")
@@ -215,7 +246,7 @@ class Holdings:
             raise Malformed("uploaded to a session of which it is not a member")
         if not self.is_member:
             return "this peer is not a member of the session"
-        if self.is_summed(number) and number not in self.recounting:
+        if not self._needs_uploads(number):
             return "the chunk is already summed"
         if self.has_upload(number, sender):
             return "it has already arrived"
@@ -230,6 +261,15 @@ class Holdings:
             self._hashing.add((Part.RESULT, number, 0))
             self._copies[number, sender] += 1
             return [Compute(context.key(Step.RESULT, number), lambda: (data, digest(data)), data.nbytes)]
+        if chunk.part is Part.SUMMANDS:
+            self.asked.discard((number, sender))
+            self.answered.add((number, sender))
+            rows, least = (
+                np.asarray(data, np.float32).reshape(-1, self.enrolled.format.size(number) // 4),
+                context.terms.min_weight,
+            )
+            key = context.key(Step.SUMMANDS, number, sender)
+            return [Compute(key, lambda: tuple((row, sane_digest(row, least)) for row in rows), data.nbytes)]
         self._hashing.add((Part.UPLOAD, number, sender))
         is_masked, min_weight = context.masks is not None, context.terms.min_weight
 
@@ -245,6 +285,20 @@ class Holdings:
             self.context.suspects.add(uploader)
         else:
             self.uploads.setdefault((chunk, uploader), (payload, commitment))
+
+    def take_summands(self, chunk: int, summands: Sequence[tuple[Payload, bytes | None]]) -> None:
+        """Keep those of the survivors' uploads that another member has shown, and that they had committed to."""
+        committed = self.context.statements.of(Commitments, self.enrolled.id)
+        survivors = self.certificate.survivors if self.certificate is not None and chunk in self.recounting else ()
+        for who, (payload, commitment) in zip(survivors, summands, strict=False):
+            if commitment and who in committed and committed[who].digests[chunk : chunk + 1] == (commitment,):
+                self.uploads[chunk, who] = payload, commitment
+
+    def plain_uploads(self, chunk: int) -> list[Vector]:
+        """Return all survivors' uploads of a chunk in the clear, float32 [4 + its values]; none unless all are here."""
+        survivors = () if self.certificate is None or self.context.masks is not None else self.certificate.survivors
+        are_here = all(self.is_whole(chunk, who) for who in survivors)
+        return [np.asarray(self.uploads[chunk, who][0], np.float32) for who in survivors] if are_here else []
 
     def take_result(self, chunk: int, payload: Payload, commitment: bytes) -> None:
         """Keep a result that was hashed. Of two signed results, the one is checked whose bytes arrive first."""
@@ -271,14 +325,20 @@ class Holdings:
 
     # What can go
 
+    def _is_open(self, chunk: int) -> bool:
+        return self.context.is_checked and chunk not in self.verdicts
+
     def forget(self, chunk: int) -> None:
         """Forget what was held only until a chunk's result is here."""
-        self.sent.pop(chunk, None)
+        if self.context.masks is not None or not self._is_open(chunk):  # A masked chunk is masked again.
+            self.sent.pop(chunk, None)
         self.forget_uploads(chunk)
 
     def forget_uploads(self, chunk: int) -> None:
-        """Forget a chunk's uploads. While the result is being checked, keep the one that this peer is a witness of."""
-        is_open = self.context.is_checked and chunk not in self.verdicts
+        """Forget a chunk's uploads. While the result is being checked, keep those that the check may need."""
+        is_open = self._is_open(chunk)
+        if is_open and (self.context.masks is None or self.is_witness):
+            return
         kept = (chunk, self.enrolled.other_holder(chunk, self.context.terms.me)) if is_open else None
         self.uploads = {key: each for key, each in self.uploads.items() if key[0] != chunk or key == kept}
 

@@ -9,7 +9,7 @@ The member still adopts the averages. Peers need not agree on this: survivors fo
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from p2pfl.core.statements import Result
+from p2pfl.core.statements import Challenge, Products, Result, Reveal
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.survivors import acknowledged
@@ -29,9 +29,7 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     if terms.protection == 1 or not lost or not holdings.is_member:
         return set()
     if terms.center is not None:
-        # The center knows that its sum is right. So one of the leaves has signed false products.
-        is_refuted = any(not each.is_unchecked for each in holdings.refuted.values())
-        return survivors - {terms.me} if terms.center == terms.me and is_refuted else set()
+        return _causes_in_star(context, holdings, survivors - {terms.me}) if terms.center == terms.me else set()
     if len(set(enrolled.members) - context.linked) > 1:
         return set()
     lists, found = acknowledged(context.statements, enrolled.id), set[int]()
@@ -42,6 +40,16 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
             found |= survivors - lists.get(aggregator, survivors)
         found |= (survivors & {aggregator}) - lists.get(deputy, survivors)
     return found - {terms.me}
+
+
+def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> set[int]:
+    """Return the leaves that were silent, or may have signed false products. The center knows that its sum is right."""
+    if not context.terms.checks_all:
+        return leaves if any(not each.is_unchecked for each in holdings.refuted.values()) else set()
+    for kind in (Reveal, Challenge, Products):
+        if silent := leaves.difference(context.statements.signed(kind, holdings.enrolled.id)):
+            return silent
+    return set()  # `p2pfl.gossip.group.common_cause` finds whose products are wrong.
 
 
 @dataclass

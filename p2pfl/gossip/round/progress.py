@@ -181,6 +181,16 @@ class Progress:
         """Return the members of which one has cost the round a chunk, unless a bad link did."""
         return set() if self._holdings is None else causes_of_loss(self._context, self._holdings)
 
+    @property
+    def has_wrong_products(self) -> bool:
+        """Whether a survivor has signed products that failed a right sum, and nobody knows which one."""
+        if not self.terms.checks_all or not self.convictions.keys().isdisjoint(self.survivors or ()):
+            return False
+        if self.terms.center == self.terms.me:  # It knows that its sum is right.
+            return bool(self.refutations) and not self.is_released and not self.causes_of_loss()
+        is_right = Verdict.AGREED, Verdict.SETTLED
+        return any(verdict in is_right and not each.is_unchecked for _, each, verdict in self.refutations)
+
     # The own update
 
     @property

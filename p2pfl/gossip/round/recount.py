@@ -15,8 +15,9 @@ from functools import partial
 
 import numpy as np
 
-from p2pfl.core.machine import Compute, Effect
+from p2pfl.core.machine import Compute, Effect, Send
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Commitments, FalseSum, Result, Statement
+from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.masks import Mask
 from p2pfl.gossip.round.audit import CHALLENGES, PRODUCTS, RECOUNTS, Verdict, is_named
@@ -25,6 +26,7 @@ from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.plain_sum import is_result
 from p2pfl.gossip.round.rules import Certificate
 from p2pfl.gossip.round.secure_sum import is_sum
 from p2pfl.gossip.round.statement_store import said_as
@@ -45,6 +47,8 @@ class Recount:
         """The same for results that this peer has found not to be the sum."""
         self._unchecked: set[tuple[int, int]] = set()
         """The same for results that this peer could not compare; see `p2pfl.core.statements.Recount`."""
+        self._since: dict[tuple[int, int], float] = {}
+        """By run and chunk, since when this peer waits for uploads in the clear."""
 
     def advance(self, masks: tuple[Mask, ...] | None, own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
         """Compare the results that are this peer's part, and decide on all as far as possible.
@@ -134,7 +138,7 @@ class Recount:
     ) -> list[Effect]:
         """Request the uploads of a chunk, and compare its result with them once they are here."""
         context, holdings, enrolled = self.context, self.holdings, self.enrolled
-        if (run, chunk) in self._found or context.masks is None or self._signed(chunk).signer == context.terms.me:
+        if (run, chunk) in self._found or self._signed(chunk).signer == context.terms.me:
             return []
         if chunk not in holdings.recounting:
             holdings.recounting.add(chunk)
@@ -143,6 +147,8 @@ class Recount:
             return own_chunk(chunk)
         if chunk not in holdings.unchecked:
             return []
+        if context.masks is None:
+            return self._compare_plain(chunk, run)
         missing = {who for who in self.survivors if not holdings.is_whole(chunk, who)}
         # Members that have adopted an average have written it over what they uploaded.
         have_adopted = context.statements.of(Adopted, enrolled.id)
@@ -165,6 +171,24 @@ class Recount:
         lacking = b"".join(each for who in missing for each in committed[who].digests[chunk : chunk + 1])
         task = partial(is_sum, terms, terms.ring(len(enrolled.members)), layout, chunk, result, uploads, masks, lacking)
         return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
+
+    def _compare_plain(self, chunk: int, run: int) -> list[Effect]:
+        """Compute a result in the clear again. Its signer has to show uploads that do not come from their senders."""
+        context, holdings, terms, deadlines = self.context, self.holdings, self.context.terms, self.context.deadlines
+        if uploads := holdings.plain_uploads(chunk):
+            self._found[run, chunk], result = None, holdings.unchecked[chunk]
+            task = partial(is_result, self.enrolled.format, chunk, result, uploads, takes_median=terms.takes_median)
+            return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
+        since, effects = self._since.setdefault((run, chunk), deadlines.now), list[Effect]()
+        if deadlines.now < since + deadlines.patience.seconds:
+            return []
+        for who in sorted({each.signer for each in (self._signed(chunk), *self._witnesses(chunk)[:1])} - {terms.me}):
+            is_due = context.traffic.may_answer((who, "ask", chunk), deadlines.now, deadlines.patience.seconds)
+            if is_due and who not in context.traffic.coming and (chunk, who) not in holdings.answered:
+                holdings.asked.add((chunk, who))
+                want = Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, chunk)
+                effects.append(Send(terms.roster[who], want))
+        return effects
 
     def compared(self, chunk: int, run: int, *, is_right: bool) -> None:
         """Take what a comparison found."""

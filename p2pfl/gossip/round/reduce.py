@@ -19,10 +19,11 @@ from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.sum_header import Totals
 from p2pfl.gossip.round.audit import Verdict
-from p2pfl.gossip.round.chunks import Format, averaged, bounds, digest
+from p2pfl.gossip.round.chunks import Format, bounds, digest
 from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.plain_sum import combined
 from p2pfl.gossip.round.rules import Certificate, Contribution, threshold
 from p2pfl.gossip.round.secure_sum import sum_chunk
 from p2pfl.gossip.round.survivors import acknowledged, is_summable
@@ -101,7 +102,7 @@ class Reduce:
 
         def summed() -> tuple[Payload, bytes] | None:
             if terms is None or masks is None:
-                average = averaged(parts)
+                average = combined(parts, takes_median=context.terms.takes_median)
                 return average, digest(average)
             layout = Layout(parameters, chunks, terms.bits)
             try:

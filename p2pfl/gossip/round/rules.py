@@ -92,6 +92,7 @@ class Terms:
         max_update: the largest L2 norm of a member's update, if the members prove that theirs is not longer; else 0.
         after_training: whether members bring their bases together, which need no sum if they are equal. False with the
             protections of the first release, which sum in any case.
+        checks_all: whether sums in the clear and those of a star's center are checked like masked sums in groups.
     """
 
     charter: bytes
@@ -109,6 +110,12 @@ class Terms:
     lot: bytes = b""
     after_training: bool = False
     max_update: float = 0.0
+    checks_all: bool = False
+
+    @property
+    def takes_median(self) -> bool:
+        """Whether results have the median of each value. Bases are no secret, so no false one has to be summed."""
+        return self.after_training and self.checks_all
 
     @property
     def kinds(self) -> tuple[type[Content], ...]:
@@ -300,6 +307,15 @@ class Certificate:
         if len(self.survivors) < self.enrolled.min_survivors:
             needed = self.enrolled.min_survivors
             raise LocalError(f"a certificate for {len(self.survivors)} survivors; {needed} are needed")
+
+    @cached_property
+    def witness(self) -> int | None:
+        """The leaf of a star that gets the center's upload, and tells its product; None if none does."""
+        terms = self.enrolled.terms
+        if not terms.checks_all or terms.center not in self.survivors:
+            return None
+        leaves = [who for who in self.survivors if who != terms.center]
+        return leaves[terms.round % len(leaves)]
 
     @property
     def is_second(self) -> bool:

@@ -22,6 +22,8 @@ rounds are the business of `p2pfl.gossip.group`.
 
 from enum import StrEnum
 
+import numpy as np
+
 from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Block, Effect, Vector, WorkKey
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Enrollment, Ready, Result, SecondVote, Statement, Vote
@@ -32,7 +34,7 @@ from p2pfl.gossip.round.adopt import Adopt
 from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.check import Check
 from p2pfl.gossip.round.context import Step
-from p2pfl.gossip.round.conviction import SIGNED_ONCE, SIGNED_ONCE_CHECKED, SIGNED_ONCE_MASKED, Conviction
+from p2pfl.gossip.round.conviction import Conviction, signed_once
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.headers import HeaderCheck
 from p2pfl.gossip.round.holdings import Holdings
@@ -153,9 +155,10 @@ class Session(Progress):
             BadSignature: the statement contradicts the one that is held, and its signature is wrong.
         """
         context, content, signer = self._context, statement.content, statement.signer
-        masked = SIGNED_ONCE_CHECKED if self.terms.protection > 2 else SIGNED_ONCE_MASKED
-        kinds = SIGNED_ONCE if context.masks is None else masked
+        kinds = signed_once(self.terms, is_masked=context.masks is not None)
         if self.terms.protection == 1 or not isinstance(content, kinds) or signer in context.convictions:
+            return
+        if isinstance(content, Advert | Enrollment):
             return
         place = content.chunk if isinstance(content, Result) else signer
         held = context.statements.signed(type(content), content.session).get(place)
@@ -202,7 +205,7 @@ class Session(Progress):
         """Forget what was under way from and to a member."""
         self._context.traffic.drop_link(who)
 
-    def computed(self, key: WorkKey, result: object) -> list[Effect]:
+    def computed(self, key: WorkKey, result: object) -> list[Effect]:  # noqa: PLR0912 - a case for each step
         """Take the answer to a `Compute`."""
         self._seen = None
         chunk, holdings, has_begun = key.chunk or 0, self._holdings, self._enroll.began is not None
@@ -223,6 +226,8 @@ class Session(Progress):
                 return self._upload.masked_again(holdings, chunk, *result)
             case Step.UPLOAD:
                 holdings.take_upload(chunk, key.peer or 0, *result)
+            case Step.SUMMANDS:
+                holdings.take_summands(chunk, result)
             case Step.RESULT:
                 holdings.take_result(chunk, *result)
             case Step.REDUCE if self._reduce is not None:
@@ -258,13 +263,24 @@ class Session(Progress):
             result = holdings.results[chunk] if chunk in holdings.results else holdings.unchecked[chunk]
             may_answer = self._pull.may_answer_want(sender, want, holdings, now)
             return self._context.send_chunk(sender, self.id, Part.RESULT, chunk, result) if may_answer else []
+        if want.part is Part.SUMMANDS:
+            uploads = holdings.plain_uploads(chunk) if sender in (self.survivors or ()) else []
+            if not uploads or not self._pull.may_answer_want(sender, want, holdings, now):
+                return []
+            return self._context.send_chunk(sender, self.id, Part.SUMMANDS, chunk, np.concatenate(uploads))
         is_compared = self._context.is_recounted and holdings.certificate is not None
         holders = holdings.enrolled.members if is_compared else holdings.enrolled.holders(chunk)
-        is_upload = want.part is Part.UPLOAD and sender in holders
+        is_upload = want.part is Part.UPLOAD and (sender in holders or self._witness == sender)
         if not is_upload or not self._upload.can_send_again(holdings, chunk):
             return []
         may_answer = self._pull.may_answer_want(sender, want, holdings, now)
         return self._upload.send_again(holdings, chunk, sender) if may_answer else []
+
+    @property
+    def _witness(self) -> int | None:
+        """The leaf that gets this peer's upload, if this peer is the center of a star."""
+        is_center = self.terms.center == self.terms.me
+        return self._holdings.other_holder(0, self.terms.me) if is_center and self._holdings is not None else None
 
     # What follows
 
@@ -393,14 +409,16 @@ class Session(Progress):
                 self._headers = self._headers or HeaderCheck(self._context, certificate, secrets)
                 effects += self._headers.advance(masks)
                 masks = masks if self._headers.are_right else None
-            effects += reduce.sum(masks, lambda chunk: upload.give_to_deputy(holdings, chunk))
+            summed = reduce.sum(masks, lambda chunk: upload.give_to_deputy(holdings, chunk))
+            effects += upload.send_again(holdings, 0, self._witness) if summed and self._witness is not None else []
+            effects += summed
         if self._check is not None:
             is_in_sum = upload.is_sent and self.terms.me in certificate.survivors
             masked = upload.masked if is_in_sum else None
-            effects += self._check.advance(masked, self._decode, reduce.is_hopeless)
+            effects += self._check.advance(masked, self._decode, reduce.is_hopeless, is_in_sum=is_in_sum)
             if self._check.doubts:
                 self._recount = self._recount or Recount(self._context, holdings, certificate, self._check)
-                known = masks if is_in_sum else None
+                known = None if not is_in_sum else () if self._context.masks is None else masks
                 effects += self._recount.advance(known, lambda chunk: upload.give_to_deputy(holdings, chunk))
                 effects += self._decode()
             if self._lengths is not None and self._lengths.is_open:

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Effect
-from p2pfl.core.statements import Advert, Deal, ReturnedShares
+from p2pfl.core.statements import Advert, Commitments, Deal, ReturnedShares
 from p2pfl.crypto.masks import Mask
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
@@ -45,10 +45,19 @@ class Unmask:
             return []
         if voted not in (None, certificate.survivors) and not certificate.is_second:
             return []
-        effects, (reveals, _) = list[Effect](), context.revealed(certificate)
+        effects, (reveals, _), witness = list[Effect](), context.revealed(certificate), certificate.witness
+        # A star's center must not see the sum before its witness knows its upload, or it could fit that to any result.
+        if witness == context.terms.me and context.terms.center not in context.statements.of(
+            Commitments, certificate.enrolled.id
+        ):
+            return []
         if context.terms.me not in reveals:
             effects += context.state(self._secrets.reveal())
-        if not self._has_returned and context.deadlines.is_due(Wait.REVEALS):
+        if (
+            not self._has_returned
+            and context.deadlines.is_due(Wait.REVEALS)
+            and (witness is None or witness in reveals)
+        ):
             silent = self._secrets.silent(reveals)
             if silent:
                 self._has_returned = True

@@ -22,6 +22,7 @@ from p2pfl.core.statements import (
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.crypto.products import add_up, products, words_of
 from p2pfl.crypto.sum_header import HEADER_BYTES
+from p2pfl.gossip.round.audit import multiply
 from p2pfl.gossip.round.chunks import HEADER, digest
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
 from p2pfl.simulation.lies.messages import spoiled
@@ -95,13 +96,16 @@ def overflow(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 def _chunk(liar: Liar, offset: int = 0) -> int | None:
     """Return the number of the chunk that the peer sums, or that of a later member; None without a session."""
+    if liar.session is not None and liar.session.terms.center is not None:
+        return 0 if (liar.place == liar.session.terms.center) == (offset == 0) else None
     return (liar.members.index(liar.place) + offset) % len(liar.members) if liar.place in liar.members else None
 
 
 def _without(effects: list[Effect], chunk: int | None, part: Part = Part.UPLOAD) -> list[Effect]:
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
-        return [] if isinstance(message, Chunk) and message.part is part and message.chunk == chunk else [effect]
+        parts = (part, Part.SUMMANDS) if part is Part.UPLOAD else (part,)
+        return [] if isinstance(message, Chunk) and message.part in parts and message.chunk == chunk else [effect]
 
     return each_message(effects, change)
 
@@ -156,9 +160,22 @@ def _off(payload: Payload) -> Payload:
     return wrong
 
 
+def _wrong(liar: Liar) -> Change:
+    """Return how to falsify a sum. One in the clear stays as it is where nobody would check it."""
+
+    def change(payload: Payload) -> Payload:
+        wrong = _off(payload)
+        if payload.dtype == np.float32 and is_checked:
+            wrong[-1:] += 1 + np.abs(wrong[-1:])
+        return wrong
+
+    is_checked = liar.session is not None and liar.session.terms.checks_all
+    return change
+
+
 def falsify(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum."""
-    return _change_computed(liar, effects, ("reduce",), _off)
+    return _change_computed(liar, effects, ("reduce",), _wrong(liar))
 
 
 def sign_only(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -180,6 +197,8 @@ def falsify_and_cover(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
     def covered(work: Any) -> object:
         own, *others = work()
+        if getattr(work, "func", None) is not multiply:  # the sum has no masks
+            return own, *others
         suite, layout, chunk, key, result, *_ = work.args
         right = liar.right.get(digest(result))
         if own and right is not None:
@@ -209,7 +228,7 @@ def falsify_and_hush(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 def falsify_and_hoard(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum, and keep the own part of that chunk from its deputy, who could show that it is wrong."""
-    return _without(_change_computed(liar, effects, ("reduce",), _off, chunk=_chunk(liar)), _chunk(liar))
+    return _without(_change_computed(liar, effects, ("reduce",), _wrong(liar), chunk=_chunk(liar)), _chunk(liar))
 
 
 def contradict(liar: Liar, effects: list[Effect]) -> list[Effect]:

@@ -26,6 +26,13 @@ def learn_the_largest(liar: Liar, vector: Vector) -> Vector:
     return np.full_like(vector, UNMASKED if masks is None else masks.clip * (1 - 2.0**-10))
 
 
+class WithoutPauses(Session):
+    """Does not help to find out whose update is too long."""
+
+    def pause(self, members: tuple[int, ...]) -> None:
+        """See `Session`."""
+
+
 class Overlong(Session):
     """Contributes an update of any length, and does not say how long it is."""
 

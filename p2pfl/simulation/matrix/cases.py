@@ -54,6 +54,8 @@ RESTART = 1.0
 """Seconds from a `Kill` to the restart."""
 TO_HALF = frozenset({"equivocate", "fork", "two sets", "split", "twice", "flood"})
 """Lies that are told to half of the members."""
+LAST_WORDS = ("Advert", "Deal", "Ready", "Commitments", "Vote", "Reveal", "Result", "Challenge", "Products")
+"""The statements after which the lie `mute` falls silent."""
 TO_ONE = frozenset({"products"})
 """Lies that are told to one member."""
 LEAVING_OUT = frozenset({"few", "select"})

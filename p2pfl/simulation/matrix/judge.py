@@ -155,7 +155,8 @@ class Judge:
         if record.round >= self.case.rounds:
             return  # Later rounds average earlier averages; `AveragesComputed` checks those.
         members = self.witness.enrollments[session].members
-        right = integer_average([self.witness.contributions[session, each] for each in survivors], len(members))
+        added = 2**31 if self.plan.lie == "overflow" and not self.network.faults.liars.isdisjoint(survivors) else 0
+        right = integer_average([self.witness.contributions[session, each] for each in survivors], len(members), added)
         lost = {victim.place for victim in self.victims} | self.network.faults.liars
         too_many_lost = len(members) - len(lost & set(members)) < votes_needed(len(members))
         may_be_partial = place in lost or self.plan.lie in (*TO_HALF, "double") or too_many_lost

@@ -17,7 +17,14 @@ LEVELS = ("Ready", "Acknowledged", "Vote", "Reveal")
 LIARS_OUTCOMES = {
     "replay": {"full"},
     "stale": {"full"},
+    "future": {"full"},
+    "flip": {"full"},
+    "nan": {"full"},
+    "split": {"full"},
+    "mute": {"full"},
     "forge": {"full"},
+    "overflow": {"full"},
+    "poison": {"full"},
     "keys": {"full"},
     "adverts": {"full"},
     "twice": {"full"},
@@ -41,6 +48,7 @@ LIARS_OUTCOMES = {
     "abandon": {"partial"},
     "withhold": {"full"},
     "falsify": {"full"},
+    "cover": {"full"},
     "ghost": {"full"},
     "misname": {"full"},
     "hush": {"full", "partial"},
@@ -69,6 +77,7 @@ HINDERING = frozenset({"deny", "obstruct", "frame", "accuse"})
 NEED_PROTECTION = frozenset(
     {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
     | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
+    | {"overflow"}
 )
 """Lies that cost more under charters without `averaging.protection`."""
 
@@ -148,7 +157,7 @@ def chunk_may_be_lost(members: Sequence[int], survivors: Sequence[int], chunk: i
     return aggregator in lost and (deputy in lost or any(who in lost for who in survivors if who != aggregator))
 
 
-def integer_average(contributions: Sequence[Vector], members: int) -> Vector:
+def integer_average(contributions: Sequence[Vector], members: int, added: int = 0) -> Vector:
     """Return the average of vectors as masked sums compute it, float32 [parameters].
 
     Each vector is rounded to the ring's integers (Bonawitz et al., CCS 2017; `p2pfl.crypto.ring`). Their sum is formed
@@ -157,6 +166,7 @@ def integer_average(contributions: Sequence[Vector], members: int) -> Vector:
     Args:
         contributions: float32 [parameters] each.
         members: the number of members of the session, which determines the range of the integers.
+        added: what a liar adds to each word, modulo 2^32. Words beyond the range of a sum are cut off.
     """
     ring = Ring(32, members, CLIP)
     total = np.zeros(len(contributions[0]), np.int64)
@@ -164,4 +174,6 @@ def integer_average(contributions: Sequence[Vector], members: int) -> Vector:
         words = np.empty(len(vector), np.float32)
         ring.round_into(vector, WEIGHT_ONE, words)
         total += words.astype(np.int64)
+    most = len(contributions) * ring.largest
+    total = np.clip((total + added).astype(np.int32), -most, most)
     return (total * (ring.step / len(contributions))).astype(np.float32)

@@ -9,10 +9,11 @@ from dataclasses import dataclass, replace
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Input
+from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.faults import Fault, Lie, Schedule
 from p2pfl.simulation.hosts import Host, stream
 from p2pfl.simulation.invariants import InvariantViolated
-from p2pfl.simulation.matrix.cases import RECORDS, TO_HALF, TO_ONE, Kill, Plan, draw_plan
+from p2pfl.simulation.matrix.cases import LAST_WORDS, RECORDS, TO_HALF, TO_ONE, Kill, Plan, draw_plan
 from p2pfl.simulation.matrix.director import MatrixDirector, leader_rank, stage_of
 from p2pfl.simulation.matrix.judge import PATIENCE, Judge, RevealedOnce
 from p2pfl.simulation.matrix.outcomes import NEED_LENGTHS
@@ -61,7 +62,8 @@ def matrix_network(plan: Plan, *, strict: bool | None = None, log: bool = False)
         liar = _place_of(plan, drawn[0])
         others = [place for place in drawn if place != liar]
         told = plan.members // 2 if plan.lie in TO_HALF else int(plan.lie in TO_ONE)
-        case = replace(case, faults=Schedule((Lie(0.0, liar, plan.lie, tuple(sorted(others[:told]))),)))
+        stage = stream(plan.seed, plan.role).choice(LAST_WORDS) if plan.lie == "mute" and plan.role else ""
+        case = replace(case, faults=Schedule((Lie(0.0, liar, plan.lie, tuple(sorted(others[:told])), stage),)))
     director = MatrixDirector(plan, case)
     checks = [RevealedOnce(director.witness)]
     network = standard_network(case, strict=strict, log=log, director=director, checks=checks)
@@ -72,9 +74,16 @@ def _case(plan: Plan) -> Case:
     """Return the network of a plan, without its faults."""
     size = plan.members
     case = Case(
-        plan.seed, "none", Schedule(), size, size, ROUNDS, masked=True, protection=3 if plan.lie and plan.role else 1
+        plan.seed,
+        "none",
+        Schedule(),
+        size,
+        size,
+        ROUNDS,
+        masked=True,
+        protection=PROTECTION if plan.lie and plan.role else 1,
     )
-    return replace(case, measured=True, clip_norm=1.0, protection=3) if plan.lie in NEED_LENGTHS else case
+    return replace(case, measured=True, clip_norm=1.0, protection=PROTECTION) if plan.lie in NEED_LENGTHS else case
 
 
 def _place_of(plan: Plan, drawn: int) -> int:

@@ -1,6 +1,7 @@
-"""Finds the member because of which averages are far beyond the step limit, and leaves it out of the next sums.
+"""Finds the member that spoils sums in a way that masks hide, and leaves it out of the next ones.
 
-Masks hide whose update was too long. But that member was in every such sum, so each of them clears all others. Where
+A sum is spoiled if its average is far beyond the step limit, or if products contradict it although it is right. Nobody
+sees whose update or products did that. But that member was in every such sum, so each of them clears all others. Where
 groups change, that is enough. Where they do not, the members that are left take turns to pause. This proves nothing, so
 nobody is excluded: a member that pauses still adopts the averages, and returns by itself.
 """
@@ -10,20 +11,17 @@ from collections.abc import Collection
 from p2pfl.gossip.round.pauses import FORGIVEN
 from p2pfl.gossip.round.rules import Terms
 
-FAR = 4.0
-"""How many step limits away an average counts as far. Members that have adopted a clipped one are up to one limit away
-from the others, and must not come under suspicion for it."""
 TURNS, FIRST_PAUSE, PAUSE = 2, 16, 64
-"""For how many sums members take turns after a far one; and for how many the only one left pauses, at first and later.
-Guesses: a member that always lies ends up in one sum of 65."""
+"""For how many sums members take turns after a spoiled one; and for how many the only one left pauses, at first and
+later. Guesses: a member that always lies ends up in one sum of 65."""
 
 
-class FarSums:
-    """Whom one peer leaves out because of far averages."""
+class CommonCause:
+    """Whom one peer leaves out because of spoiled sums."""
 
     def __init__(self) -> None:
         self._possible: frozenset[int] = frozenset()
-        """The other members that were in all far sums."""
+        """The other members that were in all spoiled sums."""
         self._take_turns = self._has_paused = False
         self._left = 0
         """For how many sums one of them still pauses; below zero, how many there were since."""
@@ -33,23 +31,23 @@ class FarSums:
         present = self._possible.intersection(terms.group) if self._left > 0 else ()
         return tuple(sorted(present, key=lambda who: terms.leader_rank(b"pause", who))[:1])
 
-    def note(self, terms: Terms, survivors: Collection[int], distance: float) -> tuple[int, int] | None:
+    def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> tuple[int, int] | None:
         """Count a sum.
 
         Args:
             terms: of its round.
             survivors: who was in it.
-            distance: of its average from this peer's last one, in step limits.
+            is_spoiled: see the module.
 
         Returns:
             The member that is left as the only cause, and for how many sums it pauses; None if no such pause begins.
         """
-        if distance <= FAR:
+        if not is_spoiled:
             self._left -= not self._possible.isdisjoint(terms.group)
             self._possible = self._possible if self._left > -FORGIVEN else frozenset()
             return None
         others = frozenset(survivors) - {terms.me}
-        if self._possible.isdisjoint(others):  # A single far sum can be an accident, such as a member's lost disk.
+        if self._possible.isdisjoint(others):  # A single spoiled sum can be an accident, such as a member's lost disk.
             self._possible, self._left, self._take_turns, self._has_paused = others, 0, False, False
             return None
         self._take_turns = self._take_turns or self._possible <= others

@@ -1,0 +1,32 @@
+"""Whom a peer leaves out of sums without a proof: for a while, and without an accusation."""
+
+from p2pfl.core.machine import Effect, Emit
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.common_cause import CommonCause
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.pauses import Pauses
+from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.session import Session
+
+
+class LeftOut:
+    """The pauses after lost chunks (`Pauses`) and after spoiled sums (`CommonCause`)."""
+
+    def __init__(self, plan: GroupPlan) -> None:
+        self._plan, self._lost, self._spoiled = plan, Pauses(), CommonCause()
+
+    def paused(self, terms: Terms) -> tuple[int, ...]:
+        """Return who pauses in a round, as far as the sum can spare them; the first one before the others."""
+        return tuple(dict.fromkeys((*self._spoiled.paused(terms), *self._lost.paused)))
+
+    def note(self, session: Session, *, is_far: bool) -> list[Effect]:
+        """Count a session that has ended, given whether its average was far away; return notes on pauses that begin."""
+        plan, terms, notes = self._plan, session.terms, list[Effect]()
+        if pause := self._lost.note(session.acknowledged_for, session.causes_of_loss()):
+            notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
+        if plan.protection == 1 or terms.center not in (None, plan.me) or session.survivors is None:
+            return notes
+        is_spoiled = (is_far and not plan.has_median) or session.has_wrong_products
+        if pause := self._spoiled.note(terms, session.survivors, is_spoiled=is_spoiled):
+            notes.append(Emit(events.common_cause(terms.round, plan.names[pause[0]], pause[1])))
+        return notes

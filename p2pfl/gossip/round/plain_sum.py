@@ -1,0 +1,93 @@
+"""How chunks in the clear are combined, and how members check the result.
+
+The check is that of `p2pfl.gossip.round.audit`, in floating point and without pads, as nothing is secret. A product
+is u' Z v, where Z has a chunk's weighted values in rows, and u and v are uniformly random in [-1, 1]. Products are
+linear, so those of the uploads add up to that of their average, but for its rounding to float32.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import RemoteError
+from p2pfl.core.machine import Payload, Vector
+from p2pfl.crypto.products import PRODUCT_BYTES
+from p2pfl.crypto.sum_header import MAX_LOSS, MAX_STEPS
+from p2pfl.gossip.round.chunks import HEADER, Format, averaged
+from p2pfl.gossip.vectors import write_median
+
+TOLERANCE = 2.0**-22
+"""By how much products may differ, as a share of the result's L2 norm. Rounding changes a value by at most 2^-24 of it,
+so this is at least 12 standard deviations of what it does to a product."""
+_TINY = 1e-30
+"""Differences below this do not count: processors can be set to take the smallest numbers for zero."""
+_PRODUCT = np.dtype("<f8")
+_PRODUCTS = PRODUCT_BYTES // _PRODUCT.itemsize
+_COLUMNS, _ROWS = 512, 32
+"""The width of Z, and how many rows are multiplied at a time: so few that BLAS starts no threads."""
+
+
+def combined(uploads: Sequence[Vector], *, takes_median: bool) -> Vector:
+    """Return the result of a chunk: the uploads' weighted average, or the median of each value behind its header."""
+    result = averaged(uploads)
+    if takes_median:
+        write_median(result[HEADER:], [each[HEADER:] for each in uploads])
+    return result
+
+
+def is_result(form: Format, chunk: int, result: Payload, uploads: Sequence[Vector], *, takes_median: bool) -> bool:
+    """Return whether a result is what `combined` makes of the uploads of a chunk."""
+    right = combined(uploads, takes_median=takes_median)
+    if np.array_equal(result, right):
+        return True
+    return _is_readable(form, chunk, result, len(uploads)) and np.allclose(result, right, 0.0, _TINY)
+
+
+def _is_readable(form: Format, chunk: int, result: Payload, survivors: int) -> bool:
+    try:
+        form.decode_into(np.empty(form.parameters, np.float32), chunk, result, survivors)
+    except RemoteError:
+        return False
+    return True
+
+
+def multiply(
+    form: Format, chunk: int, survivors: int, key: bytes, result: Payload, own: Payload | None, vouched: Payload | None
+) -> tuple[bytes, bytes, bytes]:
+    """Return the products of the own upload, the signer's and the result; see `p2pfl.gossip.round.audit.multiply`.
+
+    The result's products are followed by their tolerance. They are NaN if nobody could adopt the result.
+    """
+    rows = 1 + -(-(len(result) - HEADER) // _COLUMNS)
+    drawn = blake3(key, derive_key_context="p2pfl 1 plain products").digest(4 * _PRODUCTS * (_COLUMNS + rows))
+    random = np.frombuffer(drawn, "<i4").reshape(-1, _PRODUCTS) / 2.0**31
+    mine, signers = (b"" if each is None else _products(each, random)[:-1].tobytes() for each in (own, vouched))
+    is_readable = _is_readable(form, chunk, result, survivors)
+    whole = _products(result, random) if is_readable else np.full(_PRODUCTS + 1, np.nan, _PRODUCT)
+    return mine, signers, whole.tobytes()
+
+
+def _products(chunk: Payload, random: NDArray[np.float64]) -> NDArray[np.float64]:
+    right, left = random[:_COLUMNS], random[_COLUMNS:]
+    weight, loss, steps, has_metrics = chunk[:HEADER].tolist()
+    header = np.array([1.0, loss / MAX_LOSS, steps / MAX_STEPS, has_metrics])
+    total, squared = left[-1] * (header @ right[:HEADER]), float(header @ header)
+    block = np.empty(_ROWS * _COLUMNS)
+    for row in range(0, len(left) - 1, _ROWS):
+        values, factors = chunk[HEADER + row * _COLUMNS :][: block.size], left[:-1][row : row + _ROWS]
+        block[: len(values)], block[len(values) :] = values, 0.0
+        total += (block.reshape(_ROWS, _COLUMNS)[: len(factors)] @ right * factors).sum(axis=0)
+        squared += float(np.einsum("i,i", block, block))
+    return np.asarray(weight * np.append(total, TOLERANCE * squared**0.5), _PRODUCT)
+
+
+def add_up_to(summands: Sequence[bytes], result: bytes) -> bool:
+    """Return whether the survivors' products add up to those of a result, as `multiply` returned them."""
+    if not result:
+        return False
+    wanted = np.frombuffer(result, _PRODUCT)
+    with np.errstate(all="ignore"):  # a member may sign any bytes
+        total = np.sum([np.frombuffer(each, _PRODUCT) for each in summands], axis=0)
+        return bool((np.abs(total - wanted[:-1]) <= wanted[-1]).all())

@@ -1,0 +1,117 @@
+"""No average moves a model by more than a few honest steps, and who spoils sums again and again pauses."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl.core.ids import Round
+from p2pfl.core.machine import Compute
+from p2pfl.core.trace import Note, PeerFinished, RoundEnded
+from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.carried import Carried
+from p2pfl.gossip.group.common_cause import CommonCause
+from p2pfl.gossip.overlay.machine import PeerMachine
+from p2pfl.gossip.step_limit import StepLimit
+from p2pfl.simulation.faults import Lie, Schedule
+from p2pfl.simulation.standard import Case, plans_of, standard_network
+from tests.pump import GroupPump, OverlayPump, charter_for
+
+
+def run(*lies, **settings):
+    case = Case(1, "none", Schedule(lies), 4, 4, 14, masked=True, protection=4, clip_norm=1.0)
+    network = standard_network(replace(case, **settings))
+    network.run(1000)
+    return [peer for peer in network.peers if not peer.lying]
+
+
+def events(peer, kind):
+    return [event for _, event in peer.events if isinstance(event, kind)]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"protection": 1}, {"masked": False}, {"bits": 16, "clip_norm": 0.5}, {"topology": "complete"}],
+    ids=str,
+)
+def test_a_late_lie_moves_the_model_by_four_steps(settings):
+    """By then, the bound for the whole run allows for more than twice as much."""
+    for peer in run(Lie(8.5, 1, "clip"), rounds=10, **settings):
+        models = np.stack([model for round, model in peer.adopted if round < 10])
+        longest = np.linalg.norm(np.diff(models, axis=0), axis=1).max()
+        assert longest == pytest.approx(4 * settings.get("clip_norm", 1.0), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"peers": 8, "rounds": 6}, {"peers": 8, "topology": "ring", "rounds": 30}], ids=str
+)
+def test_averages_of_honest_members_with_other_bases_stay_as_they_are(settings):
+    assert not [note for peer in run(**settings) for note in events(peer, Note)]
+
+
+@pytest.mark.parametrize(("lie", "settings"), [("clip", {}), ("clip", {"peers": 8}), ("accuse", {})], ids=str)
+def test_who_spoils_every_sum_is_named_and_pauses(lie, settings):
+    honest = run(Lie(0.0, 1, lie), rounds=22, **settings)
+    named = {note.text.split()[3] for peer in honest for note in events(peer, Note) if "was in all sums" in note.text}
+    assert named == {"m1"}
+    with_it = {each.round for peer in honest for each in events(peer, RoundEnded) if "m1" in each.heard}
+    assert len(with_it & set(range(12, 22))) <= 3
+    assert len({peer.adopted[-1][1].tobytes() for peer in honest}) == 1
+
+
+def test_a_liar_that_spoils_only_sums_with_its_victim_cannot_keep_it_out():
+    plan, cause, paused = plans_of(Case(1, peers=4, protection=4))[0][0], CommonCause(), []
+    for round in range(300):
+        terms = plan.terms(Round(round))
+        paused += (resting := cause.paused(terms))
+        survivors = set(range(4)).difference(resting)
+        assert cause.note(terms, survivors, is_spoiled={1, 2} <= survivors) is None
+    assert 0 < paused.count(2) < 120
+
+
+def bounds(limit, **settings):
+    pump = GroupPump(4, rounds=20)
+    return Bounds(replace(pump.plan(0), step_limit=limit, **settings), pump.initial, None, WEIGHT_ONE)
+
+
+ZEROS, FAR = np.zeros(10, np.float32), np.full(10, 1000, np.float32)
+
+
+def test_losses_behind_the_model_and_first_statistics_are_adopted_as_they_are():
+    limited = bounds(StepLimit(1.0, 4, skips_first=True))
+    assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is FAR
+    adopted, distance = limited.step(FAR, Round(1), Carried(ZEROS, released=Round(0)))
+    assert adopted == pytest.approx([2] * 4 + [1000] * 6, rel=1e-3)
+    assert distance == 500
+
+
+def test_missed_rounds_count_once_even_if_chunks_are_lost_afterwards():
+    limited, before = bounds(StepLimit(1.0, 10)), Carried(ZEROS, released=Round(2))
+    steps = [np.linalg.norm(limited.step(FAR, Round(round), before)[0]) for round in (7, 8)]
+    assert steps == pytest.approx([20, 4], rel=1e-3)
+
+
+@pytest.mark.parametrize("lies", [False, True])
+def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
+    charter = charter_for(5, 10, rounds=4, settle_rounds=60)
+    roster = charter.roster()
+
+    class Stubborn(PeerMachine):
+        def _average(self):
+            timer, compute = super()._average()
+            lie = Compute(compute.key, lambda: replace(compute.work(), vector=1000 * FAR), compute.size)
+            return [timer, lie if self._is_settling else compute]
+
+    class Limited(OverlayPump):
+        def build(self, peer, known):
+            plan = replace(self.plans[peer], step_limit=StepLimit(1.0, 10))
+            return (Stubborn if lies and peer == roster[0] else PeerMachine)(plan, ZEROS, known)
+
+    pump = Limited(charter, ZEROS, lambda peer, _, vector: vector + np.float32(0.15 * (roster.index(peer) - 2)))
+    pump.start()
+    pump.run()
+    gap = 1 - (1 + 2 * np.cos(2 * np.pi / 5)) / 3
+    for node in list(pump.nodes.values())[1:]:
+        assert np.linalg.norm(node.model - node.adopted[Round(3)]) <= 4 / gap
+        assert next(event for event in node.events if isinstance(event, PeerFinished)).agreed != lies

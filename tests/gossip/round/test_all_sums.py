@@ -1,0 +1,146 @@
+"""With `protection = 4`, nobody adopts a false sum without masks, of a star's center, or after training.
+
+The simulated network raises an error if anybody adopts what the uploads do not give.
+"""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl.core.trace import MemberConvicted, RoundEnded
+from p2pfl.crypto.sum_header import WEIGHT_ONE, Metrics
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.chunks import Format, averaged, cut
+from p2pfl.gossip.round.plain_sum import add_up_to, multiply
+from p2pfl.gossip.round.session import Session
+from p2pfl.simulation.faults import Crash, Lie, Schedule
+from p2pfl.simulation.hosts import stream
+from p2pfl.simulation.invariants import InvariantViolated
+from p2pfl.simulation.liars import LIES
+from p2pfl.simulation.lies import summing
+from p2pfl.simulation.lies.liar import Way
+from p2pfl.simulation.matrix.cases import TO_HALF, TO_ONE
+from p2pfl.simulation.standard import Case, standard_network
+
+PLAIN = Case(4, "none", None, 4, 4, 2, protection=4)
+STAR = Case(4, "none", None, 4, 4, 2, masked=True, protection=4, topology="complete")
+"""Member 1 is the center in round 0."""
+END = Case(4, "none", None, 6, 3, 1, masked=True, protection=4)
+
+
+def run(case, lie, *faults):
+    against = (0, 2) if lie in TO_HALF else (0,) if lie in TO_ONE else ()
+    network = standard_network(replace(case, faults=Schedule((Lie(0.0, 1, lie, against), *faults))))
+    network.run(1000)
+    return [peer for peer in network.peers if not peer.lying and not peer.gone]
+
+
+def events(peer, kind):
+    return [event for _, event in peer.events if isinstance(event, kind)]
+
+
+def outcomes(peer):
+    return [each.outcome for each in events(peer, RoundEnded)]
+
+
+# Without masks
+
+
+def passes(values, change=lambda result: None, key=b""):
+    form = Format(values.shape[1], 1, None, 1)
+    uploads = [cut(row, 1, 0, WEIGHT_ONE >> who, Metrics(0.3, 7)) for who, row in enumerate(values)]
+    result = averaged(uploads)
+    change(result)
+    products = [multiply(form, 0, len(uploads), key, result, each, None) for each in uploads]
+    return add_up_to([each[0] for each in products], products[0][2])
+
+
+@pytest.mark.parametrize("size", [1, 511, 512, 16384, 16385, 40000])
+@pytest.mark.parametrize("scale", [1.0, 1e20])
+def test_products_accept_rounding_and_find_a_small_error_anywhere(size, scale):
+    values = (scale * np.random.default_rng(size).normal(size=(4, size))).astype(np.float32)
+    assert all(passes(values, key=bytes([key])) for key in range(5))
+    for place in (4, 4 + size // 2, -1):
+        assert not passes(values, lambda result, at=place: np.add.at(result, at, 1e-4 * scale * size**0.5))
+
+
+@pytest.mark.parametrize(("place", "value"), [(3, 1 + 2.0**-23), (5, np.inf), (5, np.nan)])
+def test_a_result_that_nobody_could_adopt_does_not_pass(place, value):
+    assert not passes(np.ones((4, 1000), np.float32), lambda result: result.put(place, value))
+
+
+@pytest.mark.parametrize("lie", ["falsify", "hush", "wreck", "overwrite"])
+def test_who_signs_a_false_sum_without_masks_is_excluded(lie):
+    for peer in run(PLAIN, lie):
+        assert outcomes(peer) == ["full"] * 3
+        assert [(each.member, each.lie) for each in events(peer, MemberConvicted)] == [("m1", "signed a false sum")]
+
+
+def test_the_signer_shows_uploads_that_their_sender_does_not_send_again():
+    for peer in run(PLAIN, "obstruct"):
+        assert outcomes(peer) == ["full"] * 3
+
+
+# Stars
+
+
+@pytest.mark.parametrize("lie", ["cover", "hoard", "hush"])
+def test_nobody_adopts_a_center_s_false_sum(lie):
+    assert {outcomes(peer)[0] for peer in run(STAR, lie)} == {"void"}
+
+
+def test_without_the_witness_a_center_s_false_sum_is_adopted():
+    with pytest.raises(InvariantViolated, match="that nobody computed"):
+        run(replace(STAR, protection=3), "cover")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lie", ["hush", "obstruct"])
+def test_centers_get_around_a_leaf_that_hinders_the_check(lie):
+    late = outcomes(run(replace(STAR, seed=1, rounds=50), lie)[0])[30:50]
+    assert late.count("full") >= 9, late
+
+
+# After training
+
+
+@pytest.fixture
+def apart(monkeypatch):
+    """Let members end their training with the averages of different groups."""
+    monkeypatch.setattr(GroupPlan, "_ends_together", lambda *_: False)
+
+
+class WithFalseBase(Session):
+    def trained(self, vector, *rest):
+        super().trained(np.full_like(vector, 1e6) if self.terms.after_training else vector, *rest)
+
+
+def only_at_the_end(tell):
+    return Way("", lambda liar, sent: tell(liar, sent) if liar.session and liar.session.terms.after_training else sent)
+
+
+@pytest.mark.parametrize(
+    "way",
+    [Way("", session=WithFalseBase), *map(only_at_the_end, (summing.overwrite, summing.abandon, summing.obstruct))],
+    ids=["base", "overwrite", "abandon", "obstruct"],
+)
+def test_members_with_different_bases_end_with_a_median_of_them(apart, monkeypatch, way):
+    monkeypatch.setitem(LIES, "last", way)
+    honest = run(END, "last")
+    bases, last = np.stack([peer.adopted[0][1] for peer in honest]), honest[0].adopted[-1][1]
+    assert np.ptp(bases, axis=0).min() > 0.1
+    assert np.array_equal(last, np.clip(last, bases.min(axis=0), bases.max(axis=0)))
+    assert {peer.adopted[-1][1].tobytes() for peer in honest} == {last.tobytes()}
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("case", [PLAIN, STAR, END], ids=["plain", "star", "end"])
+def test_every_lie_beside_a_death(apart, case, lie):
+    dies = Crash(stream(0, lie).uniform(1.5, 3.0), 4, None)
+    honest = run(replace(case, seed=1, peers=max(5, case.peers)), lie, dies)
+    assert all(peer.finished for peer in honest)
+    if case is not STAR:
+        assert len({peer.adopted[-1][1].tobytes() for peer in honest}) == 1
