@@ -48,7 +48,6 @@ class Promise:
         protection: see `p2pfl.core.terms.AveragingTerms`.
         has_median: whether members take the median over the groups' averages.
         are_measured: whether members prove that no update is longer than `clip_norm`.
-        longest_wait: the most rounds from one sum of a member to its next, if nothing fails; above 1 in stars.
     """
 
     initial: Vector
@@ -62,7 +61,6 @@ class Promise:
     protection: int = 1
     has_median: bool = False
     are_measured: bool = False
-    longest_wait: int = 1
 
     def radius(self, round: Round) -> float:
         """Return R of docs/secure-averaging.md, how far honest members can lead an average of this round."""
@@ -138,7 +136,7 @@ class NearHonestMean(Check):
         if known is None or not promise.clip_norm or checkpoint.round > promise.rounds:
             return
         step = float(np.linalg.norm(checkpoint.base.astype(np.float64) - before))
-        if step > 1.01 * 4 * promise.clip_norm * (checkpoint.round - 1 - known) * promise.longest_wait:
+        if step > 1.01 * 4 * promise.clip_norm * (checkpoint.round - 1 - known):
             raise InvariantViolated(f"{peer.name} adopts in round {checkpoint.round - 1} a step of {step:g}")
 
     def _note_upload(self, peer: PeerView, record: Uploading) -> None:

@@ -10,7 +10,6 @@ import random
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import lru_cache, partial
-from itertools import chain
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -243,16 +242,7 @@ def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
         protection=case.protection,
         has_median=case.median,
         are_measured=case.measured,
-        longest_wait=1 if plan.graph is None else _longest_wait(plan),
     )
-
-
-def _longest_wait(plan: GroupPlan) -> int:
-    last, longest = dict.fromkeys(range(len(plan.roster)), -1), 1
-    for round in range(plan.rounds):
-        for who in chain(*plan.groups(Round(round))):
-            longest, last[who] = max(longest, round - last[who]), round
-    return longest
 
 
 def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, case: Case) -> PeerSpec:

@@ -24,8 +24,6 @@ from p2pfl.gossip.step_limit import clipped
 FAR = 4.0
 """How many step limits away an average counts as far. Members that have adopted a clipped one are up to one limit away
 from the others, and must not come under suspicion for it."""
-LONGEST_WAIT = 16
-"""The most rounds without a star that the step limit allows for. Usually a peer is in one in every second round."""
 _INSIDE = 1.0 - 2.0**-20
 """The share of the range up to which no rounding leads out of it."""
 
@@ -58,19 +56,11 @@ class Bounds:
         plan, limit, distance = self._plan, self._plan.step_limit, 0.0
         if limit is not None and round < plan.rounds and not (limit.skips_first and before.released == NO_ROUND):
             part, age = plan.part(round), round - max(before.released, self._moved_in)
-            rounds = max(age, self._longest_wait(round)) + plan.parts - 1
+            rounds = max(age, 1) + plan.parts - 1
             values = len(range(part.first, limit.values, part.step))
             average, distance = clipped(average, part.of(before.base), limit.radius(rounds), values)
         self._moved_in = round
         return self.adopted(average, round), distance
-
-    def _longest_wait(self, round: Round) -> int:
-        """Return of how many rounds a member brings its steps to this peer's sum, because it was in no star before."""
-        waiting, rounds = set(() if self._plan.graph is None else self._plan.terms(round).group), 0
-        while waiting and rounds < min(round + 1, LONGEST_WAIT):
-            rounds += 1
-            waiting.difference_update(*self._plan.groups(Round(max(0, round - rounds))))
-        return max(1, rounds)
 
     def adopted(self, average: Vector, round: Round) -> Vector:
         """Return an average, float32 [values], within the bounds of the whole run; the same object if it is there.

@@ -120,7 +120,7 @@ def moved_back(round: Round) -> Note:
     """Return a note that a round's average was out of bounds."""
     return Note(
         f"round {round}: the average was farther away than training.clip_norm allows, and was moved back; a member "
-        "contributed a false update, or a very old model"
+        "contributed a false update, or the members' models are far apart"
     )
 
 

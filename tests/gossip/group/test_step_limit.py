@@ -32,7 +32,7 @@ def events(peer, kind):
 
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"protection": 1}, {"masked": False}, {"bits": 16, "clip_norm": 0.5}, {"topology": "complete"}],
+    [{}, {"protection": 1}, {"masked": False}, {"bits": 16, "clip_norm": 0.25}, {"topology": "complete"}],
     ids=str,
 )
 def test_a_late_lie_moves_the_model_by_four_steps(settings):
@@ -43,9 +43,7 @@ def test_a_late_lie_moves_the_model_by_four_steps(settings):
         assert longest == pytest.approx(4 * settings.get("clip_norm", 1.0), rel=0.01)
 
 
-@pytest.mark.parametrize(
-    "settings", [{"peers": 8, "rounds": 6}, {"peers": 8, "topology": "ring", "rounds": 30}], ids=str
-)
+@pytest.mark.parametrize("settings", [{"peers": 8, "rounds": 6}, {"peers": 9, "topology": "torus"}], ids=str)
 def test_averages_of_honest_members_with_other_bases_stay_as_they_are(settings):
     assert not [note for peer in run(**settings) for note in events(peer, Note)]
 
