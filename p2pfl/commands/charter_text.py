@@ -195,7 +195,11 @@ def describe_sums(charter: Charter) -> Iterator[str]:
 def describe_defense(charter: Charter) -> Iterator[str]:
     """Yield lines: what the defense against false updates guarantees, what it reveals, and what it costs."""
     members, averaging = len(charter.members), charter.averaging
-    if averaging.defense is None or members < MIN_MASKED:
+    if members < MIN_MASKED:
+        return
+    if averaging.defense is None:
+        if not charter.training.clip_norm:
+            yield "one member's false update can spoil the model; training.clip_norm or averaging.defense limits that"
         return
     if averaging.defense == "norm-check":
         norm, told = charter.training.clip_norm, told_by_lengths(charter)

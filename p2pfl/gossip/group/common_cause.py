@@ -11,9 +11,9 @@ from collections.abc import Collection
 from p2pfl.gossip.round.pauses import FORGIVEN
 from p2pfl.gossip.round.rules import Terms
 
-TURNS, FIRST_PAUSE, PAUSE = 2, 16, 64
-"""For how many sums members take turns after a spoiled one; and for how many the only one left pauses, at first and
-later. Guesses: a member that always lies ends up in one sum of 65."""
+TURNS = 0, 4, 16, 64
+"""For how many sums members take turns after a spoiled one, by how many spoiled sums have cleared nobody. The only
+member that is left pauses for 16 at least. Guesses: a member that always lies ends up spoiling one sum in 65."""
 
 
 class CommonCause:
@@ -22,7 +22,7 @@ class CommonCause:
     def __init__(self) -> None:
         self._possible: frozenset[int] = frozenset()
         """The other members that were in all spoiled sums."""
-        self._take_turns = self._has_paused = False
+        self._level = 0
         self._left = 0
         """For how many sums one of them still pauses; below zero, how many there were since."""
 
@@ -31,7 +31,7 @@ class CommonCause:
         present = self._possible.intersection(terms.group) if self._left > 0 else ()
         return tuple(sorted(present, key=lambda who: terms.leader_rank(b"pause", who))[:1])
 
-    def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> tuple[int, int] | None:
+    def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> tuple[list[int], int] | None:
         """Count a sum.
 
         Args:
@@ -40,7 +40,7 @@ class CommonCause:
             is_spoiled: see the module.
 
         Returns:
-            The member that is left as the only cause, and for how many sums it pauses; None if no such pause begins.
+            The one or two members that are left, and for how many sums one pauses; None if no long pause begins.
         """
         if not is_spoiled:
             self._left -= not self._possible.isdisjoint(terms.group)
@@ -48,12 +48,10 @@ class CommonCause:
             return None
         others = frozenset(survivors) - {terms.me}
         if self._possible.isdisjoint(others):  # A single spoiled sum can be an accident, such as a member's lost disk.
-            self._possible, self._left, self._take_turns, self._has_paused = others, 0, False, False
+            self._possible, self._left, self._level = others, 0, 0
             return None
-        self._take_turns = self._take_turns or self._possible <= others
+        self._level = min(self._level + (self._possible <= others), len(TURNS) - 1)
         self._possible &= others
-        if len(self._possible) > 1:
-            self._left = TURNS if self._take_turns else 0
-            return None
-        self._left, self._has_paused = PAUSE if self._has_paused else FIRST_PAUSE, True
-        return min(self._possible), self._left
+        self._level = max(self._level, 2) if len(self._possible) == 1 else self._level
+        self._left = TURNS[self._level]
+        return (sorted(self._possible), self._left) if len(self._possible) <= 2 <= self._level else None

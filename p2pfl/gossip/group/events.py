@@ -1,6 +1,6 @@
 """The events of rounds in groups for the trace, as pure functions of a session."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.ids import Round
@@ -124,11 +124,12 @@ def moved_back(round: Round) -> Note:
     )
 
 
-def common_cause(round: Round, name: str, sums: int) -> Note:
-    """Return a note that this peer leaves out the only member that was in all spoiled sums."""
+def common_cause(round: Round, names: Sequence[str], sums: int) -> Note:
+    """Return a note that this peer leaves out the member that was in all spoiled sums, or one of two."""
+    were, whose = ("was", "its updates") if len(names) == 1 else ("were", "the update of one of them")
     return Note(
-        f"round {round}: only {name} was in all sums with a far average or wrong products, so this peer leaves its "
-        f"updates out of the next {sums} sums; if this goes on, remove it in the next charter"
+        f"round {round}: only {' and '.join(names)} {were} in all sums with a far average or wrong products, so this "
+        f"peer leaves {whose} out of the next {sums} sums; if this goes on, tell the other operators"
     )
 
 

@@ -48,7 +48,7 @@ def test_averages_of_honest_members_with_other_bases_stay_as_they_are(settings):
     assert not [note for peer in run(**settings) for note in events(peer, Note)]
 
 
-@pytest.mark.parametrize(("lie", "settings"), [("clip", {}), ("clip", {"peers": 8}), ("accuse", {})], ids=str)
+@pytest.mark.parametrize(("lie", "settings"), [("clip", {}), ("clip", {"peers": 8}), ("obstruct", {})], ids=str)
 def test_who_spoils_every_sum_is_named_and_pauses(lie, settings):
     honest = run(Lie(0.0, 1, lie), rounds=22, **settings)
     named = {note.text.split()[3] for peer in honest for note in events(peer, Note) if "was in all sums" in note.text}
@@ -58,14 +58,16 @@ def test_who_spoils_every_sum_is_named_and_pauses(lie, settings):
     assert len({peer.adopted[-1][1].tobytes() for peer in honest}) == 1
 
 
-def test_a_liar_that_spoils_only_sums_with_its_victim_cannot_keep_it_out():
-    plan, cause, paused = plans_of(Case(1, peers=4, protection=4))[0][0], CommonCause(), []
+def test_a_liar_that_hides_behind_another_member_hardly_meets_it_again():
+    plan, cause, paused, named = plans_of(Case(1, peers=4, protection=4))[0][0], CommonCause(), [], []
     for round in range(300):
         terms = plan.terms(Round(round))
         paused += (resting := cause.paused(terms))
         survivors = set(range(4)).difference(resting)
-        assert cause.note(terms, survivors, is_spoiled={1, 2} <= survivors) is None
-    assert 0 < paused.count(2) < 120
+        named += (cause.note(terms, survivors, is_spoiled={1, 2} <= survivors) or ())[:1]
+    assert set(map(tuple, named)) == {(1, 2)}
+    assert paused.count(1) + paused.count(2) > 290
+    assert 120 < paused.count(2) < 180
 
 
 def bounds(limit, **settings):
