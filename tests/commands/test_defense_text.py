@@ -24,9 +24,9 @@ def test_a_charter_says_what_its_median_tolerates_reveals_and_costs() -> None:
     assert all(f"defense   {line}" in list(describe_charter(charter(40))) for line in lines)
 
 
-def test_without_the_key_nothing_is_said_and_the_hash_is_as_before() -> None:
+def test_without_the_key_the_risk_is_named_and_the_hash_is_as_before() -> None:
     plain = charter_for(40, 100_000, topology="groups")
-    assert list(describe_defense(plain)) == []
+    assert ["can spoil the model" in line for line in describe_defense(plain)] == [True]
     assert "defense" not in plain.terms()["averaging"]
 
 

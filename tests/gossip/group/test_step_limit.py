@@ -32,15 +32,15 @@ def events(peer, kind):
 
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"protection": 1}, {"masked": False}, {"bits": 16, "clip_norm": 0.25}, {"topology": "complete"}],
+    [{}, {"protection": 1}, {"masked": False}, {"topology": "complete"}],
     ids=str,
 )
 def test_a_late_lie_moves_the_model_by_four_steps(settings):
-    """By then, the bound for the whole run allows for more than twice as much."""
-    for peer in run(Lie(8.5, 1, "clip"), rounds=10, **settings):
+    """By then, the bound for the whole run allows for far more."""
+    for peer in run(Lie(8.5, 1, "clip"), rounds=10, clip_norm=4.0, **settings):
         models = np.stack([model for round, model in peer.adopted if round < 10])
         longest = np.linalg.norm(np.diff(models, axis=0), axis=1).max()
-        assert longest == pytest.approx(4 * settings.get("clip_norm", 1.0), rel=0.01)
+        assert longest == pytest.approx(4 * 4.0, rel=0.01)
 
 
 @pytest.mark.parametrize("settings", [{"peers": 8, "rounds": 6}, {"peers": 9, "topology": "torus"}], ids=str)
@@ -48,7 +48,11 @@ def test_averages_of_honest_members_with_other_bases_stay_as_they_are(settings):
     assert not [note for peer in run(**settings) for note in events(peer, Note)]
 
 
-@pytest.mark.parametrize(("lie", "settings"), [("clip", {}), ("clip", {"peers": 8}), ("obstruct", {})], ids=str)
+@pytest.mark.parametrize(
+    ("lie", "settings"),
+    [("clip", {}), ("clip", {"peers": 8}), ("clip", {"bits": 16, "clip_norm": 0.1}), ("obstruct", {})],
+    ids=str,
+)
 def test_who_spoils_every_sum_is_named_and_pauses(lie, settings):
     honest = run(Lie(0.0, 1, lie), rounds=22, **settings)
     named = {note.text.split()[3] for peer in honest for note in events(peer, Note) if "was in all sums" in note.text}
