@@ -9,6 +9,7 @@ import struct
 from collections.abc import Mapping, Sequence
 
 Value = None | bool | int | float | str | bytes | Sequence["Value"] | Mapping[str, "Value"]
+_head = struct.Struct(">cQ").pack
 
 
 def canonical(value: Value) -> bytes:
@@ -17,15 +18,19 @@ def canonical(value: Value) -> bytes:
     Raises:
         TypeError: `value` contains an object of another type.
     """
-    if isinstance(value, bytes):  # Signatures and keys need these three types, a thousand times in a round.
-        tag, content = b"b", value
-    elif isinstance(value, str):
-        tag, content = b"s", value.encode()
-    elif isinstance(value, (list, tuple)):
-        tag, content = b"l", b"".join(map(canonical, value))
-    else:
+    if not isinstance(value, (list, tuple)):
         tag, content = _content(value)
-    return tag + len(content).to_bytes(8, "big") + content
+        return _head(tag, len(content)) + content
+    parts: list[bytes] = []
+    for each in value:  # Signatures and keys need lists of bytes and texts, hundreds of times in a round.
+        if type(each) is bytes:
+            parts += _head(b"b", len(each)), each
+        elif type(each) is str:
+            parts += _head(b"s", len(text := each.encode())), text
+        else:
+            parts.append(canonical(each))
+    content = b"".join(parts)
+    return _head(b"l", len(content)) + content
 
 
 def _content(value: Value) -> tuple[bytes, bytes]:
@@ -36,6 +41,10 @@ def _content(value: Value) -> tuple[bytes, bytes]:
             return b"t", bytes([value])
         case int():
             return b"i", str(value).encode()
+        case bytes():
+            return b"b", value
+        case str():
+            return b"s", value.encode()
         case float():
             return b"f", struct.pack(">d", value)
         case Mapping():

@@ -12,6 +12,7 @@ import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, ClassVar
 
 import msgpack
@@ -499,7 +500,7 @@ def message_to_sign(charter: bytes, body: bytes) -> bytes:
 
 def encode_body(content: Content) -> bytes:
     """Return the body of a statement."""
-    values = [content.kind, *[getattr(content, name) for name in _NAMES[content.kind]]]
+    values = _VALUES[content.kind](content)
     body: bytes = msgpack.packb(values[:-1] if isinstance(content, Result) and not content.summands else values)
     return body
 
@@ -525,7 +526,7 @@ def decode_statement(signer: int, body: bytes, signature: bytes) -> Statement:
         values = (*values, b"")
     if len(values) != 1 + len(names):
         raise Malformed(f"the statement has {len(values) - 1} fields, but {kind.__name__} has {len(names)}")
-    content: Content = kind(**{name: _CHECKS[name](name, value) for name, value in zip(names, values[1:], strict=True)})
+    content: Content = kind(*[_CHECKS[name](name, value) for name, value in zip(names, values[1:], strict=True)])
     if encode_body(content) != body:
         raise Malformed("the statement is not in the one valid encoding")
     return Statement(place("signer", signer), body, signature, content)
@@ -551,6 +552,7 @@ def _digest_or_empty(name: str, value: object) -> bytes:
 
 
 _NAMES = {number: [field.name for field in fields(kind)] for number, kind in _KINDS.items()}
+_VALUES = {number: attrgetter("kind", *names) for number, names in _NAMES.items()}
 _CHECKS: dict[str, Callable[[str, object], object]] = {
     "round": lambda name, value: Round(integer(name, value, MAX_ROUND)),
     "attempt": lambda name, value: integer(name, value, MAX_ATTEMPTS - 1),

@@ -255,7 +255,7 @@ Message = Hello | Ping | Update | Bye | StatementMessage | Have | Want | Chunk |
 
 def payload_length(message: Message) -> int:
     """Return the length of the payload that follows the header of `message`."""
-    return message.length if isinstance(message, Update | Chunk) else 0
+    return message.length if isinstance(message, (Update, Chunk)) else 0
 
 
 def has_digest(message: Message, version: int) -> bool:
@@ -281,12 +281,12 @@ def encode_header(message: Message, version: int = VERSION) -> bytes:
 
 def _fields(message: Message) -> list[object]:
     match message:
+        case StatementMessage():
+            return _packed(message.statement)
         case Hello() if message.versions.highest != message.versions.lowest:
             return [message.versions.highest]
         case Update():
             return [message.length, message.spread, message.complete, message.weight]
-        case StatementMessage():
-            return _packed(message.statement)
         case Have():
             return [message.attempt, message.session, message.held]
         case Want():
@@ -367,6 +367,8 @@ def _versions(lowest: int, rest: list[object]) -> Versions:
 
 def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> Message:
     match kind, rest:
+        case StatementMessage.kind, [signer, body, signature]:
+            return StatementMessage(charter, round, _statement([signer, body, signature]))
         case Ping.kind, []:
             return Ping(charter, round)
         case Bye.kind, []:
@@ -374,8 +376,6 @@ def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> 
         case Update.kind, [length, spread, bool(complete), weight]:
             length = integer("length", length, MAX_PAYLOAD_BYTES)
             return Update(charter, round, length, finite("spread", spread), complete, _weight(weight))
-        case StatementMessage.kind, [signer, body, signature]:
-            return StatementMessage(charter, round, _statement([signer, body, signature]))
         case Have.kind, [attempt, session, list(held)]:
             masks = tuple(integer("mask", mask, 2**MAX_GROUP - 1) for mask in held)
             counts = len(FIRST_KINDS), len(KINDS), len(ALL_KINDS)

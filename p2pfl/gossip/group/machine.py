@@ -20,6 +20,7 @@ neighbors. The machine passes each input on to the part that it concerns:
 It stays one class because all of these depend on the same state: the round, its session, and how far its end has come.
 """
 
+import math
 from dataclasses import replace
 
 from p2pfl.core.errors import (
@@ -41,6 +42,7 @@ from p2pfl.core.machine import (
     BulkOffered,
     BulkReceived,
     CancelTimer,
+    Compute,
     Computed,
     Disconnect,
     Effect,
@@ -158,7 +160,7 @@ class GroupMachine:
         self._is_kept = False
         """Whether that checkpoint is on the disk."""
         self._patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
-        self._round_began = 0.0
+        self._round_began, self._is_advance_due = 0.0, False
         self._wakes_at: float | None = None
         self._links_until = 0.0
         """How long this peer waits at its start for anybody to answer."""
@@ -227,24 +229,36 @@ class GroupMachine:
         if self._state in (State.DONE, State.FAILED):
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
         effects = self._take(input, now)
-        # A peer that only follows a session has to find it first, or it would drop the results that come next.
-        is_member = self._session is not None and self._session.is_member
-        if not effects and is_member and isinstance(input, (Received, Computed)) and input.has_more:
-            return []
+        if self._may_wait(input, effects):
+            return effects
+        self._is_advance_due = False
         if self._state not in (State.DONE, State.FAILED):
             effects += self._advance(now)
         return effects + self._set_wake(now)
 
+    def _may_wait(self, input: Input, effects: list[Effect]) -> bool:
+        """Return whether the round may go on with the next input instead of this one, which saves processor time."""
+        # A peer that only follows a session has to find it first, or it would drop the results that come next.
+        if self._session is None or not self._session.is_member:
+            return False
+        if not effects:
+            self._is_advance_due = True
+            return isinstance(input, (Received, Computed)) and input.has_more
+        # Nothing follows from a payload before it is hashed, or from an own chunk before the last one is cut.
+        is_of_payload = isinstance(input, (BulkOffered, BulkReceived, Computed))
+        return (
+            is_of_payload
+            and isinstance(effects[-1], (AcceptBulk, Compute))
+            and not self._is_advance_due
+            and self._session.outcome is None
+        )
+
     def _take(self, input: Input, now: Seconds) -> list[Effect]:
-        match input:
-            case Started():
-                return self._on_started(now)
-            case LinkUp(peer):
-                return self._on_link_up(peer, now)
-            case LinkDown(peer, reason):
-                return self._on_link_down(peer, reason, now)
+        match input:  # the most frequent ones first
             case Received(peer, message):
                 return self._guarded(peer, message, now) or self._on_message(self._places[peer], message, now)
+            case Computed(key, result):
+                return self._on_computed(key, result)
             case BulkOffered(peer, message):
                 return self._guarded(peer, message, now) or self._on_offer(self._places[peer], message, now)
             case BulkReceived(peer, message, payload):
@@ -253,10 +267,14 @@ class GroupMachine:
                 return self._on_timer(key, now)
             case Trained():
                 return self._on_trained(input, now)
-            case Computed(key, result):
-                return self._on_computed(key, result)
             case Persisted():
                 return self._on_persisted(input, now)
+            case Started():
+                return self._on_started(now)
+            case LinkUp(peer):
+                return self._on_link_up(peer, now)
+            case LinkDown(peer, reason):
+                return self._on_link_down(peer, reason, now)
             case WorkFailed(error):
                 return self._finish(error)
             case StopRequested():
@@ -897,9 +915,9 @@ class GroupMachine:
             times.append(self._pace.enter_at)
         if self._session is not None and self._ended is None:
             waits = (self._session.wakes_at, self._behind.leave_at, self._training.advert_at, self._presence.gone_at)
-            more = (self._pace.skip_at, self._median.wakes_at, self._gives_up_at)
-            times += [at for at in (*waits, *more) if at is not None and now < at < float("inf")]
-        wakes_at = min((at for at in times if at is not None), default=None)
+            more = (self._pace.skip_at, self._median.wakes_at if self._plan.has_median else None, self._gives_up_at)
+            times += [at for at in waits + more if at is not None and now < at < math.inf]
+        wakes_at = min([at for at in times if at is not None], default=None)
         if wakes_at == self._wakes_at:
             return []
         self._wakes_at = wakes_at

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from p2pfl.core.ids import Round
 from p2pfl.gossip.membership import NO_ROUND, MemberView, Standing
@@ -9,6 +10,7 @@ from p2pfl.gossip.membership import NO_ROUND, MemberView, Standing
 MESSAGE_RATE, MESSAGE_BURST = 500.0, 3000.0
 """How many messages a second, and at once, are handled of one member; checking a signature takes 0.1 ms. A round of a
 group of 16 has 160 statements, and any member may pass on each of them. The burst is enough for two rounds."""
+_STANDING = attrgetter("linked", "claim", "left_after", "in_step", "wait_from")
 
 
 @dataclass
@@ -61,10 +63,7 @@ class Members:
 
     def fingerprint(self) -> tuple[object, ...]:
         """Return a value that changes whenever any member's standing may have changed."""
-        return tuple(
-            (member.linked, member.claim, member.left_after, member.in_step, member.wait_from)
-            for member in self._members.values()
-        )
+        return tuple(map(_STANDING, self._members.values()))
 
     def linked(self) -> list[int]:
         """Return the members that have a link with this peer."""

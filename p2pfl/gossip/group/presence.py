@@ -5,6 +5,7 @@ All of this is one peer's view. It decides how long to wait, never who belongs t
 
 import math
 from dataclasses import dataclass
+from functools import lru_cache
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
@@ -49,6 +50,7 @@ class Presence:
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
         self._plan, self._members = plan, members
+        self._groups = lru_cache(maxsize=1)(plan.groups)
         self._heartbeat_due = 0.0
         self._cut_off_at: float | None = None
         """When the last of all links fell; None while there is one, and before the first."""
@@ -143,7 +145,7 @@ class Presence:
             return frozenset()
         return frozenset(
             who
-            for group in self._plan.groups(Round(round - 1))
+            for group in self._groups(Round(round - 1))
             if members.claiming(group, round) + (me in group) <= self._plan.colluders
             for who in late.intersection(group)
         )

@@ -263,13 +263,9 @@ class Context:
 
     def pass_on(self, statements: Iterable[Statement], members: Iterable[int]) -> list[Effect]:
         """Send signed statements of any members to these members, except to this peer."""
-        terms, kept = self.terms, tuple(statements)
-        others = [who for who in members if who != terms.me]
-        return [
-            Send(terms.roster[who], StatementMessage(terms.charter, terms.round, each))
-            for who in others
-            for each in kept
-        ]
+        terms = self.terms
+        messages = [StatementMessage(terms.charter, terms.round, each) for each in statements]
+        return [Send(terms.roster[who], each) for who in members if who != terms.me for each in messages]
 
     def show(self, kinds: Iterable[type[Content]], session: bytes, members: Collection[int]) -> list[Effect]:
         """Send members all statements of these kinds, so that they notice if somebody has signed others for them."""

@@ -5,7 +5,7 @@ behind it, and needs no trust. `Secrets` has this peer's own side.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import Malformed, RemoteError
@@ -88,6 +88,7 @@ class Setting:
     session: bytes
     members: tuple[int, ...]
     opens_headers: bool
+    _header_keys: dict[bytes, bytes] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def about(self, who: int) -> bytes:
         """Return what a member's commitments are about."""
@@ -95,7 +96,9 @@ class Setting:
 
     def header_key(self, pair_key: bytes) -> bytes:
         """Return the key that masks the headers of two members; empty if that is their pair key."""
-        return header_mask_key(self.suite, pair_key, self.session) if self.opens_headers else b""
+        if self.opens_headers and pair_key not in self._header_keys:
+            self._header_keys[pair_key] = header_mask_key(self.suite, pair_key, self.session)
+        return self._header_keys.get(pair_key, b"")
 
     def commit_to_pair(self, one: int, other: int, pair_key: bytes) -> bytes:
         """Return the commitment to the pair key of two members, the same for both."""

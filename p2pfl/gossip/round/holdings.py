@@ -3,6 +3,7 @@
 import hashlib
 from collections import Counter
 from collections.abc import Sequence
+from functools import cached_property
 
 import numpy as np
 
@@ -83,7 +84,7 @@ class Holdings:
         self._hashing: set[tuple[Part, int, int]] = set()
         self._wanted: dict[tuple[bool, frozenset[int]], list[tuple[int, int]]] = {}
 
-    @property
+    @cached_property
     def chunks(self) -> range:
         """The numbers of all chunks."""
         return range(len(self.enrolled.aggregators))

@@ -253,7 +253,7 @@ class Secrets:
     def _with_header_keys(self, masks: tuple[Mask, ...], own: Collection[bytes]) -> tuple[Mask, ...]:
         """Return the masks with the header keys of pairs; `own` are the keys of self masks, which have none."""
         header_key = self.setting.header_key
-        return tuple(mask if mask.key in own else replace(mask, header_key=header_key(mask.key)) for mask in masks)
+        return tuple(mask if mask.key in own else Mask(mask.key, mask.sign, header_key(mask.key)) for mask in masks)
 
     # Unmasking
 
