@@ -59,7 +59,7 @@ class Bounds:
             rounds = max(age, 1) + plan.parts - 1
             values = len(range(part.first, limit.values, part.step))
             average, distance = clipped(average, part.of(before.base), limit.radius(rounds), values)
-        self._moved_in = round
+        self._moved_in = max(self._moved_in, round)
         return self.adopted(average, round), distance
 
     def adopted(self, average: Vector, round: Round) -> Vector:

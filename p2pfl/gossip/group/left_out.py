@@ -26,7 +26,8 @@ class LeftOut:
             notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
         if plan.protection == 1 or terms.center not in (None, plan.me) or session.survivors is None:
             return notes
-        is_spoiled = (is_far and not plan.has_median) or session.has_wrong_products
+        # Without a check, an aggregator that is not in the sum could have led it away.
+        is_spoiled = (is_far and bool(session.audit) and not plan.has_median) or session.has_wrong_products
         if found := self._spoiled.note(terms, session.survivors, is_spoiled=is_spoiled):
             notes.append(Emit(events.common_cause(terms.round, [plan.names[who] for who in found[0]], found[1])))
         return notes

@@ -530,7 +530,7 @@ class GroupMachine:
         else:
             effects += self._enter(State.SETTLING)
             # If updates are masked, this round averages only what was released before.
-            if terms.after_training and self._carried.released != NO_ROUND:
+            if terms.after_training and self._round > 0 and masks is not None:
                 session.trained(self._bounds.sendable(self._carried.base)[0], now)
             elif terms.after_training or self._masks is not None:
                 session.trained(self._carried.base, now)
@@ -576,7 +576,7 @@ class GroupMachine:
             return []
         self._carried = replace(self._carried, update=None)
         vector = self._training.move(trained.vector, start, base)
-        if self._carried.released != NO_ROUND:  # What is wrong before is nobody's lie, but an error in the charter.
+        if self._round > 0:  # What is wrong before is nobody's lie, but an error in the charter.
             vector, self._cut = self._bounds.sendable(vector)
         part = self._plan.part(self._round)
         sent = part.of(vector)

@@ -51,7 +51,9 @@ class CommonBase:
             return []
         # Members that say their base now are named in the record of the round.
         are_all_here = expected <= bases.keys() or deadlines.lasts(Wait.BASES, True, deadlines.stage)
-        if self._is_signed or not self.is_own or not are_all_here:
+        # If only those that have it signed, the last signature could be a liar's, which it shows to a single member.
+        is_backed = terms.checks_all and len(self._signed(self.digest)) > terms.colluders
+        if self._is_signed or not (self.is_own or is_backed) or not are_all_here:
             return []
         self._is_signed = True
         return context.state(Adopted(terms.round, self.digest, NO_RESULTS, 0))
@@ -76,14 +78,14 @@ class CommonBase:
 
     @property
     def holders(self) -> tuple[int, ...]:
-        """The members that have it."""
+        """The members that have it, or have signed that they will take it."""
         named = {who for who, base in self._bases().items() if base == self.digest}
         return tuple(sorted(named.union(each.signer for each in self._signed(self.digest or b""))))
 
     @property
     def is_released(self) -> bool:
         """Whether enough members adopt it, this peer among them."""
-        return self._is_signed and bool(self.release().proof)
+        return self._is_signed and self.is_own and bool(self.release().proof)
 
     def release(self) -> Released:
         """Return the base as signed statements describe it."""

@@ -33,10 +33,11 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     if len(set(enrolled.members) - context.linked) > 1:
         return set()
     lists, found = acknowledged(context.statements, enrolled.id), set[int]()
-    summed = context.statements.of(Result, enrolled.id).keys() | holdings.refuted.keys()
+    summed = {(chunk, each.signer) for chunk, each in context.statements.signed(Result, enrolled.id).items()}
+    summed |= {(chunk, each.signer) for chunk, each in holdings.refuted.items()}
     for chunk in lost:
         aggregator, deputy = enrolled.holders(chunk)
-        if chunk not in summed:  # Who signs a sum claims to have all uploads, whatever it has acknowledged.
+        if (chunk, aggregator) not in summed:  # Who signs a sum claims to have all uploads, whatever it acknowledged.
             found |= survivors - lists.get(aggregator, survivors)
         found |= (survivors & {aggregator}) - lists.get(deputy, survivors)
     return found - {terms.me}

@@ -189,7 +189,10 @@ class Progress:
         if self.terms.center == self.terms.me:  # It knows that its sum is right.
             return bool(self.refutations) and not self.is_released and not self.causes_of_loss()
         is_right = Verdict.AGREED, Verdict.SETTLED
-        return any(verdict in is_right and not each.is_unchecked for _, each, verdict in self.refutations)
+        return any(
+            verdict in is_right and not each.is_unchecked and each.rival is None
+            for _, each, verdict in self.refutations
+        )
 
     # The own update
 

@@ -194,6 +194,8 @@ def verified_release(
     named = tuple(digests[chunk] for chunk in range(len(enrolled.aggregators)))
     if terms.protection > 1 and list(adopted.values()).count(results_digest(named)) <= terms.colluders:
         raise Malformed("sent an average that too few members have adopted")
+    if terms.protection > 1 and NO_RESULTS in named:  # That is what members sign for a lost chunk.
+        raise Malformed("sent an average of which a chunk is lost")
     proof = tuple(statements)
     return Released(first.round, enrolled.id, members, certificate.survivors, named, enrolled.format, proof)
 

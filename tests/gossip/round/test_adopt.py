@@ -143,6 +143,18 @@ def test_an_aggregator_that_falsifies_its_chunk_for_one_that_catches_up_is_refus
         verified_release(terms, keyring, [each for each in proof if not isinstance(each.content, Adopted)])
 
 
+def test_a_round_with_a_lost_chunk_proves_no_average() -> None:
+    pump, past = ended(2)
+    partial = results_digest([bytes(32), *past.release().digests[1:]])
+    said = [
+        (0, Result(Round(0), past.id, 0, bytes(32))),
+        *((who, Adopted(Round(0), past.id, partial, 0)) for who in (1, 2)),
+    ]
+    proof = [*past.proof(), *(signed_by(*each) for each in said)]
+    with pytest.raises(Malformed, match="a chunk is lost"):
+        verified_release(pump.plan(3).all_terms(Round(0)), FastKeyring(3), proof, pump.masks(3))
+
+
 def test_who_was_away_catches_up_with_a_proof_that_enough_members_signed() -> None:
     pump = type("Sums", (Federation,), {"protection": 2})(5, rounds=5)
     pump.start()

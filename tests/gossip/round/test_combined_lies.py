@@ -1,0 +1,81 @@
+"""Lies that combine several steps, or depend on what went wrong before."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl.core.machine import Send
+from p2pfl.core.statements import Adopted, Result
+from p2pfl.core.trace import Note, RoundEnded
+from p2pfl.core.wire import Part, StatementMessage
+from p2pfl.gossip.round.session import Session
+from p2pfl.simulation.liars import LIES
+from p2pfl.simulation.lies import summing
+from p2pfl.simulation.lies.liar import Way, each_message, each_own, resigned
+from p2pfl.simulation.lies.updating import WithoutPauses
+from p2pfl.simulation.standard import Case
+from tests.gossip.round.test_all_sums import events, outcomes, run
+
+
+@pytest.fixture
+def beside(monkeypatch):
+    def honest(tell, session=WithoutPauses, **settings):
+        monkeypatch.setitem(LIES, "combined", Way("", tell, session))
+        return run(replace(Case(1, "none", None, 4, 4, 4, masked=True, protection=4), **settings), "combined")
+
+    return honest
+
+
+def test_a_deputy_that_starves_its_aggregator_pauses_although_it_signs_a_sum(beside):
+    class Forgetful(WithoutPauses):
+        def computed(self, key, result):
+            effects = super().computed(key, result)
+            if key.step == "reduce" and key.chunk == 0:
+                self._holdings.arrived.pop(0, None)
+            return effects
+
+    for peer in beside(lambda _, sent: summing._without(summing._without(sent, 0), 0, Part.RESULT), Forgetful):
+        assert outcomes(peer)[:4] == ["partial", "partial", "full", "full"]
+
+
+def test_values_at_the_clip_in_a_first_average_that_is_partial_end_nobody(beside, monkeypatch):
+    monkeypatch.setattr("p2pfl.simulation.standard._train", lambda *given: (given[4] * np.float32(1.01), 1.0, 10))
+    for peer in beside(lambda liar, sent: summing.starve(liar, summing.overflow(liar, sent)), rounds=3):
+        assert events(peer, RoundEnded)[1].clipped
+        assert peer.finished
+        assert peer.error is None
+
+
+def test_an_aggregator_outside_the_sum_casts_no_suspicion_on_those_in_it(beside):
+    def tell(liar, sent):
+        def twice(effect):
+            content = effect.message.statement.content if isinstance(effect.message, StatementMessage) else None
+            if not isinstance(content, Result) or effect.message.statement.signer != liar.place:
+                return [effect]
+            return [effect, Send(effect.peer, resigned(liar, effect.message, replace(content, digest=b"9" * 32)))]
+
+        for chunk in range(len(liar.members)):
+            sent = summing._without(sent, chunk)
+        return each_message(sent, twice)
+
+    for peer in beside(tell, peers=8, group=8, rounds=5, masked=False):
+        assert outcomes(peer) == ["full"] * 6
+        assert not [note for note in events(peer, Note) if "in all sums" in note.text]
+
+
+def test_a_common_base_needs_no_liar_s_signature_if_a_member_missed_the_last_sum(beside, monkeypatch):
+    advance = Session.advance
+
+    def missing(session, *given):
+        if session.terms.me == 3 and session.terms.round == 1 and session.survivors and session._holdings.verdicts:
+            session.give_up()
+        return advance(session, *given)
+
+    monkeypatch.setattr(Session, "advance", missing)
+    honest = beside(
+        lambda liar, sent: each_own(liar, sent, lambda said: None if isinstance(said, Adopted) else said), rounds=2
+    )
+    assert outcomes(honest[2])[1] == "void"
+    assert {peer.adopted[-1][1].tobytes() for peer in honest} == {honest[0].adopted[1][1].tobytes()}
+    assert not events(honest[0], RoundEnded)[2].audit, "nothing was summed"
