@@ -338,7 +338,7 @@ class Driver:
 
     def message(self, peer: PeerId, message: Message) -> None:
         """See `p2pfl.node.network.links.LinkEvents`."""
-        if isinstance(message, (StatementMessage, Ping)):
+        if isinstance(message, StatementMessage):
             self._inputs.append(Received(peer, message))
             if self._idle:
                 self._idle.unpark_all()
