@@ -30,12 +30,12 @@ class StepLimit:
     Attributes:
         step: C, the largest L2 norm by which a member moves its model in a round, with noise and rounding.
         values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
-        skips_first: whether a peer's first average has statistics of the members' data, which can be anywhere.
+        has_statistics: whether the first average brings statistics of the members' tables, each between -1 and 1.
     """
 
     step: float
     values: int
-    skips_first: bool = False
+    has_statistics: bool = False
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "StepLimit | None":
@@ -47,7 +47,7 @@ class StepLimit:
             members, deviation = min(len(charter.members), MAX_GROUP), 0.0 if noise is None else noise.deviation
             word = max(averaging.clip / 2**31, (averaging.max_change or 0.0) / 2**15) * members
             error = word * WEIGHT_ONE / min_weight(averaging) + deviation / math.sqrt(min_survivors(charter))
-        return cls(step + error * math.sqrt(values), values, skips_first=charter.task.all_member_rounds > 0)
+        return cls(step + error * math.sqrt(values), values, has_statistics=charter.task.all_member_rounds > 0)
 
     def radius(self, rounds: float) -> float:
         """Return k L for so many rounds."""

@@ -45,6 +45,7 @@ class Bounds:
         self._clip = math.inf if masks is None or _beyond(initial, masks.clip) else masks.clip
         self._has_noise = masks is not None and masks.noise is not None
         self._weight = weight
+        self._unscaled = initial if plan.step_limit is not None and plan.step_limit.has_statistics else None
         self._moved_in = NO_ROUND
         """The last round of which this peer adopted an average, or some chunks of it."""
 
@@ -54,13 +55,20 @@ class Bounds:
         After training there is no step limit, because all members must end with the same bits, whatever they had.
         """
         plan, limit, distance = self._plan, self._plan.step_limit, 0.0
-        if limit is not None and round < plan.rounds and not (limit.skips_first and before.released == NO_ROUND):
+        if limit is not None and round < plan.rounds:
             part, age = plan.part(round), round - max(before.released, self._moved_in)
-            rounds = max(age, 1) + plan.parts - 1
+            base, radius = part.of(before.base), limit.radius(max(age, 1) + plan.parts - 1)
             values = len(range(part.first, limit.values, part.step))
-            average, distance = clipped(average, part.of(before.base), limit.radius(rounds), values)
+            if not self._lacks_statistics(before):
+                average, distance = clipped(average, base, radius, values)
+            elif clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
+                # Clipped statistics would stay wrong for good. Without any, members contribute theirs again.
+                return base, math.inf
         self._moved_in = max(self._moved_in, round)
         return self.adopted(average, round), distance
+
+    def _lacks_statistics(self, held: Carried) -> bool:
+        return self._unscaled is not None and (held.released == NO_ROUND or np.array_equal(held.base, self._unscaled))
 
     def adopted(self, average: Vector, round: Round) -> Vector:
         """Return an average, float32 [values], within the bounds of the whole run; the same object if it is there.

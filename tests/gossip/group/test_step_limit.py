@@ -76,16 +76,21 @@ def test_a_liar_that_hides_behind_another_member_hardly_meets_it_again():
 
 def bounds(limit, **settings):
     pump = GroupPump(4, rounds=20)
-    return Bounds(replace(pump.plan(0), step_limit=limit, **settings), pump.initial, None, WEIGHT_ONE)
+    return Bounds(replace(pump.plan(0), step_limit=limit, **settings), ZEROS, None, WEIGHT_ONE)
 
 
 ZEROS, FAR = np.zeros(10, np.float32), np.full(10, 1000, np.float32)
 
 
-def test_losses_behind_the_model_and_first_statistics_are_adopted_as_they_are():
-    limited = bounds(StepLimit(1.0, 4, skips_first=True))
-    assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is FAR
-    adopted, distance = limited.step(FAR, Round(1), Carried(ZEROS, released=Round(0)))
+def test_first_statistics_are_adopted_whole_or_not_at_all():
+    limited, possible = bounds(StepLimit(0.01, 10, has_statistics=True)), np.ones(10, np.float32)
+    assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is ZEROS
+    assert limited.step(possible, Round(1), Carried(ZEROS, released=Round(0)))[0] is possible
+    assert limited.step(-possible, Round(2), Carried(possible, released=Round(1)))[0].min() > 0.98
+
+
+def test_losses_behind_the_model_are_adopted_as_they_are():
+    adopted, distance = bounds(StepLimit(1.0, 4)).step(FAR, Round(1), Carried(ZEROS, released=Round(0)))
     assert adopted == pytest.approx([2] * 4 + [1000] * 6, rel=1e-3)
     assert distance == 500
 
