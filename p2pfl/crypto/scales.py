@@ -63,6 +63,22 @@ def _largest(ranges: Floats) -> Floats:
     return largest
 
 
+def within(average: Floats, count: int, largest: float) -> Floats:
+    """Return an average whose last `count` values, its ranges, are possible; the same object if they were.
+
+    A range returns only slowly from a false value, and meanwhile all changes are rounded to zero or cut off.
+
+    Args:
+        average: float32 [n].
+        count: how many ranges there are, at least 1.
+        largest: a change that no honest member exceeds; may be infinite.
+    """
+    # One factor of 2 more, for the rounding of honest sums.
+    low, high = (_LOW - 1) / UNIT, (min(_HIGH, max(FIRST * UNIT, float(np.log2(largest)))) + 1) / UNIT
+    ranges = np.clip(average[-count:], np.float32(low), np.float32(high))
+    return average if np.array_equal(ranges, average[-count:]) else np.concatenate((average[:-count], ranges))
+
+
 def units(base: Floats, count: int, first: int, last: int) -> Floats:
     """Return the largest change of each value from `first` to `last` of a vector: float32 [last - first].
 

@@ -13,6 +13,7 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.loops import magnitude
 from p2pfl.crypto.ring import MAX_CLIPPED
+from p2pfl.crypto.scales import within
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.carried import Carried
 from p2pfl.gossip.group.plan import GroupPlan
@@ -44,7 +45,7 @@ class Bounds:
         # A model that never fitted into the sums is the charter's fault, and an error.
         self._clip = math.inf if masks is None or _beyond(initial, masks.clip) else masks.clip
         self._has_noise = masks is not None and masks.noise is not None
-        self._weight = weight
+        self._weight, self._ranges = weight, 0 if masks is None else masks.ranges
         self._unscaled = initial if plan.step_limit is not None and plan.step_limit.has_statistics else None
         self._moved_in = NO_ROUND
         """The last round of which this peer adopted an average, or some chunks of it."""
@@ -64,6 +65,8 @@ class Bounds:
             elif clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
                 # Clipped statistics would stay wrong for good. Without any, members contribute theirs again.
                 return base, math.inf
+        if self._ranges and round < plan.rounds:
+            average = within(average, self._ranges, math.inf if limit is None else limit.radius(plan.parts))
         self._moved_in = max(self._moved_in, round)
         return self.adopted(average, round), distance
 

@@ -25,11 +25,20 @@ class CommonCause:
         self._level = 0
         self._left = 0
         """For how many sums one of them still pauses; below zero, how many there were since."""
+        self._turns_from = 0
+        """The first round in which members may take turns again."""
 
     def paused(self, terms: Terms) -> tuple[int, ...]:
         """Return who pauses in a round: one member or none. Peers that saw the same sums draw the same one."""
         present = self._possible.intersection(terms.group) if self._left > 0 else ()
+        if len(self._possible) > 1 and terms.round < self._turns_from:
+            return ()
         return tuple(sorted(present, key=lambda who: terms.leader_rank(b"pause", who))[:1])
+
+    def note_void(self, terms: Terms) -> None:
+        """Stop taking turns for a while: if an honest member pauses, a liar can keep the rest from any sum."""
+        if self.paused(terms):
+            self._turns_from = terms.round + FORGIVEN
 
     def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> tuple[list[int], int] | None:
         """Count a sum.
@@ -54,4 +63,8 @@ class CommonCause:
         self._possible &= others
         self._level = max(self._level, 2) if len(self._possible) == 1 else self._level
         self._left = TURNS[self._level]
-        return (sorted(self._possible), self._left) if len(self._possible) <= 2 <= self._level else None
+        return (
+            (sorted(self._possible), self._left)
+            if len(self._possible) <= 2 <= self._level and self.paused(terms)
+            else None
+        )

@@ -64,6 +64,7 @@ class _Announced:
         late_until: the same, while the average is either there already or will not come.
         ask_at: when the next of them is asked.
         asked: how often each was asked.
+        owing: who was asked, and has not answered since. Else a liar could become the source again and again.
         without: who has no such average.
         source: who sends it, and has proved it.
         released: what the source has proved.
@@ -80,6 +81,7 @@ class _Announced:
     late_until: float = inf
     ask_at: float = 0.0
     asked: Counter[int] = field(default_factory=Counter)
+    owing: set[int] = field(default_factory=set)
     without: set[int] = field(default_factory=set)
     source: int | None = None
     released: Released | None = None
@@ -245,6 +247,7 @@ class GroupMedian:
             return []
         who = min(linked, key=lambda each: (group.asked[each], self._failures[each]))
         group.asked[who] += 1
+        group.owing.add(who)
         group.ask_at = now + self._stage
         return [self._want(who, NO_SESSION, 0)]
 
@@ -310,7 +313,9 @@ class GroupMedian:
         group = next((each for each in self._groups if each.asked[place]), None)
         if group is None or proof.round != self.round:
             return False
-        if group.source is not None or self._is_whole(group):
+        is_answer = place in group.owing
+        group.owing.discard(place)
+        if not is_answer or group.source is not None or self._is_whole(group):
             return True
         if not proof.statements:
             group.without.add(place)

@@ -51,6 +51,9 @@ class Enroll:
         """The members of the group that are linked and keep step."""
         self._came_at: dict[tuple[int, int], float] = {}
         """By kind and signer, when this attempt's adverts and enrollments were here."""
+        self._gathered_at: float | None = None
+        self._gathered: frozenset[int] = frozenset()
+        """Whose adverts were here when this peer stopped waiting for more, at `_gathered_at`."""
         self._outvoted: set[int] = set()
         """Who proposed to leave out members that others began with. It has joined that session of its own."""
         self._silent: set[int] = set()
@@ -173,6 +176,8 @@ class Enroll:
         are_all_here = expected <= set(adverts) and terms.center in (None, terms.me)
         if not (are_all_here or self._is_closed) or not self._are_enough:
             return []
+        if self._gathered_at is None:
+            self._gathered_at, self._gathered = deadlines.now, frozenset(adverts)
         aside = self._set_aside()
         if terms.me in aside:
             return []
@@ -254,6 +259,8 @@ class Enroll:
         is_trusted = leader in enrollment.members and context.suspects.isdisjoint(enrollment.members)
         if not is_trusted or not terms.may_begin(enrollment.members):
             return False
+        if leader != terms.me and not self._has_turn(leader, enrollment) and len(self._joined(enrollment)) <= self._few:
+            return False
         since = self._came_at.get((Enrollment.kind, leader), deadlines.now)
         if not self._is_known(enrollment):
             return deadlines.now < since + deadlines.stage  # by then the adverts are here, if there are any
@@ -271,6 +278,25 @@ class Enroll:
             since = max(since, self._closes_at(leader))
         held = [self._came_at[Advert.kind, who] for who in left_out & adverts]
         return deadlines.now >= since and all(at > since - deadlines.stage for at in held)
+
+    def _has_turn(self, leader: int, enrollment: Enrollment) -> bool:
+        """Return whether a member may lead by now: it is the first, or those before it have had a stage each.
+
+        Otherwise a liar could propose in every attempt before the first leader does. Whoever joined its session would
+        be missing in that leader's, so that neither would begin.
+        """
+        context, deadlines = self.context, self.context.deadlines
+        if context.terms.center is not None:
+            return leader == context.terms.center
+        came = self._came_at.get((Enrollment.kind, leader), deadlines.now)
+        able = {who for (kind, who), at in self._came_at.items() if kind == Advert.kind and at <= came}
+        able.update(enrollment.members, self._expected if self._gathered_at is None else self._gathered)
+        able -= context.suspects | self._set_aside()
+        before = sum(context.rank(self.attempt, who) < context.rank(self.attempt, leader) for who in able)
+        if self._gathered_at is None or not before:
+            return not before
+        # Members measure stages differently, so the turn begins half a stage early.
+        return deadlines.now >= self._gathered_at + (before - 0.5) * deadlines.stage
 
     def _closes_at(self, leader: int) -> float:
         """Return when a leader may have stopped waiting for adverts, with a stage to spare; see `_is_closed`."""
@@ -325,7 +351,7 @@ class Enroll:
         self._note_failures()
         self.attempt, self.enrolled, self.is_member, self.began = attempt, None, False, None
         self.secrets, self._late, self._joined_at, self._came_at = None, frozenset(), None, {}
-        self._are_deals_shown = False
+        self._are_deals_shown, self._gathered_at = False, None
         self.context.deadlines.keep_only(Wait.SKIP)
 
     def _try_again(self) -> list[Effect]:

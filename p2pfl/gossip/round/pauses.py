@@ -71,6 +71,11 @@ class Pauses:
         """The members that pause now, the latest first."""
         return tuple(who for who, record in reversed(self._records.items()) if record.left > 0)
 
+    def end(self) -> None:
+        """End all pauses, because a session found no survivors: a member that pauses cannot have caused that."""
+        for record in self._records.values():
+            record.left = min(record.left, 0)
+
     def note(self, members: Collection[int], causes: Collection[int]) -> tuple[int, int] | None:
         """Count a sum. If several members can have caused a loss, they take turns, until the losses end.
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from p2pfl.core.machine import Effect, Send, SendBulk
 from p2pfl.core.statements import Advert, Content, Deal, Enrollment, ReturnedShares, Reveal
-from p2pfl.core.wire import Proof, StatementMessage
+from p2pfl.core.wire import Have, Proof, StatementMessage
 from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.rules import Enrolled
 from p2pfl.gossip.round.session import Session
@@ -195,3 +195,31 @@ class WithSlander(Session):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._enroll = _Slanders(self._context)
+
+
+class OutOfTurn(Session):
+    """Adverts last, and only to one member, with an enrollment that the first leader would not propose."""
+
+    _proposed_in = -1
+
+    def answer_have(self, sender: int, have: Have, now: float) -> list[Effect]:
+        """See `Session`."""
+        return super().answer_have(sender, have, now) if self._proposed_in >= self.attempt else []
+
+    def advance(self, now: float, expected: frozenset[int], lagging: frozenset[int] = frozenset()) -> list[Effect]:
+        """See `Session`."""
+        context, enroll, terms = self._context, self._enroll, self.terms
+        if terms.after_training:
+            return super().advance(now, expected, lagging)
+        context.deadlines.now = now
+        enroll._follow_attempts()
+        effects: list[Effect] = [each for each in enroll.advertise() if not isinstance(each, Send)]
+        adverts = context.statements.signed(Advert, self.attempt)
+        if self._proposed_in == self.attempt or not adverts.keys() >= {terms.me, *expected} or len(adverts) < 4:
+            return effects
+        self._proposed_in = self.attempt
+        *_, left_out, told = sorted(adverts.keys() - {terms.me}, key=lambda who: context.rank(self.attempt, who))
+        members = tuple(sorted(adverts.keys() - {left_out}))
+        named = tuple(adverts[who].digest() for who in members)
+        proposed = context.sign(Enrollment(terms.round, self.attempt, members, named, enroll._common_base(members)))
+        return effects + context.pass_on([proposed, *adverts.values()], [told])

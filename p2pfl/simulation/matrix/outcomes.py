@@ -30,6 +30,7 @@ LIARS_OUTCOMES = {
     "twice": {"full"},
     "flood": {"full"},
     "few": {"full", "late"},
+    "rush": {"full"},
     "shares": {"full"},
     "share": {"full"},
     "slander": {"full"},
@@ -71,7 +72,7 @@ LIARS_OUTCOMES = {
 VOID_BESIDE_A_DEATH = frozenset({"shares", "fork", "double"})
 """Lies that can cost the round in which another member dies. They convict the liar, so they do that only once."""
 
-HINDERING = frozenset({"deny", "obstruct", "frame", "accuse"})
+HINDERING = frozenset({"deny", "obstruct", "frame", "accuse", "mute"})
 """Lies whose teller may not help to compare sums with the uploads. If a survivor dies, too, any chunk can be lost."""
 
 NEED_PROTECTION = frozenset(

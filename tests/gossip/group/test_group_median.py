@@ -253,3 +253,22 @@ def test_honest_medians_are_within_reach() -> None:
             counted = [draw.choice(5, draw.integers(3, 6), replace=False) for _ in range(5)]
             bases = np.stack([np.median(averages[chosen], axis=0) for chosen in counted])
             assert np.linalg.norm(bases, axis=1).max() <= reach.radius(Round(number))
+
+
+def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_its_proof() -> None:
+    pump = Medians()
+    pump.run_to(1)
+    machine = pump.nodes[0].machine
+    median = GroupMedian(pump.plan(0), machine._members, machine._keyring, None)
+    median.begin(Round(0), None, 0.0, 1.0, is_late=False)
+    peer = median.advance(0.0)[0].peer
+    liar = pump.plan(0).roster.index(peer)
+    proof = Proof(pump.plan(0).charter, Round(0), pump.nodes[liar].machine._past.get(Round(0)).proof())
+
+    def is_asked_for_chunks(now: float) -> bool:
+        median.on_proof(liar, proof)
+        return any(each.peer == peer and any(each.message.session) for each in median.advance(now))
+
+    assert is_asked_for_chunks(0.1)
+    median.advance(3.0)
+    assert not is_asked_for_chunks(3.1)

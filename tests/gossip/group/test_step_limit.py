@@ -8,11 +8,13 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Compute
 from p2pfl.core.trace import Note, PeerFinished, RoundEnded
+from p2pfl.crypto.suite import suite
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.carried import Carried
 from p2pfl.gossip.group.common_cause import CommonCause
 from p2pfl.gossip.overlay.machine import PeerMachine
+from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.standard import Case, plans_of, standard_network
@@ -124,3 +126,10 @@ def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
     for node in list(pump.nodes.values())[1:]:
         assert np.linalg.norm(node.model - node.adopted[Round(3)]) <= 4 / gap
         assert next(event for event in node.events if isinstance(event, PeerFinished)).agreed != lies
+
+
+def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly():
+    plan = replace(GroupPump(4).plan(0), step_limit=StepLimit(1.0, 7))
+    limited = Bounds(plan, ZEROS, MaskTerms(suite("aes"), 32, 64.0, bytes, 1.0, ranges=3), WEIGHT_ONE)
+    adopted, _ = limited.step(np.array([0] * 7 + [16, -16, -0.25], np.float32), Round(0), Carried(ZEROS))
+    assert (32 * adopted[7:]).tolist() == [3, -31, -8]

@@ -79,3 +79,25 @@ def test_a_common_base_needs_no_liar_s_signature_if_a_member_missed_the_last_sum
     assert outcomes(honest[2])[1] == "void"
     assert {peer.adopted[-1][1].tobytes() for peer in honest} == {honest[0].adopted[1][1].tobytes()}
     assert not events(honest[0], RoundEnded)[2].audit, "nothing was summed"
+
+
+@pytest.mark.parametrize("members", [4, 8])
+def test_enrollments_out_of_turn_do_not_stop_the_others(beside, members):
+    for peer in beside(LIES["rush"].tell, LIES["rush"].session, peers=members, group=members):
+        assert outcomes(peer)[:4].count("full") >= 3
+
+
+def test_turns_that_a_liar_has_caused_let_it_void_one_round_at_most(beside):
+    def tell(liar, sent):
+        round = liar.session.terms.round if liar.session else 0
+        return (
+            summing.tell_other_products(liar, sent)
+            if round in (0, 1, 6)
+            else summing.starve(liar, sent)
+            if round > 6
+            else sent
+        )
+
+    for peer in beside(tell, peers=5, group=5, rounds=20):
+        assert outcomes(peer).count("void") <= 1
+        assert outcomes(peer).count("partial") <= 3
