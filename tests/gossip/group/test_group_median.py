@@ -270,5 +270,5 @@ def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_
         return any(each.peer == peer and any(each.message.session) for each in median.advance(now))
 
     assert is_asked_for_chunks(0.1)
-    median.advance(3.0)
-    assert not is_asked_for_chunks(3.1)
+    median.advance(1.2)
+    assert not is_asked_for_chunks(1.3)
