@@ -22,11 +22,11 @@ class LeftOut:
     def note(self, session: Session, *, is_far: bool) -> list[Effect]:
         """Count a session that has ended, given whether its average was far away; return notes on pauses that begin."""
         plan, terms, notes = self._plan, session.terms, list[Effect]()
-        if pause := self._lost.note(session.acknowledged_for, session.causes_of_loss()):
-            notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
         if session.acknowledged_for and session.survivors is None:
             self._lost.end()
             self._spoiled.note_void(terms)
+        if pause := self._lost.note(session.acknowledged_for, session.causes_of_loss()):
+            notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
         if plan.protection == 1 or terms.center not in (None, plan.me) or session.survivors is None:
             return notes
         # Without a check, an aggregator that is not in the sum could have led it away.

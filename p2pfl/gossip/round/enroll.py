@@ -189,7 +189,7 @@ class Enroll:
         proposed = context.statements.of(Enrollment, self.attempt)
         if not deadlines.is_due(Wait.LEAD) or terms.me in proposed or any(starmap(self._counts, proposed.items())):
             return []
-        unreliable = self._outvoted | (self._silent if self.attempt + 1 == MAX_ATTEMPTS else set())
+        unreliable = self._outvoted | set(filter(self._is_left_out, adverts))
         members = tuple(sorted(set(adverts) - context.suspects - unreliable - aside))
         if terms.me not in members or not terms.may_begin(members):
             return []
@@ -264,7 +264,11 @@ class Enroll:
         since = self._came_at.get((Enrollment.kind, leader), deadlines.now)
         if not self._is_known(enrollment):
             return deadlines.now < since + deadlines.stage  # by then the adverts are here, if there are any
+        if enrollment.base != self._common_base(enrollment.members):
+            return False  # Its leader is no suspect for that: the others may never see it, and go on without this peer.
         if not self._set_aside().isdisjoint(enrollment.members):
+            return False
+        if self._is_left_out(leader) and leader != terms.me and len(self._joined(enrollment)) <= self._few:
             return False
         is_leaf = terms.center not in (None, terms.me)  # it does not see the other leaves
         if leader == terms.me or is_leaf or len(self._joined(enrollment)) > self._few:
@@ -278,6 +282,10 @@ class Enroll:
             since = max(since, self._closes_at(leader))
         held = [self._came_at[Advert.kind, who] for who in left_out & adverts]
         return deadlines.now >= since and all(at > since - deadlines.stage for at in held)
+
+    def _is_left_out(self, who: int) -> bool:
+        """Return whether a member has no part in this attempt, the last one, because it kept others from beginning."""
+        return self.attempt + 1 == MAX_ATTEMPTS and who in self._silent
 
     def _has_turn(self, leader: int, enrollment: Enrollment) -> bool:
         """Return whether a member may lead by now: it is the first, or those before it have had a stage each.
@@ -327,7 +335,9 @@ class Enroll:
             if len(joined[leader]) <= self._few and not members <= set(enrollment.members):
                 self._outvoted.add(leader)
         session = self.context.enrolled(proposed[first]).id
-        for silent in (members.difference(*joined.values()), self._unready(session, members)):
+        # Without a member's deal nobody gets ready, whatever else it signs.
+        dealers = members if self.context.masks is None else set(self.context.statements.signed(Deal, session))
+        for silent in (members.difference(*joined.values()), members - dealers, self._unready(session, members)):
             if len(silent) <= self._few:
                 self._silent |= silent
 
@@ -381,11 +391,8 @@ class Enroll:
             return []
         self._note_arrivals()
         for leader, enrollment in context.by_rank(Enrollment, self.attempt):
-            if not self._is_known(enrollment):
-                continue
-            if enrollment.base != self._common_base(enrollment.members):
-                context.suspects.add(leader)
-            elif context.terms.me in enrollment.members and self._counts(leader, enrollment):
+            is_mine = context.terms.me in enrollment.members and self._is_known(enrollment)
+            if is_mine and self._counts(leader, enrollment):
                 return self._join(context.enrolled(enrollment))
         return []
 

@@ -9,7 +9,7 @@ The member still adopts the averages. Peers need not agree on this: survivors fo
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from p2pfl.core.statements import Challenge, Products, Result, Reveal
+from p2pfl.core.statements import Challenge, Products, Result, Reveal, Vote
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.survivors import acknowledged
@@ -33,6 +33,13 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     if len(set(enrolled.members) - context.linked) > 1:
         return set()
     lists, found = acknowledged(context.statements, enrolled.id), set[int]()
+    if holdings.certificate is None:
+        # Votes are split if members differ on an upload: its sender withheld it, or an aggregator denies it.
+        voted = [set(each.survivors) for each in context.statements.of(Vote, enrolled.id).values()]
+        disputed = {who for each in voted for other in voted for who in each - other if who in enrolled.members}
+        return {each for who, held in lists.items() for lacking in disputed - held for each in (who, lacking)} - {
+            terms.me
+        }
     summed = {(chunk, each.signer) for chunk, each in context.statements.signed(Result, enrolled.id).items()}
     summed |= {(chunk, each.signer) for chunk, each in holdings.refuted.items()}
     for chunk in lost:

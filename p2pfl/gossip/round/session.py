@@ -124,10 +124,11 @@ class Session(Progress):
                 check.convict(content.chunk)
                 return False
         if context.statements.contradicts(statement):
-            if signer not in context.suspects:
+            about = content.attempt if isinstance(content, Advert | Enrollment) else content.session
+            # Others may have no room for statements of other sessions. A peer that suspects alone is left out itself.
+            if signer not in context.suspects and (isinstance(about, int) or about == context.statements.session):
                 context.verify(statement)
                 context.suspects.add(signer)
-                about = content.attempt if isinstance(content, Advert | Enrollment) else content.session
                 context.grounds += context.statements.signed(type(content), about)[signer], statement
                 self._seen = None
             return False

@@ -1,20 +1,27 @@
 """Lies that combine several steps, or depend on what went wrong before."""
 
 from dataclasses import replace
+from random import Random
 
 import numpy as np
 import pytest
 
 from p2pfl.core.machine import Send
-from p2pfl.core.statements import Adopted, Result
+from p2pfl.core.statements import Acknowledged, Adopted, Advert, Deal, Enrollment, Proposal, Result, SecondReveal, Vote
 from p2pfl.core.trace import Note, RoundEnded
-from p2pfl.core.wire import Part, StatementMessage
+from p2pfl.core.wire import Part, Ping, StatementMessage
+from p2pfl.crypto.suite import suite
+from p2pfl.gossip.round.agree import Agree
+from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
+from p2pfl.simulation.lies.agreeing import Selecting
 from p2pfl.simulation.lies.liar import Way, each_message, each_own, resigned
 from p2pfl.simulation.lies.updating import WithoutPauses
-from p2pfl.simulation.standard import Case
+from p2pfl.simulation.simnet import SimulatedKeyring
+from p2pfl.simulation.standard import Case, plans_of
 from tests.gossip.round.test_all_sums import events, outcomes, run
 
 
@@ -101,3 +108,65 @@ def test_turns_that_a_liar_has_caused_let_it_void_one_round_at_most(beside):
     for peer in beside(tell, peers=5, group=5, rounds=20):
         assert outcomes(peer).count("void") <= 1
         assert outcomes(peer).count("partial") <= 3
+
+
+def test_a_member_that_says_ready_and_never_deals_is_left_out(beside):
+    for peer in beside(lambda liar, sent: each_own(liar, sent, lambda said: None if isinstance(said, Deal) else said)):
+        assert outcomes(peer) == ["full"] * 5
+
+
+class Splitting(Agree):
+    """Seems gone to member 2, which lacks its upload. Once that has voted, it proposes all members to the rest."""
+
+    has_left = False
+
+    def acknowledge(self):
+        return []
+
+    def propose(self):
+        context, terms, session = self.context, self.context.terms, self.enrolled.id
+        if not self.has_left and 0 in context.statements.of(Acknowledged, session):
+            self.has_left = True
+            return [Send(terms.roster[2], Ping(terms.charter, terms.round + 1))]
+        if 2 not in context.statements.of(Vote, session) or self.holdings.is_closed:
+            return []
+        return super().acknowledge() + context.state(Proposal(terms.round, session, (0, 1, 3), terms.group))
+
+    def vote(self):
+        return []
+
+
+def test_a_member_that_splits_the_votes_pauses(beside):
+    for peer in beside(summing.starve, type("Split", (Selecting, WithoutPauses), {"stage": Splitting}), rounds=7):
+        assert outcomes(peer)[:7] == ["void"] * 3 + ["full"] * 4
+
+
+def test_what_only_one_peer_may_see_makes_no_suspect():
+    """That peer would refuse the others' session, and be left out itself."""
+    plans, masks = (
+        plans_of(Case(1, peers=4, masked=True, protection=4))[0],
+        MaskTerms(suite("aes"), 32, 64.0, Random(1).randbytes, 1.0),
+    )
+    peers = [
+        Session(
+            plan.terms(0),
+            SimulatedKeyring(b"", plan.me, 4),
+            Patience(0.25, 1.0),
+            0.0,
+            masks,
+            base=np.zeros(64, np.float32),
+        )
+        for plan in plans
+    ]
+    for peer in peers:
+        peer.training_ends, peer._context.base_digest = 0.0, bytes(32)
+        peer.advance(0.0, frozenset(range(4)))
+    adverts = [peer._context.statements.signed(Advert, 0)[peer.terms.me] for peer in peers]
+    liar, victim, *_ = sorted(peers, key=lambda peer: peer.terms.leader_rank(0, peer.terms.me))
+    wrong_base = Enrollment(0, 0, (0, 1, 2, 3), tuple(each.digest() for each in adverts), b"x" * 32)
+    invented = [SecondReveal(0, b"9" * 32, seed, ()) for seed in (b"a", b"b")]
+    for statement in (*adverts, *map(liar._context.sign, (wrong_base, *invented))):
+        victim.take_statement(statement, 0.0)
+    victim.advance(0.0, frozenset(range(4)))
+    assert not victim.suspects
+    assert not victim.is_member
