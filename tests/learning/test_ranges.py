@@ -11,11 +11,19 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.crypto.ring import Ring
 from p2pfl.learning.ranges import MaskedTrainer, Ranges, places_for
+from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.trainer import Trainer
 
 TERMS = {32: AveragingTerms(), 16: AveragingTerms(bits=16)}
 MEMBERS = 8
+
+
+@pytest.fixture(autouse=True)
+def same_models():
+    """What the steps reach depends on the initial model, which must not depend on the tests before."""
+    with seeded(0):
+        yield
 
 
 def summed(vectors, ring):

@@ -142,7 +142,7 @@ def test_members_that_weigh_by_samples_get_through_faults_and_adopt_what_follows
 
 
 def test_a_wrong_sum_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.gossip.round.reduce.averaged", lambda parts: averaged(parts) * np.float32(1.001))
+    monkeypatch.setattr("p2pfl.gossip.round.plain_sum.averaged", lambda parts: averaged(parts) * np.float32(1.001))
     assert "sends a result in round 0 that no uploads give" in run_case(Case(1, "none"))
 
 

@@ -2,8 +2,8 @@
 
 With `averaging.parts` = k, each round sums every k-th value, and the next round the values beside them. So a peer sends
 a k-th of the traffic, and after k rounds all values were averaged. What training adds to the other values stays in the
-peer's update until it is their turn: nothing is lost, and nothing is in two sums. This is rand-k with error feedback
-(Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599), but no value waits for longer than k rounds.
+peer's update until it is their turn: nothing is lost, and nothing is in two sums. This is like rand-k with error
+feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599), but with a fixed cycle: no value waits longer than k rounds.
 
 Everybody knows the part from the round's number. So the sum, its masks and its checks are those of a shorter vector.
 """
