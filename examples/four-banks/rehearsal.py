@@ -305,6 +305,8 @@ def wait_for_rounds(bank: Bank) -> None:
     """Wait until a bank's peer has completed a masked round under its present charter."""
 
     def is_in_rounds() -> bool:
+        if open_home(bank.folder / bank.name).config.next:  # its peer is still under the charter before
+            return False
         trace = bank.run / "trace.jsonl"
         lines = trace.read_text().splitlines() if trace.exists() else []
         return any('"event":"round"' in line and '"outcome":"full"' in line for line in lines)
