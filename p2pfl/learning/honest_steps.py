@@ -1,7 +1,7 @@
 """How far an honest member moves the model in a round, by the charter and the task."""
 
 from p2pfl.core.charter import Charter
-from p2pfl.learning.algorithms import DiLoCo
+from p2pfl.learning.algorithms import DiLoCo, PartialSharing
 from p2pfl.learning.task import Task
 from p2pfl.learning.training_terms import algorithm_of
 
@@ -15,6 +15,8 @@ def honest_step(task: Task, charter: Charter) -> float:
     if charter.task.table is None and type(task).measure is not Task.measure:
         return 0.0  # It may write statistics in any round.
     algorithm = algorithm_of(training, charter.averaging)
+    if isinstance(algorithm, PartialSharing):
+        algorithm = algorithm.inner
     if isinstance(algorithm, DiLoCo):  # The momentum adds up to 1 / (1 - beta) steps.
         return training.clip_norm * (1 + algorithm.lr / (1 - algorithm.beta))
     # Members return to the best average, whose loss they learned a round later.
