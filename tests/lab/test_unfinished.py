@@ -14,10 +14,14 @@ from p2pfl.lab import unfinished
 from p2pfl.lab.runs import UNFINISHED_FILE
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
+from p2pfl.learning.tensor_codec import decode, encode
 from tests.lab.test_simulate import scenario
 from tests.lab.test_sweep import swept
 
 REMEMBERING = {
+    "a liar under the step limit": {
+        "training": {"clip_norm": 0.05}, "attackers": {"attack": "sign-flip", "count": 1, "strength": 100.0},
+    },
     "compressed, with liars and absences": {
         "compression": {"name": "top-k", "gamma": 0.5}, "faults": {"leave": 0.2},
         "attackers": {"attack": "inner-product", "count": 1}, "stopping": {"metric": "accuracy", "patience": 4},
@@ -53,6 +57,21 @@ def test_a_stopped_run_ends_with_the_same_bits(values, tmp_path):
     same(simulate(asked, tmp_path, watch=lambda done, _: seen.append(done)), simulate(asked))
     assert seen[0] == 5
     assert not (folder / UNFINISHED_FILE).exists()
+
+
+@pytest.mark.parametrize("values", [{}, {"attackers": {"attack": "sign-flip", "count": 1, "strength": 1.0}}], ids=str)
+def test_a_state_from_before_the_step_limit_goes_on(values, tmp_path):
+    """It lacks the last averages. What else the exchange kept must not take their place."""
+    asked, seen = scenario(training={"clip_norm": 0.5}, **values), []
+    with pytest.raises(KeyboardInterrupt):
+        simulate(asked, tmp_path, watch=pressing(3))
+    file = tmp_path / asked.folder / UNFINISHED_FILE
+    state = decode(file.read_bytes())
+    del state["exchange"][0]
+    assert len(state["exchange"]) == len(values)
+    file.write_bytes(encode(state, "the state"))
+    same(simulate(asked, tmp_path, watch=lambda done, _: seen.append(done)), simulate(asked))
+    assert seen == [4, 5, 6]
 
 
 def test_a_run_that_is_killed_goes_on_from_its_last_state(tmp_path, monkeypatch):
