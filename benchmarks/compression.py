@@ -21,8 +21,9 @@ WAYS: dict[str, dict[str, Any]] = {
     "32 bits": {},
     "16 bits": {"bits": 16},
     "8 bits": {"bits": 8},
-    "32 bits, 4 parts": {"parts": 4},
-    "8 bits, 4 parts": {"bits": 8, "parts": 4},
+    "32 bits, rand-k": {"random_parts": 4},
+    "8 bits, rand-k": {"bits": 8, "random_parts": 4},
+    "32 bits, cycle": {"parts": 4},
 }
 MOST_LOST = 0.03
 """How much accuracy compression may cost. With 360 test pictures, less may be chance."""
@@ -88,6 +89,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=50)
     parser.add_argument("--ways", nargs="*", default=list(WAYS), choices=WAYS)
+    parser.add_argument("--seed", type=int, default=0)
     chosen = parser.parse_args()
     found: dict[str, dict[str, float]] = {}
     print(f"{'sent':<18} {'MB a peer':>10} {'accuracy':>9} {'loss':>7}", flush=True)
@@ -95,7 +97,7 @@ def main() -> None:
         scenario = p2pfl.Scenario(
             name="compression",
             peers=8,
-            seeds=(0,),
+            seeds=(chosen.seed,),
             engine="simnet",
             data={"task": f"{__file__}:Pictures", "partition": "dirichlet", "alpha": 1.0},
             training={"rounds": chosen.rounds, "local_steps": 2, "batch_size": 16},

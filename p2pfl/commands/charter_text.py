@@ -85,8 +85,9 @@ def describe_charter(charter: Charter) -> Iterator[str]:
 
 
 def _describe_parts(averaging: AveragingTerms) -> Iterator[str]:
-    if averaging.parts is not None:
-        yield f"parts     each round averages one of {averaging.parts} parts of the model, and the last one all"
+    if count := averaging.random_parts or averaging.parts:
+        kind = "random parts" if averaging.random_parts else "parts"
+        yield f"parts     each round averages one of {count} {kind} of the model, and the last one all"
 
 
 def _describe_algorithm(charter: Charter) -> Iterator[str]:

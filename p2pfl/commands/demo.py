@@ -64,7 +64,7 @@ def demo(
         typer.Option(help="Bits of a masked value: 32; or 16 or 8, which save traffic if all peers are in one group."),
     ] = 32,
     parts: Annotated[
-        int, typer.Option(min=1, help="Average one of so many parts of the model in each round, to save traffic.")
+        int, typer.Option(min=1, help="Average one of so many random parts of the model a round, to save traffic.")
     ] = 1,
     noise: Annotated[
         float,

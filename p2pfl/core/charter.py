@@ -160,12 +160,12 @@ class Charter(Settings):
         averaging, noise = self.averaging, self.privacy is not None and self.privacy.noise is not None
         if averaging.bits == 8 and noise:
             raise ValueError("averaging.bits = 8 leaves no room for privacy.noise; set bits to 32, or remove noise")
-        if averaging.parts is None:
+        if (key := averaging.parts_key) is None:
             return self
         if noise:
-            raise ValueError("averaging.parts does not work with privacy.noise; remove one of them")
+            raise ValueError(f"averaging.{key} does not work with privacy.noise; remove one of them")
         if self.training.algorithm != "d-psgd" or self.training.patience is not None:
-            raise ValueError("averaging.parts needs training.algorithm = d-psgd, and no patience; remove parts")
+            raise ValueError(f"averaging.{key} needs training.algorithm = d-psgd, and no patience; remove {key}")
         return self
 
     @model_validator(mode="after")

@@ -191,8 +191,9 @@ class AveragingTerms(Settings):
             always use 32.
         change_clip: with `bits = 16`, the largest absolute change of a parameter that is represented. The rest of a
             larger change goes into later sums. The default is `CHANGE_CLIP`.
-        parts: into how many parts the model is divided. Each round averages one of them, which divides the traffic by
-            that number. None to average the whole model in each round.
+        random_parts: into how many random parts the model is divided. Each round averages one of them (rand-k), which
+            divides the traffic by that number. None to average the whole model in each round.
+        parts: the same with a fixed cycle of parts, for charters that were signed with it.
         audit: whether random inner products check each sum before anybody adopts it; without masks, only in groups and
             with `protection = 4`.
         protection: which protections against dishonest members are in force. 2: members that lie are found by proof and
@@ -221,6 +222,7 @@ class AveragingTerms(Settings):
     clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] = 64.0
     bits: Literal[32, 16, 8] = 32
     change_clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] | None = None
+    random_parts: Annotated[int, Field(ge=2, le=MOST_PARTS)] | None = None
     parts: Annotated[int, Field(ge=2, le=MOST_PARTS)] | None = None
     audit: Literal["full", "off"] = "full"
     protection: Literal[2, 3, 4] | None = None
@@ -249,8 +251,6 @@ class AveragingTerms(Settings):
                 f"bits = 8 needs topology = groups, a group_size of at most {MOST_IN_BYTES}, and a clip of at least 1; "
                 "change them, or set bits to 16"
             )
-        if self.parts is not None and (self.topology != "groups" or self.defense is not None):
-            raise ValueError("parts needs topology = groups, and no defense; change them, or remove parts")
         if self.bits != 16 and self.change_clip is not None:
             raise ValueError("change_clip applies only to bits = 16; remove it, or set bits to 16")
         if self.defense is not None and self.topology != "groups":
@@ -262,6 +262,19 @@ class AveragingTerms(Settings):
         if self.defense == "norm-check":
             self._check_norm_check()
         return self
+
+    @model_validator(mode="after")
+    def _check_parts(self) -> "AveragingTerms":
+        if self.random_parts and self.parts:
+            raise ValueError("random_parts replaces parts; remove parts")
+        if (key := self.parts_key) and (self.topology != "groups" or self.defense is not None):
+            raise ValueError(f"{key} needs topology = groups, and no defense; change them, or remove {key}")
+        return self
+
+    @property
+    def parts_key(self) -> str | None:
+        """The key that divides the model into parts; None if each round averages the whole model."""
+        return "random_parts" if self.random_parts else "parts" if self.parts else None
 
     def _check_norm_check(self) -> None:
         needed = {"masks": "on", "audit": "full", "protection": self.protection or PROTECTION, "weights": "equal"}

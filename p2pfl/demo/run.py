@@ -75,7 +75,7 @@ class DemoSettings:
             charter's default, 8, would put all peers into one.
         masks: whether the members' updates are masked.
         bits: bits of a masked value. With 16 or 8, members that have the same model send their changes to it.
-        parts: into how many parts the model is divided, of which each round averages one.
+        parts: into how many random parts the model is divided, of which each round averages one.
         alpha: the Dirichlet concentration of the peers' shares of data; smaller values make them differ more.
         noise: in sums, as a multiple of `CLIP_NORM`; 0 for none, or for what `epsilon` needs if that is set.
         epsilon: the privacy budget at a delta of 1e-5; 0 for what all rounds spend.
@@ -302,7 +302,7 @@ def _averaging(settings: DemoSettings) -> dict[str, Any]:
         "group_size": settings.group_size,
         "masks": "on" if settings.masks else "off",
         "bits": settings.bits,
-        **({"parts": settings.parts} if settings.parts != 1 else {}),
+        **({"random_parts": settings.parts} if settings.parts != 1 else {}),
         "topology_seed": settings.seed,
         "tolerance": settings.tolerance,
     }

@@ -34,7 +34,7 @@ ONLY_SIMULATED = ("attackers", "faults", "stopping", "participation")
 def _verify_terms(scenario: Scenario) -> None:
     if scenario.compression.name != "none":
         raise InvalidConfig(
-            "compression: real peers compress with averaging.bits and averaging.parts; set these, or take the engine "
+            "compression: real peers compress with averaging.bits and random_parts; set these, or take the engine "
             '"dense"'
         )
     if scenario.defense.rule not in ("none", MedianOfGroups.name, NormChecked.name):

@@ -39,7 +39,7 @@ NOT_SIMULATED: Mapping[str, tuple[str, ...]] = {
     "averaging": ("edges", "regroup", "weights", "samples_max", "weight_classes", "defense"),
 }  # fmt: skip
 """Keys of a charter that would change a run's results, but are not simulated. Scenarios that set them are refused."""
-COMPRESSING = ("bits", "change_clip", "parts")
+COMPRESSING = ("bits", "change_clip", "random_parts", "parts")
 """Keys of a charter's `averaging` by which real peers send less. Only the engine simnet has them."""
 
 FORMER_TABLES: Mapping[str, str] = {"defence": "defense"}

@@ -49,6 +49,8 @@ class Bounds:
         self._unscaled = initial if plan.step_limit is not None and plan.step_limit.has_statistics else None
         self._moved_in = NO_ROUND
         """The last round of which this peer adopted an average, or some chunks of it."""
+        self._ages: dict[int, int] = {}
+        """The ages that still count, by the last round in which they do; at most two for each part."""
 
     def step(self, average: Vector, round: Round, before: Carried) -> tuple[Vector, float]:
         """Return what this peer takes over of an average, float32 [values], and how many step limits that is away.
@@ -57,9 +59,9 @@ class Bounds:
         """
         plan, limit, distance = self._plan, self._plan.step_limit, 0.0
         if limit is not None and round < plan.rounds:
-            part, age = plan.part(round), round - max(before.released, self._moved_in)
-            base, radius = part.of(before.base), limit.radius(max(age, 1) + plan.parts - 1)
-            values = len(range(part.first, limit.values, part.step))
+            part, age = plan.part(round), self._age(round, before)
+            base, radius = part.of(before.base), limit.radius(age + plan.parts - 1)
+            values = part.count_below(limit.values)
             if not self._lacks_statistics(before):
                 average, distance = clipped(average, base, radius, values)
             elif clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
@@ -69,6 +71,17 @@ class Bounds:
             average = within(average, self._ranges, math.inf if limit is None else limit.radius(plan.parts))
         self._moved_in = max(self._moved_in, round)
         return self.adopted(average, round), distance
+
+    def _age(self, round: Round, before: Carried) -> int:
+        """Return how many rounds old this peer's last average is, and note it.
+
+        An average of a part leaves the other values as old as they were. So an age counts until all had their turn.
+        """
+        parts, age = self._plan.parts, max(1, round - max(before.released, self._moved_in))
+        until = round + parts - 1 + (-round % parts if self._plan.draws_parts else 0)
+        self._ages = {last: old for last, old in self._ages.items() if last >= round and parts > 1}
+        self._ages[until] = max(age, self._ages.get(until, 0))
+        return max(self._ages.values())
 
     def _lacks_statistics(self, held: Carried) -> bool:
         return self._unscaled is not None and (held.released == NO_ROUND or np.array_equal(held.base, self._unscaled))

@@ -1,19 +1,32 @@
 """Which part of the model a round averages, and what becomes of the rest.
 
-With `averaging.parts` = k, each round sums every k-th value, and the next round the values beside them. So a peer sends
-a k-th of the traffic, and after k rounds all values were averaged. What training adds to the other values stays in the
-peer's update until it is their turn: nothing is lost, and nothing is in two sums. This is like rand-k with error
-feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599), but with a fixed cycle: no value waits longer than k rounds.
+With `averaging.random_parts` = k, each round sums a random k-th of the values. What training adds to the other values
+stays in the peer's update until it is their turn: nothing is lost, and nothing is in two sums. This is rand-k with
+error feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599): each value is in a round's part with probability 1/k.
 
-Everybody knows the part from the round's number. So the sum, its masks and its checks are those of a shorter vector.
+Unlike `p2pfl.gossip.theory.compress.sparse.RandK`, it draws without replacement: the k parts of a cycle of k rounds
+cover the vector, so no value waits more than 2k - 1 rounds, which the step limit relies on. And a part has one value of
+each run of k neighbors, so its values keep their ranges in words of 8 bits (`p2pfl.crypto.scales`).
+
+Everybody knows the part from the beacon and the round's number. So the sum, its masks and its checks are those of a
+shorter vector. The drawing belongs to the protocol: another one needs another key in the charter. That is why charters
+with `averaging.parts` keep their fixed cycle, in which round r sums every k-th value from number r modulo k on.
 """
 
+import hashlib
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 import numpy as np
+from numpy.typing import NDArray
 
+from p2pfl.core.canonical import canonical
 from p2pfl.core.machine import Vector
 from p2pfl.gossip.group.carried import Carried, SumResult, after_round, read_only
+
+_RUNS = 1 << 16
+"""How many runs are drawn from one hash, and indexed at a time. It belongs to the protocol."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,41 +35,92 @@ class Part:
 
     Attributes:
         size: the length of the whole vector.
-        first: the index of the part's first value.
-        step: the part has every `step`-th value from there on; 1 for the whole vector.
+        turn: which part of its cycle this is, from 0.
+        parts: how many parts a cycle has; 1 for the whole vector.
         fixed: how many values at the end are in every part.
+        seed: what the parts of this cycle are drawn from; None for the fixed cycle.
     """
 
     size: int
-    first: int = 0
-    step: int = 1
+    turn: int = 0
+    parts: int = 1
     fixed: int = 0
+    seed: bytes | None = None
+
+    @classmethod
+    def in_round(cls, round: int, size: int, parts: int, fixed: int, beacon: bytes | None) -> "Part":
+        """Return the part of a round: drawn from the beacon, or without one that of the fixed cycle."""
+        cycle, turn = divmod(round, parts)
+        return cls(size, turn, parts, fixed, None if beacon is None else canonical(["p2pfl/parts/1", beacon, cycle]))
 
     @property
     def is_whole(self) -> bool:
         """Whether the part has all values."""
-        return self.step == 1
+        return self.parts == 1
 
     @property
     def count(self) -> int:
-        """How many values the part has."""
-        return len(range(self.first, self.size - self.fixed, self.step)) + self.fixed
+        """How many values the part has. Nothing is drawn for this, so a remote peer may name any round."""
+        return self.count_below(self.size)
+
+    def count_below(self, index: int) -> int:
+        """Return how many of the part's values come before this index of the vector."""
+        end = self.size - self.fixed
+        if self.seed is None or index >= end:
+            first = self.turn if self.seed is None else 0
+            return len(range(first, min(index, end), self.parts)) + max(0, index - end)
+        run, within = divmod(index, self.parts)
+        return run + int(_drawn(self.seed, end, self.parts, self.turn)[run] < within)
 
     def of(self, vector: Vector) -> Vector:
         """Return the part of a vector, float32 [count]: a copy; the vector itself if the part is whole."""
         if self.is_whole:
             return vector
-        end = self.size - self.fixed
-        return np.concatenate((vector[self.first : end : self.step], vector[end:]))
+        part = np.empty(self.count, vector.dtype)
+        for in_part, in_vector in self._places():
+            part[in_part] = vector[in_vector]
+        return part
 
     def put(self, vector: Vector, part: Vector) -> Vector:
         """Return a copy of a vector, float32 [size], with this part replaced; `part` itself if it is whole."""
         if self.is_whole:
             return part
-        result, end = vector.copy(), self.size - self.fixed
-        result[self.first : end : self.step] = part[: self.count - self.fixed]
-        result[end:] = part[self.count - self.fixed :]
+        result = vector.copy()
+        for in_part, in_vector in self._places():
+            result[in_vector] = part[in_part]
         return result
+
+    def _places(self) -> Iterator[tuple[slice, slice | NDArray[np.int64]]]:
+        """Yield where values are in the part and in the vector; in pieces, because an index is larger than a value."""
+        end, count = self.size - self.fixed, self.count - self.fixed
+        if self.seed is None:
+            yield slice(count), slice(self.turn, end, self.parts)
+        else:
+            drawn = _drawn(self.seed, end, self.parts, self.turn)
+            for first in range(0, count, _RUNS):
+                last = min(first + _RUNS, count)
+                places = np.arange(first * self.parts, last * self.parts, self.parts, dtype=np.int64)
+                places += drawn[first:last]
+                yield slice(first, last), places
+        yield slice(count, None), slice(end, None)
+
+
+@lru_cache(maxsize=2)
+def _drawn(seed: bytes, values: int, parts: int, turn: int) -> NDArray[np.uint8]:
+    """Return which value of each run of `parts` values has this turn, uint8 [runs], read-only.
+
+    Each run begins the cycle at a random one of its values, and goes round. The numbers are from SHAKE128, because
+    numpy's generators may give others in another version.
+    """
+    drawn = np.empty(-(-values // parts), np.uint8)
+    for first in range(0, len(drawn), _RUNS):
+        piece = drawn[first : first + _RUNS]
+        words = np.frombuffer(hashlib.shake_128(canonical([seed, first])).digest(2 * len(piece)), "<u2")
+        piece[:] = (words.astype(np.uint32) + turn) % parts
+    if values % parts:  # The values of a shorter last run have more turns.
+        drawn[-1] %= values % parts
+    drawn.flags.writeable = False
+    return drawn
 
 
 def after_part(before: Carried, ended: SumResult, part: Part, trained: Vector | None) -> Carried:

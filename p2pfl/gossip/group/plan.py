@@ -51,6 +51,7 @@ class GroupPlan:
         has_median: whether the charter asks for the median over all groups' averages.
         gather: seconds after which this peer begins with those who are there, if `deadlines.start` is longer.
         parts: in how many rounds each value of the vector is averaged once; see `p2pfl.gossip.group.part`.
+        draws_parts: whether the parts are drawn from the beacon.
         are_measured: whether members prove that their updates are not longer than `max_step`.
         step_limit: how far an average may move this peer's model; None for no limit.
         is_audited: whether the charter asks to check sums.
@@ -80,6 +81,7 @@ class GroupPlan:
     has_median: bool = False
     gather: float = float("inf")
     parts: int = 1
+    draws_parts: bool = False
     are_measured: bool = False
     step_limit: StepLimit | None = None
     is_audited: bool = True
@@ -120,7 +122,8 @@ class GroupPlan:
             min_weight=min_weight(averaging),
             protection=averaging.protection or 1,
             has_median=averaging.defense == "group-median",
-            parts=averaging.parts or 1,
+            parts=averaging.random_parts or averaging.parts or 1,
+            draws_parts=averaging.random_parts is not None,
             are_measured=averaging.defense == "norm-check",
             is_audited=averaging.audit == "full",
         )
@@ -149,7 +152,7 @@ class GroupPlan:
         """
         if self.parts == 1 or not self.all_member_rounds <= round < self.rounds - 1:
             return Part(self.parameters)
-        return Part(self.parameters, round % self.parts, self.parts, self.fixed)
+        return Part.in_round(round, self.parameters, self.parts, self.fixed, self.beacon if self.draws_parts else None)
 
     def takes_median(self, round: Round) -> bool:
         """Return whether members take the median over all groups' averages in a round.

@@ -133,3 +133,18 @@ def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly(
     limited = Bounds(plan, ZEROS, MaskTerms(suite("aes"), 32, 64.0, bytes, 1.0, ranges=3), WEIGHT_ONE)
     adopted, _ = limited.step(np.array([0] * 7 + [16, -16, -0.25], np.float32), Round(0), Carried(ZEROS))
     assert (32 * adopted[7:]).tolist() == [3, -31, -8]
+
+
+@pytest.mark.parametrize("draws_parts", [False, True])
+def test_a_part_moves_by_the_steps_of_a_cycle_and_what_is_behind_the_model_stays(draws_parts):
+    limited = bounds(StepLimit(1.0, 8), parts=4, draws_parts=draws_parts, fixed=2)
+    adopted, _ = limited.step(FAR[:4], Round(5), Carried(ZEROS, released=Round(4)))
+    assert np.linalg.norm(adopted[:2]) == pytest.approx(4 * 4, rel=1e-3)
+    assert adopted[2:].tolist() == [1000, 1000]
+
+
+@pytest.mark.parametrize(("draws_parts", "rounds"), [(False, 2), (True, 3)])
+def test_missed_rounds_count_until_every_part_had_its_turn(draws_parts, rounds):
+    limited, before = bounds(StepLimit(1.0, 10), parts=2, draws_parts=draws_parts), Carried(ZEROS, released=Round(1))
+    steps = [np.linalg.norm(limited.step(FAR[:5], Round(round), before)[0]) for round in range(11, 16)]
+    assert steps == pytest.approx([4 * 11] * rounds + [4 * 2] * (5 - rounds), rel=1e-3)
