@@ -48,7 +48,7 @@ class FallingBehind:
         if self.leave_at is None:
             session.pull()
         # Members that are in this round together may be finishing it without one that died.
-        until = now + (LONGEST_SUM if status.is_together else 1) * stage
+        until = now if status.is_forgotten else now + (LONGEST_SUM if status.is_together else 1) * stage
         self.leave_at = until if self.leave_at is None else min(self.leave_at, until)
         if now >= self.leave_at and not (session.spent and session.wakes_at is not None):
             session.give_up()

@@ -10,6 +10,7 @@ from functools import lru_cache
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
 from p2pfl.core.wire import Ping
+from p2pfl.gossip.group.answers import PAST_ROUNDS
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.rules import Terms
@@ -29,6 +30,7 @@ class GroupStatus:
             may be finishing that round without a member that died.
         may_skip: whether enough others are in this round or a later one, so that this peer may pass it without a sum.
         is_behind: whether so many others are in later rounds that this round is over for them.
+        is_forgotten: whether they are so far ahead that they no longer answer questions about this round.
         is_together: whether other members of the group are in this round, and no more than may collude in later ones.
     """
 
@@ -37,6 +39,7 @@ class GroupStatus:
     lagging: frozenset[int]
     may_skip: bool
     is_behind: bool
+    is_forgotten: bool
     is_together: bool
 
 
@@ -132,6 +135,7 @@ class Presence:
             lagging=self._lagging(expected, round),
             may_skip=self.are_enough_here(round),
             is_behind=is_behind or members.front(colluders) >= round + 2,
+            is_forgotten=members.claiming(terms.group, Round(round + PAST_ROUNDS + 1)) > colluders,
             is_together=self._plan.graph is None and here > 0 and ahead <= colluders,
         )
         self._latest = looked_at, status

@@ -52,6 +52,8 @@ PATIENCE = Seconds(2.0)
 FIRST_PAUSE, LONGEST_PAUSE = Seconds(0.1), Seconds(30.0)
 MIN_PAUSE = Seconds(0.05)
 """Shortest pause between two attempts, even if the neighbor has just connected."""
+HELLO_PAUSE = Seconds(0.5)
+"""How often a neighbor that has not greeted is greeted again. A guess: well below `PATIENCE`."""
 PENALTY = Seconds(60.0)
 """How long a neighbor that broke the protocol is ignored."""
 GRACE = Seconds(1.0)
@@ -289,7 +291,8 @@ class Links:
             await self._open(link, lanes)
             with trio.CancelScope() as scope:
                 link.outgoing = scope
-                self._mark_up_if_ready(link)
+                await self._await_hello(link, lanes[LaneKind.CONTROL])
+                self._mark_up(link)
                 async with trio.open_nursery() as nursery:
                     for kind, lane in lanes.items():
                         nursery.start_soon(self._write, link, kind, lane)
@@ -309,6 +312,23 @@ class Links:
             # A connection that accepts no lanes is dead, even if TCP has not noticed; the next attempt dials again.
             await self._transport.disconnect(link.peer)
             raise
+
+    async def _await_hello(self, link: _Link, lane: OutgoingLane) -> None:
+        """Wait for the neighbor's `Hello`, and make sure that the lanes still lead to it.
+
+        They may lead to a program that has ended since, and only a write shows that. A link that came up on such lanes
+        would fall at once, and a round would begin without the neighbor.
+        """
+        was_greeted = False
+        while not (was_greeted and link.greeted):
+            with trio.move_on_after(HELLO_PAUSE):
+                while not link.greeted:
+                    await link.changed.wait()
+            was_greeted, hello = link.greeted, self._hello()
+            with trio.move_on_after(send_seconds(hello)) as writing:
+                await write_message(lane, hello)
+            if writing.cancelled_caught:
+                raise StreamReset(f"{link.peer} reads nothing")
 
     async def _await_dial(self, link: _Link) -> None:
         if self._transport.identity < link.peer:
@@ -438,7 +458,7 @@ class Links:
         self._events.message(link.peer, message)
         if not _is_banned(link):
             link.greeted = True
-            self._mark_up_if_ready(link)
+            link.notify()
         return True
 
     def _learn(self, link: _Link, record: Whereabouts) -> None:
@@ -459,11 +479,9 @@ class Links:
 
     # Up and down
 
-    def _mark_up_if_ready(self, link: _Link) -> None:
-        if link.greeted and link.outgoing is not None and not link.up:
+    def _mark_up(self, link: _Link) -> None:
+        if link.outgoing is not None and not link.outgoing.cancel_called:
             link.up = link.came_up = True
-            # After a crash of the neighbor, an idle connection looks alive. Only a write shows that it is gone.
-            self.send(link.peer, self._hello())
             for record in self._directory.records():
                 self.send(link.peer, record)
             self._events.link_up(link.peer)

@@ -134,6 +134,33 @@ def test_a_peer_that_starts_again_is_linked_within_seconds_however_long_it_was_a
     on_a_jumping_clock(run)
 
 
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_lanes_to_a_program_that_ran_before_the_peer_make_no_link(order: tuple[int, int]) -> None:
+    """The handover to a new charter and `doctor` accept connections under the peer's id, and read no lanes."""
+    steady, late = (PEERS[each] for each in order)
+    addresses = {peer: AT_HOME[peer] for peer in PEERS[:2]}
+
+    async def run() -> None:
+        network, opened, falls = MemoryNetwork(), trio.Event(), []
+
+        async def ignore(*_: object) -> None:
+            opened.set()
+            await trio.sleep_forever()
+
+        async with living(MemoryTransport(network, steady), addresses) as watch:
+            watch.link_down = lambda *fall: falls.append(fall)
+            async with MemoryTransport(network, late).run(("memory",), ignore, lambda *_: None):
+                await opened.wait()
+                await trio.sleep(0.1)
+            async with living(MemoryTransport(network, late), addresses) as again:
+                with trio.fail_after(PATIENCE):
+                    await again.until(lambda: bool(again.up))
+                    await watch.until(lambda: bool(watch.up))
+                assert not falls
+
+    on_a_jumping_clock(run)
+
+
 def test_an_idle_link_outlasts_the_deadline_of_its_last_message() -> None:
     left, right = PEERS[:2]
     addresses, ping = {peer: AT_HOME[peer] for peer in (left, right)}, Ping(CHARTER, Round(1))
