@@ -177,7 +177,8 @@ class Part(IntEnum):
 
     `ANNOUNCED` is what groups announce to each other if the charter has `averaging.defense`. Peers that do not know it
     cannot read such a charter. The same holds for `SUMMANDS` and `averaging.protection = 4`: all survivors' uploads of
-    a chunk in the clear, one after the other, by which a member shows what the chunk's result has to be.
+    a chunk in the clear, one after the other, by which a member shows what the chunk's result has to be. The center of
+    a star shows one masked upload at a time, and `chunk` is its sender's number in the session.
     """
 
     UPLOAD = 0

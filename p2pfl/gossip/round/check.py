@@ -364,7 +364,7 @@ class Check:
                 self.doubts[chunk] = signer, self._run
             elif judged is not None and judged[1]:
                 self.close(chunk, judged[0])
-            elif judged is not None and context.is_recounted:
+            elif judged is not None and (context.is_recounted or context.are_uploads_shown):
                 self.doubts[chunk] = signer, self._run
                 self.contradicted.add(chunk)
             elif judged is not None:
@@ -419,8 +419,9 @@ class Check:
             self.doubts[chunk] = self._signers.get(chunk, signed.signer), self._run
             if is_signers_fault or self.context.masks is None:  # In the clear, a signer can show all uploads.
                 self.withheld.add(chunk)
-        elif self.context.terms.checks_all:  # The center of a star can make any leaf look dead to the others.
-            return self._refute(chunk, is_unchecked=True)
+        elif self.context.are_uploads_shown:  # The center of a star can make any leaf look dead to the others.
+            self.doubts[chunk] = self.enrolled.aggregators[chunk], self._run
+            self.withheld.add(chunk)
         elif is_signers_fault or is_replacement:
             return self._refute(chunk, is_unchecked=is_signers_fault)
         else:

@@ -50,6 +50,7 @@ class Step(StrEnum):
     MULTIPLY_AGAIN = "multiply/1"
     RECOUNT = "recount"
     SUMMANDS = "summands"
+    SHOWN = "shown"
     PROJECT = "project"
 
 
@@ -117,6 +118,11 @@ class Context:
     def is_recounted(self) -> bool:
         """Whether members compare a result with the uploads if products do not show that it is the sum."""
         return self.is_checked and self.terms.protection > 1 and self.terms.center is None
+
+    @property
+    def are_uploads_shown(self) -> bool:
+        """Whether the center of a star shows the uploads to its leaves in that case."""
+        return self.is_checked and self.terms.checks_all and self.terms.center is not None
 
     @property
     def are_headers_signed(self) -> bool:

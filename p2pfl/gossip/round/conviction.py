@@ -211,7 +211,8 @@ def _false_sum(sessions: Sequence[Terms], proof: tuple[Statement, ...]) -> Convi
     if any(each.content != FalseSum(result.round, result.session, signed.digest()) for each in found):
         raise Malformed("sent a proof with statements about another sum")
     terms = next((each for each in sessions if each.round == result.round and signed.signer in each.group), None)
-    if terms is None or not result.summands or len(witnesses.intersection(terms.group)) < witnesses_needed(terms):
+    is_comparable = result.summands or (terms is not None and terms.checks_all and terms.center == signed.signer)
+    if terms is None or not is_comparable or len(witnesses.intersection(terms.group)) < witnesses_needed(terms):
         raise Malformed("sent a sum that too few members of its group have found to be false")
     return Conviction(signed.signer, Lie.SUM, result.round, proof)
 

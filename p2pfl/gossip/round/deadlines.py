@@ -55,6 +55,7 @@ class Wait(StrEnum):
     VERDICTS = "Missing products will not come any more, so the check of a result stays incomplete."
     RECOUNT = "The others need to know what this peer found when it compared results with the uploads."
     RECOUNTED = "Nobody will say any more that a result is the sum of the uploads, so it does not count."
+    RECOUNTERS_GONE = "A star's center, or all leaves that may still need the uploads, were gone for a whole stage."
     # Lengths
     LENGTHS = "Survivors that have not said how long their updates are will not any more."
     MEASURED_GONE = "Survivors that have not said how long their updates are were gone for a whole stage."

@@ -50,6 +50,8 @@ class Holdings:
         differing: members that signed a result of other uploads than this peer knows, and are not answered yet.
         asked: chunk and member, if this peer has asked that member for all uploads of the chunk.
         answered: the same once they have come. Each member may send them once.
+        shown: by uploader, what the center of a star has shown as its upload, with the commitment. In a star, `asked`
+            and `answered` have the uploader's number in the session in place of the chunk.
         are_held_back: whether results stay in `unchecked` after their check, because the lengths of the updates in them
             are not known yet; see `p2pfl.gossip.round.lengths`.
         is_closed: whether this peer has acknowledged its uploads, so that only those of survivors are still needed.
@@ -77,6 +79,7 @@ class Holdings:
         self.differing: set[int] = set()
         self.asked: set[tuple[int, int]] = set()
         self.answered: set[tuple[int, int]] = set()
+        self.shown: dict[int, tuple[Payload, bytes]] = {}
         self.are_held_back = False
         self.is_closed = False
         self.is_deputy = False
@@ -90,6 +93,10 @@ class Holdings:
         return range(len(self.enrolled.aggregators))
 
     # Questions
+
+    def size(self, number: int) -> int:
+        """Return the bytes of the chunk that a request names; all that a star has are equally long."""
+        return self.enrolled.format.size(number if self.context.terms.center is None else 0)
 
     def has_result(self, chunk: int) -> bool:
         """Return whether a chunk's result is here, checked or not."""
@@ -225,13 +232,13 @@ class Holdings:
         number, enrolled = chunk.chunk, self.enrolled
         if chunk.session != enrolled.id:
             return "it belongs to another session"
+        if chunk.part is Part.SUMMANDS:
+            count = 1 if self.context.are_uploads_shown or not self.certificate else len(self.certificate.survivors)
+            is_asked = (number, sender) in self.asked and chunk.length == count * self.size(number)
+            return None if is_asked else "this peer did not ask for it"
         if number >= len(self.chunks):
             raise Malformed(f"offered chunk {number}, but there are only {len(self.chunks)} chunks")
         size = enrolled.format.size(number)
-        if chunk.part is Part.SUMMANDS:
-            is_asked = (number, sender) in self.asked
-            survivors = () if self.certificate is None else self.certificate.survivors
-            return None if is_asked and chunk.length == size * len(survivors) else "this peer did not ask for it"
         if chunk.length != size:
             kind = TooLarge if chunk.length > size else Malformed
             raise kind(f"offered a chunk of {chunk.length} bytes instead of {size}")
@@ -265,6 +272,9 @@ class Holdings:
         if chunk.part is Part.SUMMANDS:
             self.asked.discard((number, sender))
             self.answered.add((number, sender))
+            if context.are_uploads_shown:
+                key = context.key(Step.SHOWN, 0, self.enrolled.members[number])
+                return [Compute(key, lambda: (data, digest(data)), data.nbytes)]
             rows, least = (
                 np.asarray(data, np.float32).reshape(-1, self.enrolled.format.size(number) // 4),
                 context.terms.min_weight,
@@ -300,6 +310,14 @@ class Holdings:
         survivors = () if self.certificate is None or self.context.masks is not None else self.certificate.survivors
         are_here = all(self.is_whole(chunk, who) for who in survivors)
         return [np.asarray(self.uploads[chunk, who][0], np.float32) for who in survivors] if are_here else []
+
+    def to_show(self, number: int) -> Sequence[Payload]:
+        """Return what answers a request for `Part.SUMMANDS`; nothing unless all of it is here."""
+        if not self.context.are_uploads_shown:
+            return self.plain_uploads(number) if number in self.chunks else []
+        survivors = self.certificate.survivors if self.certificate is not None and self.summing else ()
+        named = [who for who in self.enrolled.members[number : number + 1] if who in survivors]
+        return [self.uploads[0, who][0] for who in named if (0, who) in self.uploads]
 
     def take_result(self, chunk: int, payload: Payload, commitment: bytes) -> None:
         """Keep a result that was hashed. Of two signed results, the one is checked whose bytes arrive first."""
@@ -338,11 +356,11 @@ class Holdings:
     def forget_uploads(self, chunk: int) -> None:
         """Forget a chunk's uploads. While the result is being checked, keep those that the check may need."""
         is_open = self._is_open(chunk)
-        if is_open and (self.context.masks is None or self.is_witness):
+        if is_open and (self.context.masks is None or self.context.are_uploads_shown):
             return
         kept = (chunk, self.enrolled.other_holder(chunk, self.context.terms.me)) if is_open else None
         self.uploads = {key: each for key, each in self.uploads.items() if key[0] != chunk or key == kept}
 
     def retire(self) -> None:
         """Forget everything but the results, which others may still ask for."""
-        self.sent, self.uploads, self.arrived, self.unchecked = {}, {}, {}, {}
+        self.sent, self.uploads, self.arrived, self.unchecked, self.shown = {}, {}, {}, {}, {}

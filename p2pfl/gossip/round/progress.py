@@ -30,6 +30,7 @@ from p2pfl.gossip.round.reduce import Reduce
 from p2pfl.gossip.round.release import Keyring, Released, adopters, proof_of
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.star_recount import StarRecount
 from p2pfl.gossip.round.survivors import absent
 from p2pfl.gossip.round.unmask import Unmask
 from p2pfl.gossip.round.upload import Upload
@@ -75,7 +76,7 @@ class Progress:
         self._headers: HeaderCheck | None = None
         self._reduce: Reduce | None = None
         self._check: Check | None = None
-        self._recount: Recount | None = None
+        self._recount: Recount | StarRecount | None = None
         self._adopt: Adopt | None = None
         self._lengths: Lengths | None = None
         self._common = CommonBase(self._context) if terms.after_training else None
@@ -186,8 +187,8 @@ class Progress:
         """Whether a survivor has signed products that failed a right sum, and nobody knows which one."""
         if not self.terms.checks_all or not self.convictions.keys().isdisjoint(self.survivors or ()):
             return False
-        if self.terms.center == self.terms.me:  # It knows that its sum is right.
-            return bool(self.refutations) and not self.is_released and not self.causes_of_loss()
+        if self.terms.center == self.terms.me and not self.is_released:  # It knows that its sum is right.
+            return bool(self.refutations) and not self.causes_of_loss()
         is_right = Verdict.AGREED, Verdict.SETTLED
         return any(
             verdict in is_right and not each.is_unchecked and each.rival is None

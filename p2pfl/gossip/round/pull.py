@@ -110,5 +110,5 @@ class Pull:
 
     def may_answer_want(self, sender: int, want: Want, holdings: Holdings, now: float) -> bool:
         """Return whether to send a chunk again, which may still be under way."""
-        pause = self.context.deadlines.patience.shortest / 2 + usual_seconds(holdings.enrolled.format.size(want.chunk))
+        pause = self.context.deadlines.patience.shortest / 2 + usual_seconds(holdings.size(want.chunk))
         return self.context.traffic.may_answer((sender, want.part, want.chunk), now, pause)

@@ -105,6 +105,8 @@ class Reduce:
                 average = combined(parts, takes_median=context.terms.takes_median)
                 return average, digest(average)
             layout = Layout(parameters, chunks, terms.bits)
+            if context.are_uploads_shown:
+                parts[0] = parts[0].copy()
             try:
                 result = sum_chunk(terms, terms.ring(members), layout, chunk, parts, masks)
             except RemoteError:

@@ -25,7 +25,7 @@ from enum import StrEnum
 import numpy as np
 
 from p2pfl.core.errors import Malformed
-from p2pfl.core.machine import Block, Effect, Vector, WorkKey
+from p2pfl.core.machine import Block, Effect, Payload, Vector, WorkKey
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Enrollment, Ready, Result, SecondVote, Statement, Vote
 from p2pfl.core.wire import Chunk, Have, Part, Want
 from p2pfl.crypto.masked_vector import MaskedVector
@@ -43,6 +43,7 @@ from p2pfl.gossip.round.progress import Progress
 from p2pfl.gossip.round.recount import Recount
 from p2pfl.gossip.round.reduce import Reduce
 from p2pfl.gossip.round.rules import Certificate, Enrolled
+from p2pfl.gossip.round.star_recount import StarRecount
 from p2pfl.gossip.round.traffic import MIN_RATE, Transfer
 from p2pfl.gossip.round.unmask import Unmask
 
@@ -229,6 +230,8 @@ class Session(Progress):
                 holdings.take_upload(chunk, key.peer or 0, *result)
             case Step.SUMMANDS:
                 holdings.take_summands(chunk, result)
+            case Step.SHOWN:
+                holdings.shown[key.peer or 0] = result
             case Step.RESULT:
                 holdings.take_result(chunk, *result)
             case Step.REDUCE if self._reduce is not None:
@@ -257,18 +260,21 @@ class Session(Progress):
         """Send a chunk or result again to a member that may have it, unless it may still be under way."""
         holdings, chunk = self._holdings, want.chunk
         is_member = sender in self.terms.group
-        if holdings is None or want.session != self.id or chunk not in holdings.chunks or not is_member:
+        if holdings is None or want.session != self.id or not is_member:
+            return []
+        if want.part is Part.SUMMANDS:
+            uploads = holdings.to_show(chunk) if sender in (self.survivors or ()) else []
+            if not uploads or not self._pull.may_answer_want(sender, want, holdings, now):
+                return []
+            joined: Payload = uploads[0] if len(uploads) == 1 else np.concatenate(uploads, dtype=np.float32)
+            return self._context.send_chunk(sender, self.id, Part.SUMMANDS, chunk, joined)
+        if chunk not in holdings.chunks:
             return []
         is_doubted = self._check is not None and chunk in self._check.doubts and chunk not in holdings.summing
         if want.part is Part.RESULT and holdings.has_result(chunk) and not is_doubted:
             result = holdings.results[chunk] if chunk in holdings.results else holdings.unchecked[chunk]
             may_answer = self._pull.may_answer_want(sender, want, holdings, now)
             return self._context.send_chunk(sender, self.id, Part.RESULT, chunk, result) if may_answer else []
-        if want.part is Part.SUMMANDS:
-            uploads = holdings.plain_uploads(chunk) if sender in (self.survivors or ()) else []
-            if not uploads or not self._pull.may_answer_want(sender, want, holdings, now):
-                return []
-            return self._context.send_chunk(sender, self.id, Part.SUMMANDS, chunk, np.concatenate(uploads))
         is_compared = self._context.is_recounted and holdings.certificate is not None
         holders = holdings.enrolled.members if is_compared else holdings.enrolled.holders(chunk)
         is_upload = want.part is Part.UPLOAD and (sender in holders or self._witness == sender)
@@ -418,7 +424,8 @@ class Session(Progress):
             masked = upload.masked if is_in_sum else None
             effects += self._check.advance(masked, self._decode, reduce.is_hopeless, is_in_sum=is_in_sum)
             if self._check.doubts:
-                self._recount = self._recount or Recount(self._context, holdings, certificate, self._check)
+                kind = Recount if self.terms.center is None else StarRecount
+                self._recount = self._recount or kind(self._context, holdings, certificate, self._check)
                 known = None if not is_in_sum else () if self._context.masks is None else masks
                 effects += self._recount.advance(known, lambda chunk: upload.give_to_deputy(holdings, chunk))
                 effects += self._decode()

@@ -46,10 +46,9 @@ class Unmask:
         if voted not in (None, certificate.survivors) and not certificate.is_second:
             return []
         effects, (reveals, _), witness = list[Effect](), context.revealed(certificate), certificate.witness
-        # A star's center must not see the sum before its witness knows its upload, or it could fit that to any result.
-        if witness == context.terms.me and context.terms.center not in context.statements.of(
-            Commitments, certificate.enrolled.id
-        ):
+        # A star's center must not see the sum before its leaves know its upload, or it could fit that to any result.
+        committed = context.statements.of(Commitments, certificate.enrolled.id)
+        if witness is not None and context.terms.center not in committed:
             return []
         if context.terms.me not in reveals:
             effects += context.state(self._secrets.reveal())

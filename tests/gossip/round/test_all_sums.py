@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from p2pfl.core.statements import Commitments, Reveal
 from p2pfl.core.trace import MemberConvicted, RoundEnded
 from p2pfl.crypto.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group.plan import GroupPlan
@@ -19,7 +20,7 @@ from p2pfl.simulation.hosts import stream
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
-from p2pfl.simulation.lies.liar import Way
+from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.matrix.cases import TO_HALF, TO_ONE
 from p2pfl.simulation.standard import Case, standard_network
 
@@ -95,11 +96,37 @@ def test_without_the_witness_a_center_s_false_sum_is_adopted():
         run(replace(STAR, protection=3), "cover")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("lie", ["hush", "obstruct"])
-def test_centers_get_around_a_leaf_that_hinders_the_check(lie):
-    late = outcomes(run(replace(STAR, seed=1, rounds=50), lie)[0])[30:50]
-    assert late.count("full") >= 9, late
+@pytest.mark.parametrize("lie", ["falsify", "cover", "hush", "wreck"])
+def test_a_center_whose_uploads_do_not_add_up_is_excluded(lie):
+    for peer in run(STAR, lie):
+        assert [(each.member, each.lie) for each in events(peer, MemberConvicted)] == [("m1", "signed a false sum")]
+        assert outcomes(peer)[1] == "full"
+
+
+def test_the_proof_against_a_center_reaches_members_outside_its_star():
+    for peer in run(replace(STAR, peers=9, topology="torus", rounds=14), "cover"):
+        assert [each.member for each in events(peer, MemberConvicted)] == ["m1"]
+
+
+@pytest.mark.parametrize("lie", ["accuse", "deny", "frame", "obstruct"])
+@pytest.mark.parametrize("bits", [32, 16])
+def test_a_leaf_that_hinders_the_check_costs_no_round(lie, bits):
+    for peer in run(replace(STAR, rounds=5, bits=bits), lie):
+        assert outcomes(peer)[1:5] == ["full"] * 4
+        assert not events(peer, MemberConvicted)
+
+
+def test_no_leaf_takes_its_mask_off_before_the_center_has_committed_to_its_upload(monkeypatch):
+    revealed = set()
+
+    def tell(liar, sent):
+        if liar.session is not None and liar.session.terms.round == 0:
+            revealed.update(liar.session._context.statements.of(Reveal, liar.session.id))
+        return each_own(liar, sent, lambda said: None if isinstance(said, Commitments) else said)
+
+    monkeypatch.setitem(LIES, "uncommitted", Way("", tell))
+    run(replace(STAR, rounds=1), "uncommitted")
+    assert revealed == {1}
 
 
 # After training
