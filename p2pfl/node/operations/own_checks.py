@@ -53,6 +53,8 @@ SPARE_BYTES = 64 << 20
 VECTORS_KEPT = 4
 """Vectors of the model's size in a checkpoint: base, update, results, and as much again for the optimizer's state."""
 
+_TIMED_STEPS = 3
+"""The fewest steps among which one is neither the first nor the last of its round."""
 _FASTER = 0.8
 """The share of the usual time below which another device is recommended; a guess."""
 
@@ -321,14 +323,14 @@ def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environm
     """Time the local steps of a round on the CPU and on each GPU."""
     threads, chosen = home.config.threads, device_of(home.config.device).type
     torch.set_num_threads(threads)
-    times = {}
+    times, steps = {}, {}
     for name in dict.fromkeys(("cpu", *accelerators(), chosen)):
-        seconds, loss = _time_steps(home, charter, task, data, environment, torch.device(name))
-        times[name] = seconds
+        steps[name], times[name], loss = _time_steps(home, charter, task, data, environment, torch.device(name))
     seconds, terms = times[chosen], charter.training
     what = f"a local step works: loss {loss:.4g}; the {terms.local_steps} of a round take about {times['cpu']:.2g} s"
     what += f" on {threads} of {environment.cores()} cores"
     what += "".join(f", and {other:.2g} s on {name}" for name, other in times.items() if name != "cpu")
+    what += "; a step takes " + ", ".join(f"{1e3 * step:,.1f} ms on {name}" for name, step in steps.items())
     fastest = min(times, key=lambda name: times[name])
     if times[fastest] < _FASTER * seconds:
         what += f'; device = "{fastest}" in peer.toml makes them faster'
@@ -343,25 +345,36 @@ def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environm
 
 def _time_steps(
     home: Home, charter: Charter, task: Task, data: Data, environment: Environment, device: torch.device
-) -> tuple[float, float]:
-    """Return how many seconds the local steps of a round take on a device, and the loss."""
+) -> tuple[float, float, float]:
+    """Return how many seconds one step and all local steps of a round take on a device, and the loss."""
+    readings: list[float] = []
+
+    def clock() -> float:
+        readings.append(environment.stopwatch())
+        return readings[-1]
+
     terms, noise = charter.training, ExampleNoise.of(charter, os.urandom)
     make = Trainer if noise is None else partial(PrivateTrainer, example_noise=noise)
     trainer = make(
         task,
         data,
-        local_steps=1,
+        local_steps=_TIMED_STEPS,
         batch_size=terms.batch_size,
         clip_norm=terms.clip_norm,
         seed=home.config.seed,
-        clock=environment.stopwatch,
+        clock=clock,
         device=device,
     )
     load_model(home.charter_path.parent / charter.model.file, trainer.model)
-    trained = trainer.train(flatten(trainer.model), 0)
+    trained = trainer.train(flatten(trainer.model), 0, seconds=0)
     if not trained.steps:  # a task may use round 0 to agree on statistics instead of training
-        trained = trainer.train(trained.vector, 1)
-    # The first step also allocates memory and so on; the next one is timed.
+        trained = trainer.train(trained.vector, 1, seconds=0)
+    # The first step also allocates memory and so on; the next ones are timed.
     started = environment.stopwatch()
     trained = trainer.train(trained.vector, 2)
-    return (environment.stopwatch() - started) * terms.local_steps, trained.loss
+    seconds = environment.stopwatch() - started
+    if trained.steps < _TIMED_STEPS:  # the task still writes statistics
+        return seconds, seconds * terms.local_steps, trained.loss
+    # The trainer reads its clock between steps. The rest, such as copies of the model, happens only once a round.
+    step = readings[-1] - readings[-2]
+    return step, max(0.0, seconds - _TIMED_STEPS * step) + terms.local_steps * step, trained.loss

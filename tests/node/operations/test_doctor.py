@@ -24,6 +24,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import Versions
 from p2pfl.crypto.charter_signatures import sign_charter
 from p2pfl.demo.launcher import free_ports
+from p2pfl.learning import trainer
 from p2pfl.learning.tabular.draft import draft_table
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
 from p2pfl.node.disk.draft import draft_charter
@@ -34,6 +35,7 @@ from p2pfl.node.network.proxies import ProxyRefused
 from p2pfl.node.network.racing import NO_ANSWER, NO_WAY, NoRoute
 from p2pfl.node.network.resolving import NameNotFound
 from p2pfl.node.network.transport import IncomingLane, LaneKind
+from p2pfl.node.operations import own_checks
 from p2pfl.node.operations.doctor import Report, examine
 from p2pfl.node.operations.doctor_messages import DialResult, MemberInfo
 from p2pfl.node.operations.doctor_protocol import PROTOCOL, Answers, DoctorServer
@@ -42,6 +44,7 @@ from p2pfl.node.operations.member_checks import ROUND_BYTES, link_finding, membe
 from p2pfl.node.operations.progress import STATUS_FILE
 from p2pfl.node.operations.status import status_of
 from p2pfl.node.operations.visits import Visit
+from tests.lab.other_device import OtherDevice
 from tests.node.homes import NAMES
 
 pytestmark = pytest.mark.slow
@@ -299,10 +302,31 @@ def test_steps_are_measured_on_as_many_threads_as_a_peer_has(banks: Banks) -> No
             banks.change(threads=threads)
             findings = banks.findings(replace(Environment(), cores=lambda: 8), present=False).findings
             (found,) = (finding for finding in findings if finding.check == "training")
-            assert found.what.endswith(f"on {threads} of 8 cores")
+            assert f"on {threads} of 8 cores" in found.what
             assert torch.get_num_threads() == threads
     finally:
         torch.set_num_threads(before)
+
+
+def test_a_step_is_timed_on_each_device_and_copies_count_once(banks: Banks, monkeypatch: pytest.MonkeyPatch) -> None:
+    spent: list[float] = []
+
+    def send(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:  # twice in a step
+        spent.append(0.05 if device.type == "cpu" else 0.001)
+        return tensor.to(device)
+
+    def assign(model: torch.nn.Module, vector: Any, usual: Any = trainer.assign) -> None:
+        spent.append(0.0 if next(model.parameters()).is_cpu else 0.1)
+        usual(model, vector)
+
+    monkeypatch.setattr(trainer, "send", send)
+    monkeypatch.setattr(trainer, "assign", assign)
+    monkeypatch.setattr(own_checks, "accelerators", lambda: ("meta",))
+    with OtherDevice():
+        findings = banks.findings(replace(Environment(), stopwatch=lambda: sum(spent)), present=False).findings
+    (found,) = (finding.what for finding in findings if finding.check == "training")
+    assert "a step takes 100.0 ms on cpu, 2.0 ms on meta" in found
+    assert "0.2 s on meta" in found, "the model goes there before and after Task.measure, and not in each step"
 
 
 def test_an_algorithm_of_two_vectors_takes_twice_the_time_of_a_round(banks: Banks) -> None:
