@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.learning.copies import send
 from p2pfl.learning.task import Examples, Task, blame
 
 CHUNK = 1024
@@ -124,8 +125,14 @@ def forward(model: nn.Module, inputs: Tensor) -> Tensor:
     device = next((tensor.device for tensor in chain(model.parameters(), model.buffers())), inputs.device)
     with _evaluating(model), torch.inference_mode():
         if len(inputs) <= CHUNK:
-            return model(inputs.to(device)).cpu()  # type: ignore[no-any-return]
-        return torch.cat([model(chunk.to(device)).cpu() for chunk in inputs.split(CHUNK)])
+            return model(send(inputs, device)).cpu()  # type: ignore[no-any-return]
+        outputs: list[Tensor] = []
+        for chunk in inputs.split(CHUNK):
+            sent = send(chunk, device)  # before waiting for the last outputs, so it travels while they are computed
+            if outputs:
+                outputs[-1] = outputs[-1].cpu()
+            outputs.append(model(sent))
+        return torch.cat([each.cpu() for each in outputs])
 
 
 def ranking(positive: NDArray[np.bool_], scores: NDArray[Any]) -> Ranking:

@@ -23,6 +23,7 @@ from p2pfl.crypto.coins import Coins
 from p2pfl.crypto.gaussian import Gaussian
 from p2pfl.crypto.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
+from p2pfl.learning.copies import send
 from p2pfl.learning.devices import CPU
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.trainer import Trained, Trainer
@@ -163,7 +164,7 @@ class PrivateTrainer(Trainer):
         each = torch.func.vmap(torch.func.grad_and_value(loss_of), in_dims=(None, 0, 0), randomness="different")
         with blame(task, "loss", RoundFailed, f"round {number}: "):
             grads, losses = each(
-                trained, *(part[chosen].to(self._device) for part in (examples.inputs, examples.targets))
+                trained, *(send(part[chosen], self._device) for part in (examples.inputs, examples.targets))
             )
         for what, values in (("loss", [losses]), ("gradient", list(grads.values()))):
             if not all(bool(torch.isfinite(value).all()) for value in values):

@@ -122,7 +122,7 @@ class MaskedTrainer:
         self.ranges = 0
         """How many ranges of changes are at the end of what is sent; known after `begin`."""
         self.size, self.evaluate = trainer.size, trainer.evaluate
-        self.state, self.restore = trainer.state, trainer.restore
+        self.state, self.begin_state, self.restore = trainer.state, trainer.begin_state, trainer.restore
 
     @property
     def model(self) -> nn.Module:

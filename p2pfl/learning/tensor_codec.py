@@ -8,12 +8,14 @@ list that starts with the name of its type. Floats survive exactly, since Python
 import json
 import math
 import struct
+import threading
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.copies import fetch, has_streams
 
 _DTYPES = {
     str(dtype).removeprefix("torch."): dtype
@@ -43,6 +45,27 @@ def encode(values: dict[str, object], what: str) -> bytes:
     """
     tensors: list[Tensor] = []
     head = json.dumps(_packed(values, tensors, what)).encode()
+    return _joined(head, tensors)
+
+
+class Encoding:
+    """`encode` that does not wait for copies from a GPU. The values may change as soon as it is made."""
+
+    def __init__(self, values: dict[str, object], what: str) -> None:
+        tensors: list[Tensor] = []
+        self._head, self._lock = json.dumps(_packed(values, tensors, what)).encode(), threading.Lock()
+        device = next((tensor.device for tensor in tensors if has_streams(tensor.device)), None)
+        self._content = _joined(self._head, tensors) if device is None else fetch(tensors, device)
+
+    def __call__(self) -> bytes:
+        """Wait for the copies, free their memory, and return the bytes. Any thread may call this."""
+        with self._lock:
+            if not isinstance(self._content, bytes):
+                self._content = _joined(self._head, self._content())
+            return self._content
+
+
+def _joined(head: bytes, tensors: list[Tensor]) -> bytes:
     return b"".join([struct.pack("<I", len(head)), head, *map(_memory, tensors)])
 
 

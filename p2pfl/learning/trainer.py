@@ -19,12 +19,13 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.constants import constants_of, fingerprints
+from p2pfl.learning.copies import send
 from p2pfl.learning.devices import CPU
 from p2pfl.learning.evaluation import forward
 from p2pfl.learning.kept_state import HeldTensors, restore_task, task_state
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Task, blame, make_model
-from p2pfl.learning.tensor_codec import DECODE_ERRORS, decode, encode
+from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
 from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding, share_the_rest
 
 STATE_FORMAT = 1
@@ -194,10 +195,14 @@ class Trainer:
             InvalidConfig: the optimizer's state holds something other than tensors, numbers, strings, None, lists,
                 tuples and dicts.
         """
+        return self.begin_state()()
+
+    def begin_state(self) -> Callable[[], bytes]:
+        """Like `state`, without waiting for copies from a GPU. Any thread may call the result, also during steps."""
         batches = self._batches
         with blame(self._task, "optimizer"):
             moved = self._optimizer.state_dict()
-        return encode(self._extra_state() | {
+        return Encoding(self._extra_state() | {
             "format": STATE_FORMAT,
             "optimizer": self._optimizer_signature(),
             "state": moved,
@@ -327,9 +332,7 @@ class Trainer:
     def _backward(self, number: int) -> float:
         """Compute the gradient of the next minibatch; return its loss."""
         task, context = self._task, f"round {number}: "
-        # Other devices than CUDA read the batch only later, when its memory may have been used for something else.
-        is_safe = self._device.type == "cuda"
-        inputs, targets = (part.to(self._device, non_blocking=is_safe) for part in self._batches.take())
+        inputs, targets = (send(part, self._device) for part in self._batches.take())
         self._optimizer.zero_grad(set_to_none=True)
         with blame(task, "model", RoundFailed, context):
             outputs = self._model(inputs)

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.constants import held_names, tensors_of
+from p2pfl.learning.copies import download, has_streams, upload
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Task, make_model
 from p2pfl.learning.tasks import BUILT_IN, FOLDER
@@ -67,8 +68,7 @@ def flatten(model: nn.Module) -> Vector:
     floats = list(_floats(model).values())
     if not floats:
         layout(model)
-    vector: Vector = torch.cat([t.detach().reshape(-1).to(torch.float32) for t in floats]).cpu().numpy()
-    return vector
+    return download(torch.cat([t.detach().reshape(-1).to(torch.float32) for t in floats]))
 
 
 def assign(model: nn.Module, vector: Vector) -> None:
@@ -84,8 +84,10 @@ def assign(model: nn.Module, vector: Vector) -> None:
             f"a vector of {vector.dtype} {list(vector.shape)} for a model of float32 [{ends[-1]}]; "
             "do all peers run the same task?"
         )
-    # torch warns about read-only arrays, and received vectors are often read-only.
-    source = torch.from_numpy(vector if vector.flags.writeable else vector.copy())
+    if floats and has_streams(floats[0].device):
+        source = upload(vector, floats[0].device)
+    else:  # torch warns about read-only arrays, and received vectors are often read-only.
+        source = torch.from_numpy(vector if vector.flags.writeable else vector.copy())
     with torch.no_grad():
         for tensor, (start, end) in zip(floats, pairwise(ends.tolist()), strict=True):
             _overwrite(tensor, source[start:end].view(tensor.shape))

@@ -42,8 +42,8 @@ class LocalTraining:
         threads: int = 1,
     ) -> None:
         self._threads = threads
-        self._states: tuple[tuple[int, bytes | None], ...] = ((-1, state),)
-        """The trainer's state after each of the last two rounds with training."""
+        self._states: tuple[tuple[int, Callable[[], bytes | None]], ...] = ((-1, lambda: state),)
+        """The trainer's state after each of the last two rounds with training. It leaves a GPU while peers average."""
         self._trainer = trainer
         self._evaluate_every = evaluate_every
         self._pay = pay
@@ -68,15 +68,16 @@ class LocalTraining:
             return Trained(round, vector.copy(), None, 0), events
         trained = self._trainer.train(vector, round, seconds, mixed)
         events += [Note(trained.note)] if trained.note else []
+        self._states[-1][1]()  # so that only one state is in pinned memory
         # One assignment, because `state_before` runs in another thread.
-        self._states = (*self._states[-1:], (round, self._trainer.state()))
+        self._states = (*self._states[-1:], (round, self._trainer.begin_state()))
         loss = trained.loss if self._pay is None else None
         return Trained(round, trained.vector, loss, trained.steps), events
 
     def state_before(self, round: int) -> bytes | None:
         """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""
         states = self._states
-        return next((state for trained, state in reversed(states) if trained < round), states[0][1])
+        return next((state for trained, state in reversed(states) if trained < round), states[0][1])()
 
 
 def pay_for_steps(budget: ExampleBudget, checkpoints: Checkpoints, round: Round) -> bool:

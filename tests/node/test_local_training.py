@@ -27,8 +27,8 @@ class Counting:
         self.count += 1
         return type("Trained", (), {"vector": vector, "loss": 0.0, "steps": 1, "note": ""})()
 
-    def state(self) -> bytes:
-        return bytes([self.count])
+    def begin_state(self) -> partial[bytes]:
+        return partial(bytes, [self.count])
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         return vector

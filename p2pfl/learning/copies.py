@@ -1,0 +1,158 @@
+"""Copies between the CPU and a GPU that run beside other work. On other devices than CUDA, each copy is waited for.
+
+They go through pinned memory, on a side stream. Whatever is queued on the current stream after a function of this
+module has returned runs after its copies, so no model, optimizer or task needs to know of streams.
+
+The code relies on these rules of torch:
+
+1. A stream runs its work in order, and different streams in any order, unless `Stream.wait_stream` makes future work
+   wait for what another stream has got so far ("CUDA semantics", section "CUDA streams").
+2. A copy with `non_blocking=True` from or to pinned memory returns before it is done ("Use pinned memory buffers"). The
+   CPU may touch that memory after `Event.synchronize` for an event that was recorded behind the copy.
+3. Freed memory of a device is reused at once on the stream that allocated it. So that stream must have waited for all
+   others that used it, or they must be named with `Tensor.record_stream` (see there).
+4. Freed pinned memory is reused only when its copies are done ("HostAllocator design" in CachingHostAllocator.h).
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+RUNTIMES: dict[str, Any] = {"cuda": torch.cuda}
+"""The module with streams and events for each type of device that has them."""
+PIECE = 1 << 22
+"""How many values of a vector are copied at a time: 16 MiB, a guess. Two pieces are pinned."""
+MAX_PINNED = 1 << 31
+"""The most bytes that one call pins, which the system cannot swap; a guess. Copies beyond it are waited for."""
+
+
+def has_streams(device: torch.device) -> bool:
+    """Return whether copies to and from a device can run beside other work."""
+    return device.type in RUNTIMES
+
+
+def send(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return examples on a device. They are copied while it computes what was queued before, such as the last step."""
+    is_plain = tensor.is_cpu and tensor.layout == torch.strided and not tensor.requires_grad
+    if not (has_streams(device) and is_plain and 0 < tensor.nbytes <= MAX_PINNED):
+        return tensor.to(device)
+    runtime, side = RUNTIMES[device.type], _side_stream(device)
+    current = runtime.current_stream(device)
+    staged = _pinned(tensor.shape, tensor.dtype).copy_(tensor)  # may be freed at once: rule 4
+    with runtime.stream(side):
+        sent = staged.to(device, non_blocking=True)
+    current.wait_stream(side)  # rule 1
+    sent.record_stream(current)  # rule 3
+    return sent
+
+
+def upload(vector: NDArray[np.float32], device: torch.device) -> Tensor:
+    """Return a vector, float32 [size], on a device with streams. The CPU stages a piece while the last one travels.
+
+    The vector may be read-only, and may change as soon as this returns.
+    """
+    target = torch.empty(len(vector), dtype=torch.float32, device=device)
+    events: list[Any] = []
+    with _on_side_stream(device):
+        for place, staged in _pieces(len(vector)):
+            if len(events) == 2:
+                events.pop(0).synchronize()  # rule 2
+            staged.numpy()[:] = vector[place]
+            target[place].copy_(staged, non_blocking=True)
+            events.append(_recorded(device))
+    return target
+
+
+def download(source: Tensor) -> NDArray[np.float32]:
+    """Return a vector, float32 [size], on the CPU, which takes a piece in while the next one travels."""
+    if not has_streams(source.device):
+        return source.cpu().numpy()
+    vector = np.empty(len(source), np.float32)
+    coming: list[tuple[slice, Tensor, Any]] = []
+
+    def take() -> None:
+        place, staged, event = coming.pop(0)
+        event.synchronize()  # rule 2
+        vector[place] = staged.numpy()
+
+    with _on_side_stream(source.device):
+        for place, staged in _pieces(len(source)):
+            staged.copy_(source[place], non_blocking=True)
+            coming.append((place, staged, _recorded(source.device)))
+            if len(coming) == 2:
+                take()
+    if coming:
+        take()
+    return vector
+
+
+def fetch(tensors: Sequence[Tensor], device: torch.device) -> Callable[[], list[Tensor]]:
+    """Begin to copy tensors to the CPU as they are now. They may be changed or freed as soon as this returns.
+
+    Args:
+        tensors: on any devices.
+        device: one with streams. The copies from there are not waited for.
+
+    Returns:
+        A function for any thread that waits for the copies, and returns them.
+    """
+    copies, later, room = [], [], MAX_PINNED
+    for tensor in map(Tensor.detach, tensors):
+        if tensor.device == device and 0 < tensor.nbytes <= room:
+            room -= tensor.nbytes
+            copies.append(_pinned(tensor.shape, tensor.dtype))
+            later.append((copies[-1], tensor))
+        else:
+            copies.append(tensor.to("cpu", copy=True))
+    with _on_side_stream(device):
+        for copy, tensor in later:
+            copy.copy_(tensor, non_blocking=True)
+        event = _recorded(device)
+
+    def wait() -> list[Tensor]:
+        event.synchronize()  # rule 2
+        return copies
+
+    return wait
+
+
+@contextmanager
+def _on_side_stream(device: torch.device) -> Iterator[None]:
+    """Queue copies of the current stream's tensors: after its work so far, and before its future work (rules 1, 3)."""
+    runtime, side = RUNTIMES[device.type], _side_stream(device)
+    current = runtime.current_stream(device)
+    side.wait_stream(current)
+    try:
+        with runtime.stream(side):
+            yield
+    finally:
+        current.wait_stream(side)
+
+
+@cache
+def _side_stream(device: torch.device) -> Any:
+    """Return the same stream each time, because torch keeps freed memory for each stream apart."""
+    return RUNTIMES[device.type].Stream(device)
+
+
+def _recorded(device: torch.device) -> Any:
+    """Return an event behind the copies so far. A thread that waits for it blocks, and leaves its core to the masks."""
+    return _side_stream(device).record_event(RUNTIMES[device.type].Event(blocking=True))
+
+
+def _pieces(size: int) -> Iterator[tuple[slice, Tensor]]:
+    """Yield the pieces of a vector, each with pinned memory of its length. Every second piece has the same memory."""
+    firsts = range(0, size, PIECE)
+    buffers = [_pinned((min(size, PIECE),), torch.float32) for _ in firsts[:2]]
+    for number, first in enumerate(firsts):
+        yield slice(first, first + PIECE), buffers[number % 2][: size - first]
+
+
+def _pinned(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+    return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
