@@ -200,7 +200,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
         return
     if averaging.defense is None:
         if not charter.training.clip_norm:
-            yield "one member's false update can spoil the model; training.clip_norm or averaging.defense limits that"
+            yield "each peer limits false updates by its own steps; training.clip_norm or averaging.defense is stricter"
         return
     if averaging.defense == "norm-check":
         norm, told = charter.training.clip_norm, told_by_lengths(charter)

@@ -9,18 +9,21 @@ model by at most L in a round.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.contribution import min_survivors, min_weight, noise_of
-from p2pfl.gossip.vectors import squared_distance, weighted_sum
+from p2pfl.gossip.vectors import rough_distance, squared_distance, weighted_sum
 
 STEPS = 4
 """L / C. With 1, honest averages would be clipped, too: members come from groups with other averages, and a member that
 was late brings the steps of several rounds."""
+FAR = 4.0
+"""How many step limits away an average counts as far. Members that have adopted a clipped one are up to one limit away
+from the others, and must not come under suspicion for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,17 +34,28 @@ class StepLimit:
         step: C, the largest L2 norm by which a member moves its model in a round, with noise and rounding.
         values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
         has_statistics: whether the first average brings statistics of the members' tables, each between -1 and 1.
+        local_steps: the steps of a round, if the charter has no C, so that `p2pfl.gossip.own_steps` adds one; else 0.
     """
 
     step: float
     values: int
     has_statistics: bool = False
+    local_steps: int = 0
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "StepLimit | None":
         """Return a charter's limit, given the attributes before noise and rounding; None if the step is 0."""
-        if not step:
+        return cls._with_errors(charter, step, values) if step else None
+
+    @classmethod
+    def by_own_steps(cls, charter: Charter, values: int) -> "StepLimit | None":
+        """Return the limit of a charter without a C; None under noise, which would not hide the measured length."""
+        if noise_of(charter) is not None:
             return None
+        return replace(cls._with_errors(charter, 0.0, values), local_steps=charter.training.local_steps)
+
+    @classmethod
+    def _with_errors(cls, charter: Charter, step: float, values: int) -> "StepLimit":
         averaging, noise, error = charter.averaging, noise_of(charter), 0.0
         if averaging.masks == "on":
             members, deviation = min(len(charter.members), MAX_GROUP), 0.0 if noise is None else noise.deviation
@@ -66,7 +80,9 @@ def clipped(vector: Vector, center: Vector, radius: float, values: int | None = 
     Returns:
         The vector in the ball, which is the same object if it was there; and its distance before, in radii.
     """
-    distance = math.sqrt(squared_distance(vector[:values], center[:values]))
+    distance = rough_distance(vector[:values], center[:values])
+    if distance > 0.99 * radius:
+        distance = math.sqrt(squared_distance(vector[:values], center[:values]))
     if distance <= radius:
         return vector, distance / radius
     # Rounded down to 12 bits, because processors may add up the distance in another order.

@@ -3,6 +3,7 @@
 Everything runs block by block in an order that does not depend on threads, so equal inputs give equal bits.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from functools import cache
 
@@ -33,6 +34,16 @@ def squared_distance(left: Vector, right: Vector) -> float:
         # A BLAS dot product would start threads that compete with other peers on the same machine.
         total += float(np.square(difference, dtype=np.float64).sum())
     return total
+
+
+def rough_distance(left: Vector, right: Vector) -> float:
+    """Return the L2 distance to three digits, several times as fast. Its last bits depend on the processor."""
+    total, scratch = 0.0, np.empty(min(_BLOCK, len(left)), np.float32)
+    for start in range(0, len(left), _BLOCK):
+        block = left[start : start + _BLOCK]
+        difference = np.subtract(block, right[start : start + _BLOCK], out=scratch[: len(block)])
+        total += float(np.einsum("i,i", difference, difference))
+    return math.sqrt(total if 1e-20 < total < math.inf else squared_distance(left, right))
 
 
 def weighted_sum(vectors: Sequence[Vector], weights: Sequence[float]) -> Vector:

@@ -120,7 +120,8 @@ class Peer:
         initial = InitialVector(trainer.begin(flatten(trainer.model)))
         plan = _plan_of(charter, identity.peer_id, initial.size, trainer.fixed, largest_step(task, charter))
         values = min(trainer.size, initial.size - trainer.fixed)
-        plan = replace(plan, step_limit=StepLimit.of(charter, honest_step(task, charter), values))
+        limit = StepLimit.of(charter, honest_step(task, charter), values) or StepLimit.by_own_steps(charter, values)
+        plan = replace(plan, step_limit=limit)
         if charter.continues is not None:
             plan = replace(plan, gather=GATHER_SECONDS)
         started = PeerStarted(

@@ -9,7 +9,7 @@ import math
 import numpy as np
 
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Vector
+from p2pfl.core.machine import Trained, Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.loops import magnitude
 from p2pfl.crypto.ring import MAX_CLIPPED
@@ -18,13 +18,11 @@ from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.carried import Carried
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import clipped
+from p2pfl.gossip.step_limit import FAR, clipped
 
-FAR = 4.0
-"""How many step limits away an average counts as far. Members that have adopted a clipped one are up to one limit away
-from the others, and must not come under suspicion for it."""
 _INSIDE = 1.0 - 2.0**-20
 """The share of the range up to which no rounding leads out of it."""
 
@@ -37,10 +35,13 @@ class Bounds:
         initial: the common initial model, float32 [parameters]. It is kept only if the charter limits updates.
         masks: how updates are masked; None to average them in the clear.
         weight: this peer's in a sum, in units of 1 / WEIGHT_ONE.
+
+    Attributes:
+        steps: has the step limit.
     """
 
     def __init__(self, plan: GroupPlan, initial: Vector, masks: MaskTerms | None, weight: int) -> None:
-        self._plan = plan
+        self._plan, self.steps = plan, OwnSteps(plan.step_limit, initial)
         self._reach = _reach_of(plan, initial, masks) if plan.max_step else None
         # A model that never fitted into the sums is the charter's fault, and an error.
         self._clip = math.inf if masks is None or _beyond(initial, masks.clip) else masks.clip
@@ -52,23 +53,32 @@ class Bounds:
         self._ages: dict[int, int] = {}
         """The ages that still count, by the last round in which they do; at most two for each part."""
 
+    def note_update(self, trained: Trained, start: Vector, held: Carried) -> None:
+        """Count what this peer's local steps made of the base `start`, float32 [parameters]."""
+        has_statistics = trained.round < self._plan.all_member_rounds or self._lacks_statistics(held)
+        self.steps.note(trained, start, has_statistics=has_statistics)
+
     def step(self, average: Vector, round: Round, before: Carried) -> tuple[Vector, float]:
         """Return what this peer takes over of an average, float32 [values], and how many step limits that is away.
 
         After training there is no step limit, because all members must end with the same bits, whatever they had.
         """
-        plan, limit, distance = self._plan, self._plan.step_limit, 0.0
+        plan, limit, distance = self._plan, self.steps.limit, 0.0
         if limit is not None and round < plan.rounds:
             part, age = plan.part(round), self._age(round, before)
             base, radius = part.of(before.base), limit.radius(age + plan.parts - 1)
             values = part.count_below(limit.values)
+            if limit.has_statistics and clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
+                # No training mends statistics that were moved. Members that have none contribute theirs again.
+                return base, math.inf
             if not self._lacks_statistics(before):
                 average, distance = clipped(average, base, radius, values)
-            elif clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
-                # Clipped statistics would stay wrong for good. Without any, members contribute theirs again.
-                return base, math.inf
+                self.steps.is_wary |= distance > FAR
+                if distance > FAR and limit is not plan.step_limit:  # A measured limit is up to 16 updates wide.
+                    average, _ = clipped(average, base, radius / 16, values)
         if self._ranges and round < plan.rounds:
-            average = within(average, self._ranges, math.inf if limit is None else limit.radius(plan.parts))
+            common = limit if limit is plan.step_limit else None  # All members need the same ranges.
+            average = within(average, self._ranges, math.inf if common is None else common.radius(plan.parts))
         self._moved_in = max(self._moved_in, round)
         return self.adopted(average, round), distance
 

@@ -119,7 +119,7 @@ def given_up(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Rou
 def moved_back(round: Round) -> Note:
     """Return a note that a round's average was out of bounds."""
     return Note(
-        f"round {round}: the average was farther away than training.clip_norm allows, and was moved back; a member "
+        f"round {round}: the average was farther away than the step limit allows, and was moved back; a member "
         "contributed a false update, or the members' models are far apart"
     )
 

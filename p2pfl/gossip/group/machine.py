@@ -81,7 +81,7 @@ from p2pfl.crypto.scales import write_ranges
 from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE, Metrics
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStatements, PastRounds
-from p2pfl.gossip.group.bounds import FAR, Bounds
+from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.carried import Carried, SumResult, read_only
 from p2pfl.gossip.group.catch_up import CatchUp, FallingBehind
 from p2pfl.gossip.group.ending import Ending
@@ -103,6 +103,7 @@ from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release import Keyring, verified_release
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.step_limit import FAR, StepLimit
 
 HAVE_COST = 10.0
 """What a `Have` costs of its sender's budget: the answer is up to some hundred statements, sent as they are stored."""
@@ -154,6 +155,7 @@ class GroupMachine:
         if resume is not None:
             self._round, self._above = resume.checkpoint.round, resume.above
             self._carried = Carried.from_checkpoint(resume.checkpoint)
+            self._bounds.steps.resume(initial, resume.checkpoint)
         self._session: Session | None = None
         self._ended: RoundEnded | None = None
         """The record of the session, once it is over and the checkpoint is being written."""
@@ -211,6 +213,11 @@ class GroupMachine:
         """The last average that this peer adopted, once all training rounds on an overlay are done; else None."""
         is_over = self._plan.graph is not None and self._state is State.SETTLING
         return self._carried.base if is_over else None
+
+    @property
+    def step_limit(self) -> StepLimit | None:
+        """How far an average may move this peer's model now; None for no limit."""
+        return self._bounds.steps.limit
 
     @property
     def contribution(self) -> Vector | None:
@@ -570,6 +577,7 @@ class GroupMachine:
 
     def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         start, base = self._training.end(trained, now), self._carried.base
+        self._bounds.note_update(trained, start, self._carried)
         session = self._session
         if session is None or session.is_trained or session.outcome is not None:
             self._carried = replace(self._carried, update=trained.vector - start)

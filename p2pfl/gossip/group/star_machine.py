@@ -77,7 +77,7 @@ class StarMachine:
         masks: MaskTerms | None = None,
         weight: int = WEIGHT_ONE,
     ) -> None:
-        self._plan = replace(settling, step_limit=plan.step_limit)
+        self._plan = settling
         self.weight = weight
         self._rounds = GroupMachine(plan, keyring, initial, resume, masks, weight)
         self._settle: PeerMachine | None = None
@@ -124,7 +124,7 @@ class StarMachine:
             return []
         effects = self._rounds.handle(input, now)
         if isinstance(input, Started) and self._settled is not None:
-            self._settle = PeerMachine(self._plan, self._settled.checkpoint.base, self._settled, self.weight)
+            self._settle = self._settling_from(self._settled)
             return [_marked(each) for each in self._settle.handle(input, now)]
         base = self._rounds.released_base
         return effects if base is None else effects + self._hand_over(base, now)
@@ -153,11 +153,15 @@ class StarMachine:
 
     # Settling
 
+    def _settling_from(self, resume: Resume) -> PeerMachine:
+        plan = replace(self._plan, step_limit=self._rounds.step_limit)
+        return PeerMachine(plan, resume.checkpoint.base, resume, self.weight)
+
     def _hand_over(self, base: Vector, now: Seconds) -> list[Effect]:
         """Begin to settle: pass the links and the received messages of the neighbors to the settling machine."""
         self._handed_over = True
         trained = Checkpoint(Round(self._plan.rounds), base, None, self._rounds.released, mixed=False)
-        self._settle = machine = PeerMachine(self._plan, base, Resume(trained, -1), self.weight)
+        self._settle = machine = self._settling_from(Resume(trained, -1))
         effects: list[Effect] = [each for each in machine.handle(Started(), now) if not isinstance(each, Emit)]
         charter = self._plan.charter
         for peer in self._linked:

@@ -1,4 +1,4 @@
-"""How far neighbors can move a peer's model on a fixed graph, if the charter limits the length of updates."""
+"""How far neighbors can move a peer's model on a fixed graph."""
 
 from functools import cached_property
 
@@ -8,8 +8,9 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.reach import Reach
-from p2pfl.gossip.step_limit import clipped
+from p2pfl.gossip.step_limit import FAR, clipped
 
 
 class Bounds:
@@ -21,10 +22,11 @@ class Bounds:
 
     Attributes:
         missed: in how many rounds this peer has averaged with nobody, so that the others may be farther away.
+        steps: has the step limit.
     """
 
     def __init__(self, plan: Plan, initial: Vector) -> None:
-        self.missed = 0
+        self.missed, self.steps = 0, OwnSteps(plan.step_limit, initial)
         self._plan = plan
         # Steps are in every average from their own round on, so the bound counts one step for each round.
         self._reach = Reach(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
@@ -37,12 +39,13 @@ class Bounds:
         undo that. So all those rounds have one limit together. Honest peers still agree if any model is within the
         limits of all.
         """
-        limit = self._plan.step_limit
+        limit = self.steps.limit
         if limit is not None and round >= self._plan.rounds:
             self._trained = own if self._trained is None else self._trained
             average, _ = clipped(average, self._trained, limit.radius(self._mixing + self.missed), limit.values)
         elif limit is not None:
-            average, _ = clipped(average, own, limit.radius(1), limit.values)
+            average, distance = clipped(average, own, limit.radius(1), limit.values)
+            self.steps.is_wary |= distance > FAR
         return average if self._reach is None else self._reach.limit(average, round)
 
     @cached_property

@@ -107,6 +107,7 @@ class PeerMachine:
             checkpoint = resume.checkpoint
             self._vector, self._round, self._mixed = checkpoint.base, checkpoint.round, checkpoint.mixed
             self._bounds.missed = max(0, min(checkpoint.round, plan.rounds) - 1 - checkpoint.released)
+            self._bounds.steps.resume(initial, checkpoint)
         self._round_began = Seconds(0.0)
         self._heartbeat_due = Seconds(0.0)
         self._state = State.STARTING
@@ -140,8 +141,8 @@ class PeerMachine:
                 return self._on_update(peer, message, payload, now)
             case TimerFired(key):
                 return self._on_timer(key, now)
-            case Trained(round, vector, loss):
-                return self._on_trained(round, vector, loss, now)
+            case Trained():
+                return self._on_trained(input, now)
             case Computed(_, result):
                 return self._on_averaged(result, now)
             case WorkFailed(error):
@@ -333,12 +334,13 @@ class PeerMachine:
             return [*self._enter(State.TRAINING), Train(self._round, self._vector, mixed=self._mixed)]
         return [*self._enter(State.SETTLING), *self._exchange(now)]
 
-    def _on_trained(self, round: Round, vector: Vector, loss: float | None, now: Seconds) -> list[Effect]:
+    def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         if self._state is State.LEAVING:
             return []
-        if self._state is not State.TRAINING or round != self._round or self._waiting or self._averaging:
-            raise OutOfTurn(f"trained round {round} in round {self._round}")
-        self._vector, self._loss = vector, loss
+        if self._state is not State.TRAINING or trained.round != self._round or self._waiting or self._averaging:
+            raise OutOfTurn(f"trained round {trained.round} in round {self._round}")
+        self._bounds.steps.note(trained, self._vector)
+        self._vector, self._loss = trained.vector, trained.loss
         return self._exchange(now)
 
     def _exchange(self, now: Seconds) -> list[Effect]:

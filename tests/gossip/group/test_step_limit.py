@@ -88,7 +88,8 @@ def test_first_statistics_are_adopted_whole_or_not_at_all():
     limited, possible = bounds(StepLimit(0.01, 10, has_statistics=True)), np.ones(10, np.float32)
     assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is ZEROS
     assert limited.step(possible, Round(1), Carried(ZEROS, released=Round(0)))[0] is possible
-    assert limited.step(-possible, Round(2), Carried(possible, released=Round(1)))[0].min() > 0.98
+    assert 0.98 < limited.step(ZEROS, Round(2), Carried(possible, released=Round(1)))[0].min() < 1
+    assert limited.step(FAR, Round(3), Carried(possible, released=Round(2)))[0] is possible
 
 
 def test_losses_behind_the_model_are_adopted_as_they_are():

@@ -1,0 +1,128 @@
+"""Without `training.clip_norm`, a peer's own steps give its step limit."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl.core.ids import Round
+from p2pfl.core.ledger import Checkpoint
+from p2pfl.core.machine import Trained
+from p2pfl.core.trace import Note
+from p2pfl.demo.run import DemoSettings, prepare_demo
+from p2pfl.gossip.own_steps import OwnSteps
+from p2pfl.gossip.step_limit import StepLimit
+from p2pfl.gossip.vectors import rough_distance, squared_distance
+from p2pfl.node.peer import Peer
+from tests.pump import GroupPump, Pump
+
+ZERO = np.zeros(1, np.float32)
+
+
+class Demo(GroupPump):
+    """The machines and trainers of a demo's peers. From round `lies_from` on, member 1 sends values near the clip."""
+
+    def __init__(self, path, lies_from=np.inf, *, is_limited=True, **settings):
+        peers = [Peer.prepare(home) for home in prepare_demo(path, DemoSettings(**settings)).homes]
+        peers = peers if is_limited else [replace(each, plan=replace(each.plan, step_limit=None)) for each in peers]
+        self.real, self.lies_from = peers, lies_from
+        Pump.__init__(self, peers[0].federation.charter, tuple(range(len(peers))))
+        self.start()
+        self.run()
+
+    def build(self, place, known):
+        return self.real[place].machine(self.real[place].initial.take(), known)
+
+    def round_of(self, place):
+        return Round(0)
+
+    def first_links(self):
+        return [
+            (a, b) for a, b in super().first_links() if self.real[a].started.member in self.real[b].started.neighbors
+        ]
+
+    def report(self, place):
+        return 0.5, self.charter.training.local_steps
+
+    def step(self, place, round, vector):
+        if place == 1 and round >= self.lies_from:
+            return np.random.default_rng(0).choice(np.float32([-60, 60]), len(vector))
+        return self.real[place].trainer.train(vector, round, np.inf, True).vector
+
+    def metrics(self):
+        trainer = self.real[0].trainer
+        return trainer.evaluate(trainer.model_after(self.nodes[0].model, True))
+
+    def notes(self):
+        return [event.text for node in self.nodes.values() for event in node.events if isinstance(event, Note)]
+
+
+@pytest.mark.slow
+def test_values_at_the_clip_do_not_spoil_the_model_of_a_default_charter(tmp_path):
+    limited = Demo(tmp_path / "limited", 0, peers=4, rounds=40)
+    assert limited.charter.training.clip_norm == 0
+    assert limited.metrics()["accuracy"] > 0.75
+    assert any("peer-1 was in all sums" in note for note in limited.notes())
+    assert Demo(tmp_path / "free", 0, peers=4, rounds=5, is_limited=False).metrics()["loss"] > 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"topology": "ring", "masks": False}, {"topology": "hypercube"}, {"peers": 4, "task": "tabular"}],
+    ids=str,
+)
+def test_honest_averages_stay_as_they_are(tmp_path, settings):
+    assert not Demo(tmp_path / "run", rounds=6, **settings).notes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{"topology": "ring", "masks": False}, {"topology": "hypercube"}], ids=str)
+def test_fixed_graphs_have_the_limit_too(tmp_path, settings):
+    node = Demo(tmp_path / "run", 0, rounds=4, **settings).nodes[0]
+    assert np.abs(node.adopted[Round(3)]).max() < 3
+
+
+def limits(steps, *lengths, made=10, **more):
+    found = []
+    for length in lengths:
+        steps.note(Trained(Round(0), np.float32([length]), 0.0, made), ZERO, **more)
+        found.append(steps.limit and steps.limit.step)
+    return found
+
+
+def measuring(initial=ZERO):
+    return OwnSteps(StepLimit(0.0, 1, local_steps=10), initial)
+
+
+def test_the_limit_follows_the_longest_update_in_powers_of_two():
+    assert limits(measuring(), 0, 0.001, 3, 0.1, 3.9) == [None, 2**-8, 8, 8, 8]
+
+
+def test_a_damaged_model_widens_the_limit_only_slowly():
+    steps = measuring()
+    limits(steps, 1)
+    steps.is_wary = True
+    assert limits(steps, *[1000] * 4) == [4, 4, 4, 8]
+
+
+def test_slow_members_and_members_that_hardly_move_leave_room_for_the_others():
+    assert limits(measuring(), 1, made=1) == [32]
+    assert limits(measuring(np.float32([64])), 1e-9) == [1]
+
+
+def test_a_table_s_statistics_do_not_widen_the_limit_for_good():
+    steps = measuring()
+    assert limits(steps, 8, has_statistics=True) + limits(steps, 0.5) == [16, 1]
+
+
+def test_a_peer_has_a_limit_right_after_a_restart():
+    steps = measuring()
+    steps.resume(ZERO, Checkpoint(Round(100), np.float32([20]), None))
+    assert steps.limit.step == 4
+
+
+@pytest.mark.parametrize("scale", [0, 1e-25, 1, 1e25])
+def test_the_rough_distance_has_three_digits_at_any_scale(scale):
+    left, right = (scale * np.random.default_rng(0).normal(size=(2, 150_000))).astype(np.float32)
+    assert rough_distance(left, right) == pytest.approx(squared_distance(left, right) ** 0.5, rel=1e-3, abs=0)
