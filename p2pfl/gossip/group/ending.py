@@ -32,6 +32,7 @@ class Ending:
         """What members have signed that they adopted in such a round."""
         self._own: Statement | None = None
         """The same of this peer, if it still holds for `common`."""
+        self._reminded: set[int] = set()
 
     @property
     def held(self) -> int:
@@ -80,7 +81,21 @@ class Ending:
         ends = [known.left_after for _, known in self._members.items() if known.linked and known.left_after]
         return sum(end > round and self.is_common(end) for end in ends) > self._plan.colluders
 
+    @property
+    def is_proven(self) -> bool:
+        """Whether a member has proved that there is a last average."""
+        return any(self._shown.values())
+
     # Goodbyes
+
+    def remind(self) -> list[Effect]:
+        """Prove the last average to members that stay, once on each link: a single goodbye could be a lie."""
+        plan, common = self._plan, self.common
+        if common is None or not common.proof or plan.protection == 1:
+            return []
+        staying = {who for who in self._members.linked() if self._members[who].left_after is None} - self._reminded
+        self._reminded |= staying
+        return [Send(plan.roster[who], Proof(plan.charter, common.round, common.proof)) for who in sorted(staying)]
 
     def goodbye(self, place: int, round: Round, released: Round) -> list[Effect]:
         """Say goodbye to a member, and whether this peer holds the average of all.
@@ -96,6 +111,7 @@ class Ending:
         """
         peer, charter, common = self._plan.roster[place], self._plan.charter, self.common
         last = round - 1 if released >= self._plan.rounds else min(round, self._plan.rounds) - 1
+        self._reminded.discard(place)
         bye = Send(peer, Bye(charter, Round(max(0, last))))
         if self._own is not None:
             return [Send(peer, StatementMessage(charter, self._own.content.round, self._own)), bye]

@@ -22,10 +22,13 @@ class LeftOut:
     def note(self, session: Session, *, is_far: bool) -> list[Effect]:
         """Count a session that has ended, given whether its average was far away; return notes on pauses that begin."""
         plan, terms, notes = self._plan, session.terms, list[Effect]()
+        causes = session.causes_of_loss()
+        if session.survivors is None:
+            causes = self._lost.turn_after_split(causes) - {plan.me}
         if session.acknowledged_for and session.survivors is None:
             self._lost.end()
             self._spoiled.note_void(terms)
-        if pause := self._lost.note(session.acknowledged_for, session.causes_of_loss()):
+        if pause := self._lost.note(session.acknowledged_for, causes):
             notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
         if plan.protection == 1 or terms.center not in (None, plan.me) or session.survivors is None:
             return notes

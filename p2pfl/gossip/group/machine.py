@@ -635,7 +635,7 @@ class GroupMachine:
         is_over = is_deserted and not terms.after_training
         if not session.spent and (is_over or is_short or self._may_stop(session)):
             session.give_up()
-        if terms.after_training and self._ending.have_left_after(self._round):
+        if terms.after_training and (self._ending.have_left_after(self._round) or self._is_stranded(session)):
             session.give_up()
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
@@ -741,7 +741,8 @@ class GroupMachine:
         self._round = Round(round + 1)
         if round >= self._plan.rounds:
             self._ending.end_round(round, session)
-            if self._ending.common is None and not self._stop_asked and self._ending.have_others_left():
+            is_last = self._ending.have_others_left() or self._is_stranded(session)
+            if self._ending.common is None and not self._stop_asked and is_last:
                 return effects + self._begin_sync(now, is_final=True)
             if self._ending.common is not None or self._ending.is_over(now, self._presence.gone_at):
                 return effects + self._leave(now)
@@ -880,6 +881,10 @@ class GroupMachine:
     def _is_deserted(self, now: Seconds) -> bool:
         return self._round >= self._plan.rounds and self._ending.is_deserted(now, self._presence.gone_at)
 
+    def _is_stranded(self, session: Session) -> bool:
+        """Return whether the last average exists, and too few members take part for another one."""
+        return session.is_short and self._ending.is_proven
+
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay until the others have what they may still ask for: their own goodbye says so."""
         byes = [effect for place in self._members.linked() for effect in self._goodbye(place)]
@@ -905,7 +910,7 @@ class GroupMachine:
         if key == START and self._state is State.LINKING:
             return self._on_start_deadline(now)
         if key == HEARTBEAT:
-            return self._presence.on_heartbeat(self._round, now)
+            return self._presence.on_heartbeat(self._round, now) + self._ending.remind()
         if key == LEAVE and self._state is State.LEAVING:
             return self._finish(None)
         if key == WAKE:

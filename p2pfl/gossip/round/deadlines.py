@@ -29,6 +29,7 @@ class Wait(StrEnum):
     ALONE = "If the group is still too small by then, no sum will come of this round."
     LEAD = "Leaders before this peer in the order get a stage each to propose who begins."
     ENROLLMENT = "Every possible leader has had its turn, so the members enroll anew."
+    DEALS = "A deal that comes later may not reach all members before the first one gives up."
     SILENT_GONE = "A member that is not ready and has no link was gone for a whole stage."
     READY = "A member is not ready and gone, so the members enroll anew without it."
     READY_ANYWAY = "A member is there and still does not get ready, so the members enroll anew without it."

@@ -58,11 +58,15 @@ class Enroll:
         """Who proposed to leave out members that others began with. It has joined that session of its own."""
         self._silent: set[int] = set()
         """Who did not get ready in an earlier attempt. Such members are left out of the last one."""
+        self.given_up: list[tuple[Enrolled, Secrets | None]] = []
+        """The sessions of earlier attempts that this peer had joined. Others may begin them all the same."""
         self._are_deals_shown = False
         self._shown: set[tuple[int, int]] = set()
         """Attempt and signer of the adverts that this peer has passed on."""
         self._joined_at: float | None = None
         self._is_hashing = False
+        self._overdue: dict[bytes, set[int]] = {}
+        """By session, whose deals were missing two stages after this peer had joined."""
         context.deadlines.set(Wait.LATE, context.terms.patience)
 
     # Adverts
@@ -88,7 +92,9 @@ class Enroll:
         effects += context.state(Advert(terms.round, self.attempt, float(seconds), keys, context.base_digest))
         deadlines.set(Wait.REPEAT, deadlines.patience.seconds)
         longest = max(2 * terms.patience, terms.patience + LONGEST_SUM * deadlines.stage)
-        deadlines.set(Wait.ALONE, longest if self.attempt == 0 else 4 * deadlines.stage)
+        # The others stay in the attempt before for up to five stages, as they measure them.
+        again = 4 * deadlines.stage + (5 * deadlines.longest_stage if terms.protection > 3 else 0.0)
+        deadlines.set(Wait.ALONE, longest if self.attempt == 0 else again)
         return effects
 
     def verify_keys(self, statement: Statement) -> None:
@@ -280,7 +286,9 @@ class Enroll:
         here = self._expected.union(enrollment.members)
         if len(here - left_out) < threshold(len(here)):
             since = max(since, self._closes_at(leader))
-        held = [self._came_at[Advert.kind, who] for who in left_out & adverts]
+        # A leader asks for adverts only once it has signed its own.
+        asks_from = self._came_at[Advert.kind, leader]
+        held = [max(asks_from, self._came_at[Advert.kind, who]) for who in left_out & adverts]
         return deadlines.now >= since and all(at > since - deadlines.stage for at in held)
 
     def _is_left_out(self, who: int) -> bool:
@@ -337,7 +345,10 @@ class Enroll:
         session = self.context.enrolled(proposed[first]).id
         # Without a member's deal nobody gets ready, whatever else it signs.
         dealers = members if self.context.masks is None else set(self.context.statements.signed(Deal, session))
-        for silent in (members.difference(*joined.values()), members - dealers, self._unready(session, members)):
+        # A late deal excuses the others: they may have given up before it came.
+        overdue = self._overdue.get(session, set())
+        unready = overdue if 0 < len(overdue) <= self._few else self._unready(session, members)
+        for silent in (members.difference(*joined.values()), members - dealers, unready):
             if len(silent) <= self._few:
                 self._silent |= silent
 
@@ -359,6 +370,8 @@ class Enroll:
 
     def _go_to(self, attempt: int) -> None:
         self._note_failures()
+        if self.context.terms.protection > 3 and self.enrolled is not None and self.is_member:
+            self.given_up.append((self.enrolled, self.secrets))
         self.attempt, self.enrolled, self.is_member, self.began = attempt, None, False, None
         self.secrets, self._late, self._joined_at, self._came_at = None, frozenset(), None, {}
         self._are_deals_shown, self._gathered_at = False, None
@@ -372,6 +385,30 @@ class Enroll:
             return []
         self._go_to(self.attempt + 1)
         return self.advertise()
+
+    def go_back(self) -> list[Effect]:
+        """Return to a session that others began after this peer had given it up: they need its vote.
+
+        Whoever signs the last `Ready` chooses when each member begins. One upload is enough while this peer has joined
+        no other session, which cannot begin without it. With its own upload there are two, and the rest follow.
+        """
+        context, statements = self.context, self.context.statements
+        if self.began is not None or (self.enrolled is not None and not self.is_member):
+            return []
+        for enrolled, secrets in self.given_up:
+            if self.enrolled is None and context.terms.me not in statements.of(Ready, enrolled.id):
+                # Otherwise the others would blame this peer for a deal that came late.
+                current, self.secrets = self.secrets, secrets
+                deals, self.secrets = self._take_deals(enrolled), current
+                if deals is not None:
+                    return context.state(Ready(context.terms.round, enrolled.id, deals))
+            uploaders = statements.signed(Commitments, enrolled.id).keys() & enrolled.members
+            are_enough = len(uploaders) >= self._few + self.is_member
+            if are_enough and Began.find(enrolled, statements.of(Ready, enrolled.id)) is not None:
+                self.follow(enrolled)
+                self.is_member, self.secrets, self._joined_at, self.given_up = True, secrets, None, []
+                return context.show((Ready, Commitments), enrolled.id, enrolled.members)
+        return []
 
     def follow(self, enrolled: Enrolled) -> None:
         """Follow a session that this peer is not in, for its average."""
@@ -405,6 +442,7 @@ class Enroll:
                 return []
             effects += context.state(self.secrets.begin(enrolled.id, enrolled.members, keys))
         self.enrolled, self.is_member, self._joined_at = enrolled, True, deadlines.now
+        deadlines.set(Wait.DEALS, 2 * deadlines.stage)
         deadlines.set(Wait.READY, 3 * deadlines.stage)
         deadlines.set(Wait.READY_ANYWAY, (3 if context.masks is None else 5) * deadlines.stage)
         return [*effects, *self._await_ready(enrolled)]
@@ -414,6 +452,8 @@ class Enroll:
         if self.secrets is None:
             return bytes(32) if self.context.masks is None else None
         deals = self.context.statements.signed(Deal, enrolled.id)
+        if self.context.terms.protection > 1 and self.context.deadlines.is_due(Wait.DEALS):
+            self._overdue.setdefault(enrolled.id, set(enrolled.members) - deals.keys())
         for dealer in enrolled.members:
             if dealer in deals and dealer not in self.secrets.accepted and dealer not in self.context.suspects:
                 try:

@@ -37,9 +37,7 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
         # Votes are split if members differ on an upload: its sender withheld it, or an aggregator denies it.
         voted = [set(each.survivors) for each in context.statements.of(Vote, enrolled.id).values()]
         disputed = {who for each in voted for other in voted for who in each - other if who in enrolled.members}
-        return {each for who, held in lists.items() for lacking in disputed - held for each in (who, lacking)} - {
-            terms.me
-        }
+        return {each for who, held in lists.items() for lacking in disputed - held for each in (who, lacking)}
     summed = {(chunk, each.signer) for chunk, each in context.statements.signed(Result, enrolled.id).items()}
     summed |= {(chunk, each.signer) for chunk, each in holdings.refuted.items()}
     for chunk in lost:
@@ -72,6 +70,9 @@ class Pauses:
 
     def __init__(self) -> None:
         self._records: dict[int, _Record] = {}
+        self._splitters: set[int] = set()
+        """The members that can have caused all split votes, this peer included."""
+        self._splits = 0
 
     @property
     def paused(self) -> tuple[int, ...]:
@@ -82,6 +83,18 @@ class Pauses:
         """End all pauses, because a session found no survivors: a member that pauses cannot have caused that."""
         for record in self._records.values():
             record.left = min(record.left, 0)
+
+    def turn_after_split(self, causes: set[int]) -> set[int]:
+        """Return which one of these members answers for split votes; nobody if there are none.
+
+        Peers that pause different members find no survivors, which ends all pauses. So all must choose the same one,
+        and the choice does not depend on who makes it.
+        """
+        if not causes:
+            return set()
+        left = self._splitters & causes or causes
+        self._splitters, self._splits = left, self._splits + 1 if left == self._splitters else 0
+        return {sorted(left)[self._splits % len(left)]}
 
     def note(self, members: Collection[int], causes: Collection[int]) -> tuple[int, int] | None:
         """Count a sum. If several members can have caused a loss, they take turns, until the losses end.

@@ -144,7 +144,7 @@ class Session(Progress):
         if not context.statements.add(statement):
             return False
         self._seen = None
-        if isinstance(content, Ready):
+        if isinstance(content, Ready) and content.session == self.id:
             self._enroll.measure(now)
         return True
 
@@ -310,7 +310,7 @@ class Session(Progress):
         if self._common is not None and (self._adopt is None or not self._adopt.is_signed):
             effects += self._common.advance(expected)
         if self._shared is None:
-            effects += enroll.propose(expected, lagging)
+            effects += enroll.go_back() + enroll.propose(expected, lagging)
             self._follow()
             effects += [*enroll.get_ready(), *self._run_stages()]
             self.outcome = self._conclusion()
@@ -488,6 +488,7 @@ class Session(Progress):
     def retire(self) -> None:
         """Forget all that only the round itself needed, above all the secrets. Others may still ask for the average."""
         self._enroll.secrets = self._unmask = self._headers = self._agree = self._recount = self._lengths = None
+        self._enroll.given_up.clear()
         self._upload.retire()
         for stage in (self._holdings, self._reduce, self._check):
             if stage is not None:

@@ -1,0 +1,38 @@
+"""A liar cannot make members so unequal in patience that they miss each other's attempts."""
+
+from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
+from p2pfl.gossip.round.session import Session
+from p2pfl.simulation.liars import LIES
+from p2pfl.simulation.lies.liar import Way, each_own
+from p2pfl.simulation.standard import Case
+from tests.gossip.round.test_all_sums import outcomes, run
+
+
+class Stretching(Session):
+    """Never gets ready. It tells all but member 2, late, that it is ready for invented sessions."""
+
+    told = 0
+
+    def advance(self, now, *given):
+        effects, context, joined = super().advance(now, *given), self._context, self._enroll._joined_at
+        if joined is not None and now > joined + 2 and self.told < 3:
+            self.told += 1
+            invented = context.sign(Ready(self.terms.round, bytes([self.told]) * 32))
+            effects += context.pass_on([invented], set(self.terms.group) - {2})
+        if sum(self.heard_at(who) < 0 for who in (0, 2, 3)) > 1:
+            self.give_up()
+        return effects
+
+
+def tell(liar, sent):
+    def change(said):
+        is_invented = isinstance(said, Ready) and len(set(said.session)) == 1
+        return said if is_invented or isinstance(said, Advert | Enrollment | Deal) else None
+
+    return each_own(liar, sent, change)
+
+
+def test_a_member_that_is_ready_for_invented_sessions_costs_no_round(monkeypatch):
+    monkeypatch.setitem(LIES, "stretch", Way("", tell, Stretching))
+    for peer in run(Case(1, "none", None, 5, 5, 4, masked=True, protection=4), "stretch"):
+        assert outcomes(peer) == ["full"] * 5
