@@ -116,6 +116,14 @@ def given_up(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Rou
     )
 
 
+def stands_aside(round: Round, name: str, rounds: int) -> Note:
+    """Return a note that a member stays out of the next sessions, because that ended a standstill."""
+    return Note(
+        f"round {round}: after several failed rounds there was a sum without {name}, so it stands aside for {rounds} "
+        "more; that may be chance, but if it happens again, check that member's links and program"
+    )
+
+
 def moved_back(round: Round) -> Note:
     """Return a note that a round's average was out of bounds."""
     return Note(

@@ -4,24 +4,28 @@ from p2pfl.core.machine import Effect, Emit
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.common_cause import CommonCause
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.round.pauses import Pauses
-from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 
 
 class LeftOut:
-    """The pauses after lost chunks (`Pauses`) and after spoiled sums (`CommonCause`)."""
+    """The pauses after lost chunks (`Pauses`), spoiled sums (`CommonCause`) and failed rounds (`Standstill`)."""
 
     def __init__(self, plan: GroupPlan) -> None:
-        self._plan, self._lost, self._spoiled = plan, Pauses(), CommonCause()
+        self._plan, self._lost, self._spoiled, self._standstill = plan, Pauses(), CommonCause(), Standstill()
 
-    def paused(self, terms: Terms) -> tuple[int, ...]:
-        """Return who pauses in a round, as far as the sum can spare them; the first one before the others."""
-        return tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(terms))))
+    def apply(self, session: Session) -> None:
+        """Tell a new session who stands aside, and who pauses as far as the sum can spare them, in that order."""
+        session.set_aside(self._standstill.aside(session.terms))
+        session.pause(tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(session.terms)))))
 
     def note(self, session: Session, *, is_far: bool) -> list[Effect]:
         """Count a session that has ended, given whether its average was far away; return notes on pauses that begin."""
         plan, terms, notes = self._plan, session.terms, list[Effect]()
+        was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
+        if kept := self._standstill.note(terms, session.enrolled if session.is_released else (), was_tried=was_tried):
+            notes.append(Emit(events.stands_aside(terms.round, plan.names[kept[0]], kept[1])))
         causes = session.causes_of_loss()
         if session.survivors is None:
             causes = self._lost.turn_after_split(causes) - {plan.me}

@@ -528,7 +528,7 @@ class GroupMachine:
             session.convict(conviction)
             self._elimination.exclude(conviction.who)
         session.rest(self._elimination.resting(self._round))
-        session.pause(self._left_out.paused(terms))
+        self._left_out.apply(session)
         effects += self._announced.end_round(Round(self._round - 1), None)
         effects += map(self._ping, self._members.linked())
         if self._round < plan.rounds:

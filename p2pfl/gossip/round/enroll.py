@@ -179,7 +179,7 @@ class Enroll:
         else:
             deadlines.set(Wait.CLOSE, 2 * deadlines.stage)
         # In a star only the center knows whom to wait for.
-        are_all_here = expected <= set(adverts) and terms.center in (None, terms.me)
+        are_all_here = expected - self._set_aside() <= set(adverts) and terms.center in (None, terms.me)
         if not (are_all_here or self._is_closed) or not self._are_enough:
             return []
         if self._gathered_at is None:
@@ -203,7 +203,17 @@ class Enroll:
         return context.state(Enrollment(terms.round, self.attempt, members, named, self._common_base(members)))
 
     def _set_aside(self) -> frozenset[int]:
-        """Return who is here and has no part in the session: who rests, and who has another base than most members.
+        """Return who has no part in the session, and does not lead."""
+        context, unfit = self.context, self._unfit()
+        if context.aside is None:
+            return unfit
+        # Members that are about to advert count, or a liar could propose a session with itself before they do.
+        here = {*context.statements.signed(Advert, self.attempt), *(() if self._is_closed else self._expected)}
+        aside = unfit | {context.aside}
+        return aside if context.terms.may_begin(here - context.suspects - aside) else unfit
+
+    def _unfit(self) -> frozenset[int]:
+        """Return who is here and must not be in the session: who rests, and who has another base than most members.
 
         Members prove the length of their updates from a base that all of them have. The others adopt the average, and
         then have it, too. Nobody is set aside if too few members for a sum would be left. A leader that lies could
@@ -272,7 +282,8 @@ class Enroll:
             return deadlines.now < since + deadlines.stage  # by then the adverts are here, if there are any
         if enrollment.base != self._common_base(enrollment.members):
             return False  # Its leader is no suspect for that: the others may never see it, and go on without this peer.
-        if not self._set_aside().isdisjoint(enrollment.members):
+        aside = self._unfit() if len(self._joined(enrollment)) > self._few else self._set_aside()
+        if not aside.isdisjoint(enrollment.members):
             return False
         if self._is_left_out(leader) and leader != terms.me and len(self._joined(enrollment)) <= self._few:
             return False

@@ -175,6 +175,10 @@ class Session(Progress):
         """Go on without these members, so that it becomes clear who lies; see `p2pfl.gossip.round.elimination`."""
         self._context.resting = members
 
+    def set_aside(self, member: int | None) -> None:
+        """Go on without this member if enough others are here; see `p2pfl.gossip.group.standstill`."""
+        self._context.aside = member
+
     def convict(self, conviction: Conviction) -> None:
         """Let no session of this round have a member that is proven to have lied."""
         self._context.convict(conviction)
