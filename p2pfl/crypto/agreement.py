@@ -5,10 +5,10 @@ private key.
 """
 
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Protocol
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from nacl.bindings import crypto_scalarmult, crypto_scalarmult_base
+from nacl.exceptions import CryptoError
 
 from p2pfl.core.errors import Malformed
 
@@ -48,44 +48,36 @@ class X25519:
     """X25519 (RFC 7748).
 
     As RFC 7748 asks, points on the twist and encodings of p or more are accepted. Points of small order lead to a
-    shared secret of zeros. OpenSSL refuses that, as section 6.1 allows.
+    shared secret of zeros. libsodium refuses that, as section 6.1 allows.
     """
 
     public_bytes = 32
 
     def public_key(self, private: bytes) -> bytes:
         """Return the public key of a private key; see `Agreement.public_key`."""
-        return _x25519_private(private).public_key().public_bytes_raw()
+        _verify_private(private)
+        return crypto_scalarmult_base(bytes(private))
 
     def verify(self, public: bytes) -> None:
         """Check a public key; see `Agreement.verify`."""
         # A point of small order gives zeros with every private key.
-        _exchange(_probe(), public)
+        self.shared_secret(bytes(PRIVATE_BYTES), public)
 
     def shared_secret(self, private: bytes, public: bytes) -> bytes:
         """Return the shared secret; see `Agreement.shared_secret`."""
-        return _exchange(_x25519_private(private), public)
+        _verify_private(private)
+        if len(public) != self.public_bytes:
+            raise Malformed(f"an X25519 public key must have {self.public_bytes} bytes, got {len(public)}")
+        try:
+            # OpenSSL would first compute our public key, which takes as long again.
+            return crypto_scalarmult(bytes(private), bytes(public))
+        except CryptoError:
+            raise Malformed("the X25519 public key has small order") from None
 
 
-def _exchange(ours: X25519PrivateKey, public: bytes) -> bytes:
-    if len(public) != X25519.public_bytes:
-        raise Malformed(f"an X25519 public key must have {X25519.public_bytes} bytes, got {len(public)}")
-    try:
-        return ours.exchange(X25519PublicKey.from_public_bytes(public))
-    except ValueError:
-        raise Malformed("the X25519 public key has small order") from None
-
-
-@cache
-def _probe() -> X25519PrivateKey:
-    """Return a private key that is no secret. Making one takes as long as an exchange."""
-    return X25519PrivateKey.from_private_bytes(bytes(PRIVATE_BYTES))
-
-
-def _x25519_private(private: bytes) -> X25519PrivateKey:
+def _verify_private(private: bytes) -> None:
     if len(private) != PRIVATE_BYTES:
         raise ValueError(f"a private key must have {PRIVATE_BYTES} bytes, got {len(private)}")
-    return X25519PrivateKey.from_private_bytes(private)
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ Every signature covers a domain, so a signature made for one purpose is not vali
 """
 
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
 import base58
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from nacl.bindings import crypto_sign_open
 from nacl.exceptions import BadSignatureError
+from nacl.signing import SigningKey
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import BadSignature, InvalidConfig
@@ -38,11 +39,12 @@ class Identity:
         if len(seed) != SEED_BYTES:
             raise InvalidConfig(f"the seed of an identity must have {SEED_BYTES} bytes, got {len(seed)}")
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
+        self._signing_key = SigningKey(bytes(seed))
 
     def __repr__(self) -> str:
         return f"Identity({self.peer_id})"
 
-    @property
+    @cached_property
     def peer_id(self) -> PeerId:
         """The peer id of this key."""
         public = self._key.public_key().public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
@@ -75,7 +77,8 @@ class Identity:
 
     def sign(self, domain: str, message: bytes) -> bytes:
         """Return the 64-byte signature of `message` for the purpose `domain`."""
-        return self._key.sign(canonical([domain, message]))
+        # libsodium gives the same bytes as OpenSSL, in less time.
+        return self._signing_key.sign(canonical([domain, message])).signature
 
 
 def public_key(peer: PeerId) -> Ed25519PublicKey:
