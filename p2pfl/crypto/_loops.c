@@ -1,12 +1,14 @@
 /* The inner loops over words of 32 bits. `loops.py` says what each computes, and why they are in C.
  *
  * Only arithmetic belongs here: no cipher, no parsing, no allocation, and no address that depends on a value.
+ * Keystreams come from libgcrypt, which is called for pieces so small that they never leave the first-level cache.
  * Each function checks the lengths of all its buffers before it touches one.
  */
 
 #define Py_LIMITED_API 0x030B0000
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <dlfcn.h>
 #include <float.h>
 #include <math.h>
 #include <stdint.h>
@@ -38,6 +40,10 @@ enum {
     STRIP = 8,     /* rows that are multiplied at a time, each in a register */
     LANES = 8,     /* words in a register */
     TILE = 64,     /* values that are decoded at a time */
+    PIECE = 1024,  /* words that are masked at a time */
+    MASKS = 16,    /* as in loops.py */
+    BLOCK = 16,    /* bytes of a cipher's block */
+    CTR = 6,       /* GCRY_CIPHER_MODE_CTR of gcrypt.h */
 };
 
 typedef uint32_t Lanes __attribute__((vector_size(4 * LANES)));
@@ -125,6 +131,84 @@ static PyObject *add(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return fits ? Py_NewRef(Py_None) : refuse();
 }
 
+/* The functions of gcrypt.h, which need not be there when this file is compiled. Set once, by `bind`. */
+static struct Library {
+    unsigned (*open)(void **handle, int algorithm, int mode, unsigned flags);
+    unsigned (*setkey)(void *handle, const void *key, size_t length);
+    unsigned (*setctr)(void *handle, const void *counter, size_t length);
+    unsigned (*encrypt)(void *handle, void *out, size_t room, const void *in, size_t length);
+    void (*close)(void *handle);
+} gcrypt;
+
+static PyObject *bind(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    const char *name;
+    if (!PyArg_ParseTuple(arguments, "s", &name)) return NULL;
+    void *library = dlopen(name, RTLD_NOW | RTLD_NOLOAD);
+    if (!library) Py_RETURN_FALSE;
+    struct Library found = {dlsym(library, "gcry_cipher_open"), dlsym(library, "gcry_cipher_setkey"),
+                            dlsym(library, "gcry_cipher_setctr"), dlsym(library, "gcry_cipher_encrypt"),
+                            dlsym(library, "gcry_cipher_close")};
+    if (!found.open || !found.setkey || !found.setctr || !found.encrypt || !found.close) Py_RETURN_FALSE;
+    if (!gcrypt.open) gcrypt = found;
+    return PyBool_FromLong(gcrypt.open == found.open);
+}
+
+LOOP unsigned mask_loop(Word *out, const Value *values, Py_ssize_t count, float factor, float largest,
+                        void *const *ciphers, const char *is_added, int used) {
+    static const _Alignas(4 * LINE) uint32_t zeros[PIECE];
+    _Alignas(4 * LINE) uint32_t stream[PIECE];
+    for (Py_ssize_t first = 0; first < count; first += PIECE) {
+        Py_ssize_t length = Py_MIN(PIECE, count - first);
+        Word *words = out + first;
+        if (values) encode_loop((Signed *)words, values + first, length, factor, largest);
+        for (int each = 0, line = 0; each < used; each++) {
+            /* The next piece comes from memory while the cipher works. */
+            for (; line * used < (each + 1) * PIECE; line += LINE) {
+                prefetch(words, PIECE + line);
+                if (values) prefetch(values, first + PIECE + line);
+            }
+            unsigned error = gcrypt.encrypt(ciphers[each], stream, 4 * length, zeros, 4 * length);
+            if (error) return error;
+            if (is_added[each])
+                for (Py_ssize_t i = 0; i < length; i++) words[i] += stream[i];
+            else
+                for (Py_ssize_t i = 0; i < length; i++) words[i] -= stream[i];
+        }
+    }
+    return 0;
+}
+
+static PyObject *mask(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer out, values = {0};
+    const char *keys, *is_added, *counter;
+    Py_ssize_t keys_length, used, counter_length;
+    int algorithm;
+    float factor = 0, largest = 0;
+    unsigned error = 0;
+    if (!PyArg_ParseTuple(arguments, "w*iy#y#y#|y*ff", &out, &algorithm, &keys, &keys_length, &is_added, &used,
+                          &counter, &counter_length, &values, &factor, &largest))
+        return NULL;
+    int fits = gcrypt.open && out.len % 4 == 0 && used > 0 && used <= MASKS && keys_length % used == 0 &&
+               counter_length == BLOCK && (!values.obj || values.len == out.len) && largest >= 0 && largest < 0x1p31f;
+    if (fits) {
+        void *ciphers[MASKS] = {0};
+        Py_ssize_t length = keys_length / used;
+        Py_BEGIN_ALLOW_THREADS
+        for (int each = 0; each < used && !error; each++) {
+            error = gcrypt.open(&ciphers[each], algorithm, CTR, 0);
+            if (!error) error = gcrypt.setkey(ciphers[each], keys + each * length, length);
+            if (!error) error = gcrypt.setctr(ciphers[each], counter, BLOCK);
+        }
+        if (!error) error = mask_loop(out.buf, values.buf, out.len / 4, factor, largest, ciphers, is_added, (int)used);
+        for (int each = 0; each < used && ciphers[each]; each++) gcrypt.close(ciphers[each]); /* erases the key */
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&values);
+    if (error) return PyErr_Format(PyExc_RuntimeError, "libgcrypt failed with error %u", error & 0xFFFF);
+    return fits ? Py_NewRef(Py_None) : refuse();
+}
+
 LOOP void multiply_loop(Word *restrict total, const uint8_t *left, const Word *restrict words, Py_ssize_t count,
                         Py_ssize_t width, Py_ssize_t stride) {
     Py_ssize_t strip = STRIP * width;
@@ -207,6 +291,8 @@ static PyMethodDef functions[] = {
     {"magnitude", magnitude, METH_VARARGS, NULL},
     {"encode", encode, METH_VARARGS, NULL},
     {"add", add, METH_VARARGS, NULL},
+    {"bind", bind, METH_VARARGS, NULL},
+    {"mask", mask, METH_VARARGS, NULL},
     {"multiply", multiply, METH_VARARGS, NULL},
     {"decode", decode, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},

@@ -17,6 +17,8 @@ LINE_BYTES = 64
 """The size of a cache line."""
 PARTS = 4
 """The most parts that `Loops.add` takes."""
+MASKS = 16
+"""The most keys that `Loops.mask` takes."""
 
 
 class Loops(Protocol):
@@ -34,6 +36,37 @@ class Loops(Protocol):
     def add(self, total: Array, /, *parts: tuple[int, Array]) -> None:
         """Add 1 to `PARTS` parts, each a sign and words, to `total`, modulo 2^32."""
 
+    def bind(self, library: str, /) -> bool:
+        """Let `mask` use the libgcrypt that was loaded and initialized under this name; return whether it will."""
+
+    def mask(
+        self,
+        out: Array,
+        algorithm: int,
+        keys: bytes,
+        is_added: bytes,
+        counter: bytes,
+        values: Array = ...,
+        factor: float = ...,
+        largest: float = ...,
+        /,
+    ) -> None:
+        """Add keystreams to `out`, modulo 2^32.
+
+        Args:
+            out: the words.
+            algorithm: libgcrypt's number of the cipher.
+            keys: 1 to `MASKS` keys, one after the other.
+            is_added: a byte for each key; 0 to subtract its stream.
+            counter: the first counter block.
+            values: if given, `encode` writes them to `out` first.
+            factor: see `encode`.
+            largest: see `encode`.
+
+        Raises:
+            RuntimeError: libgcrypt failed.
+        """
+
     def multiply(self, total: Array, left: Array, words: Array, width: int, /) -> None:
         """Add the transpose of `left`, uint8 [rows, 16], times the rows of `words` to `total[:, :width]`.
 
@@ -49,9 +82,12 @@ class Loops(Protocol):
 
 def _load() -> Loops | None:
     try:
-        return cast(Loops, import_module("p2pfl.crypto._loops"))
+        module = import_module("p2pfl.crypto._loops")
     except ImportError:
         return None
+    # A source folder may still have what was built from an earlier version.
+    is_complete = all(hasattr(module, name) for name in vars(Loops) if not name.startswith("_"))
+    return cast(Loops, module) if is_complete else None
 
 
 _COMPILED = _load()

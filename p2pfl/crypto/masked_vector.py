@@ -14,8 +14,9 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import LocalError
 from p2pfl.crypto.layout import Chunk, Layout
-from p2pfl.crypto.loops import PARTS, add_words, aligned, compiled
+from p2pfl.crypto.loops import MASKS, PARTS, add_words, aligned, compiled
 from p2pfl.crypto.masks import Mask
+from p2pfl.crypto.providers import first_counter
 from p2pfl.crypto.ring import Floats, Ring
 from p2pfl.crypto.suite import BLOCK_BYTES, Keystream, Suite
 from p2pfl.crypto.sum_header import HEADER_BYTES, HEADER_WORD, Metrics, header_of
@@ -106,33 +107,40 @@ class MaskedVector:
         """
         chunk, used = self.layout.chunk(index), self.masks if masks is None else masks
         _verify_block(chunk, offset, out)
-        run([partial(self._part, chunk, offset + a, out[a:b], used) for a, b in _split(len(out), parts)])
+        if parts == 1 and run is serially and out:
+            self._part(chunk, offset, out, used)
+        else:
+            run([partial(self._part, chunk, offset + a, out[a:b], used) for a, b in _split(len(out), parts)])
 
     def _part(self, chunk: Chunk, offset: int, out: memoryview, masks: Sequence[Mask]) -> None:
         masker = Masker(self.suite, masks)
         data = np.frombuffer(out, np.uint8)
-        word, signed = self.ring.word, self.ring.signed
-        rounded = np.empty(min(PIECE_BYTES, data.size) // word.itemsize, np.float32)
-        loops = compiled(self.values) if self.ring.bits == 32 else None
+        if not offset:
+            out[:HEADER_BYTES] = header_of(self.weight, self.metrics, self.ring.members)
+            masker.add_to_header(data[:HEADER_BYTES].view(HEADER_WORD), chunk.position)
+            data, offset = data[HEADER_BYTES:], HEADER_BYTES
+        if data.size:
+            words: NDArray[Any] = data.view(self.ring.word)
+            first = chunk.first + (offset - HEADER_BYTES) // words.itemsize
+            self._words(masker, words, self.values[first : first + words.size], chunk.position + offset)
+
+    def _words(self, masker: "Masker", words: NDArray[Any], values: NDArray[Any], position: int) -> None:
+        loops = compiled(values) if self.ring.bits == 32 else None
         factor, largest = float(self.ring.factor(self.weight)), self.ring.largest
-        for begin, end in _pieces(offset, data.size):
-            piece = data[begin:end]
-            if offset + begin == 0:
-                piece[:] = np.frombuffer(header_of(self.weight, self.metrics, self.ring.members), np.uint8)
-                masker.add_to_header(piece.view(HEADER_WORD), chunk.position)
-                continue
-            words: NDArray[Any] = piece.view(word)
-            first = chunk.first + (offset + begin - HEADER_BYTES) // words.itemsize
-            values: Any = self.values[first : first + words.size]
+        if loops is not None and masker.add_at_once(words, position, (values, factor, largest)):
+            return
+        step = PIECE_BYTES // words.itemsize
+        rounded = np.empty(min(step, words.size), np.float32)
+        for begin in range(0, words.size, step):
+            piece, given = words[begin : begin + step], values[begin : begin + step]
             if loops is not None:
-                loops.encode(words, values, factor, largest)
+                loops.encode(piece, given, factor, largest)
             else:
-                whole = values
-                if values.dtype == np.float32:
-                    whole = rounded[: words.size]
-                    self.ring.round_into(values, self.weight, whole, clip=self.clipped > 0)
-                np.copyto(words.view(signed), whole, casting="unsafe")
-            masker.add(words, chunk.position + offset + begin)
+                if given.dtype == np.float32:
+                    self.ring.round_into(given, self.weight, rounded[: piece.size], clip=self.clipped > 0)
+                    given = rounded[: piece.size]
+                np.copyto(piece.view(self.ring.signed), given, casting="unsafe")
+            masker.add(piece, position + begin * words.itemsize)
 
 
 def add_chunk(ring: Ring, total: memoryview, chunk: bytes | bytearray | memoryview, sign: int = 1) -> None:
@@ -190,11 +198,10 @@ def unmask(
     def part(begin: int, end: int) -> None:
         masker = Masker(suite, masks)
         data = np.frombuffer(total[begin:end], np.uint8)
-        for low, high in _pieces(begin, data.size):
-            if begin + low == 0:
-                masker.add_to_header(data[low:high].view(HEADER_WORD), chunk.position)
-            else:
-                masker.add(data[low:high].view(word), chunk.position + begin + low)
+        if not begin:
+            masker.add_to_header(data[:HEADER_BYTES].view(HEADER_WORD), chunk.position)
+            data, begin = data[HEADER_BYTES:], HEADER_BYTES
+        masker.add(data.view(word), chunk.position + begin)
 
     run([partial(part, begin, end) for begin, end in _split(len(total), parts)])
 
@@ -205,18 +212,54 @@ class Masker:
     def __init__(self, suite: Suite, masks: Sequence[Mask]) -> None:
         self._suite, self._masks = suite, masks
         self._streams: dict[bytes, Keystream] = {}
-        self._scratch: NDArray[Any] = np.empty((min(PARTS, len(masks)), 0), np.uint8)
+        self._scratch: NDArray[Any] | None = None
 
     def add_to_header(self, words: NDArray[Any], position: int) -> None:
         """Add every mask to a chunk's header, in place. `position` is where the chunk begins in the mask streams."""
-        self._add(words, position, is_header=True)
+        if not self.add_at_once(words, position, is_header=True):
+            self._add(words, position, is_header=True)
 
     def add(self, words: NDArray[Any], position: int) -> None:
         """Add every mask to `words`, in place. `position` is where they begin in the mask streams, in bytes."""
-        self._add(words, position, is_header=False)
+        if self._masks and not self.add_at_once(words, position):
+            step = PIECE_BYTES // words.itemsize
+            for begin in range(0, words.size, step):
+                self._add(words[begin : begin + step], position + begin * words.itemsize, is_header=False)
+
+    def add_at_once(
+        self,
+        words: NDArray[Any],
+        position: int,
+        encoded: tuple[Floats, float, float] | tuple[()] = (),
+        *,
+        is_header: bool = False,
+    ) -> bool:
+        """Do what `add` does in a compiled loop; return False if there is none for it, and nothing was done.
+
+        Args:
+            words: see `add`.
+            position: see `add`.
+            encoded: the arguments with which `Loops.encode` first writes the words, in the same pass.
+            is_header: whether to do what `add_to_header` does.
+
+        Raises:
+            ValueError: a key has the wrong length.
+        """
+        loops, algorithm = compiled(), self._suite.compiled_keystream
+        if loops is None or algorithm is None or words.itemsize != 4 or not self._masks:
+            return False
+        keys = [mask.header_key if is_header and mask.header_key else mask.key for mask in self._masks]
+        if set(map(len, keys)) != {self._suite.key_bytes}:
+            raise ValueError(f"the keys of masks must have {self._suite.key_bytes} bytes")
+        is_added, counter = bytes([mask.sign > 0 for mask in self._masks]), first_counter(position)
+        for first in range(0, len(keys), MASKS):
+            some = slice(first, first + MASKS)
+            loops.mask(words, algorithm, b"".join(keys[some]), is_added[some], counter, *encoded)
+            encoded = ()
+        return True
 
     def _add(self, words: NDArray[Any], position: int, *, is_header: bool) -> None:
-        if self._scratch.shape[1] < words.size or self._scratch.dtype != words.dtype:
+        if self._scratch is None or self._scratch.shape[1] < words.size or self._scratch.dtype != words.dtype:
             self._scratch = aligned(min(PARTS, len(self._masks)), words.size, words.dtype)
         for first in range(0, len(self._masks), PARTS):
             parts = []
@@ -228,13 +271,6 @@ class Masker:
                 self._streams[key].expand_into(position, stream.data)
                 parts.append((mask.sign, stream))
             add_words(words, parts)
-
-
-def _pieces(offset: int, size: int) -> list[tuple[int, int]]:
-    """Divide `size` bytes, which begin at `offset` in a chunk, into pieces. The header is a piece of its own."""
-    begins = list(range(0 if offset else HEADER_BYTES, size, PIECE_BYTES))
-    pieces = [(begin, min(begin + PIECE_BYTES, size)) for begin in begins]
-    return pieces if offset else [(0, HEADER_BYTES), *pieces]
 
 
 def _split(size: int, parts: int) -> list[tuple[int, int]]:

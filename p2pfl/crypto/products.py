@@ -35,7 +35,7 @@ from p2pfl.core.errors import LocalError
 from p2pfl.core.machine import Bytes
 from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.loops import LINE_BYTES, aligned, compiled
-from p2pfl.crypto.masked_vector import PIECE_BYTES, Masker
+from p2pfl.crypto.masked_vector import Masker
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.suite import Suite
 from p2pfl.crypto.sum_header import HEADER_BYTES, HEADER_WORD
@@ -163,8 +163,7 @@ def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequ
     def write(offset: int, out: memoryview) -> None:
         out[:] = chunk[offset : offset + len(out)].data
         if offset:
-            for begin in range(0, len(out), PIECE_BYTES):
-                masker.add(np.frombuffer(out[begin : begin + PIECE_BYTES], word), place.position + offset + begin)
+            masker.add(np.frombuffer(out, word), place.position + offset)
         else:
             masker.add_to_header(np.frombuffer(out, HEADER_WORD), place.position)
 

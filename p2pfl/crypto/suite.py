@@ -13,7 +13,7 @@ same bytes. Whether a cipher runs in constant time depends on its library.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Protocol
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -73,6 +73,10 @@ class Suite(Protocol):
     @property
     def agreement(self) -> Agreement:
         """The key agreement."""
+
+    @property
+    def compiled_keystream(self) -> int | None:
+        """The `algorithm` with which `p2pfl.crypto.loops.Loops.mask` gives `keystream`; None if it cannot."""
 
     def hash(self, data: Buffer) -> bytes:
         """Return the 32-byte hash."""
@@ -147,6 +151,12 @@ class CipherSuite:
     def keystream_provider(self) -> Provider:
         """The library that expands masks."""
         return _serving(fastest_keystream, self.keystream_providers, self.terms.cipher, self.clock)
+
+    @cached_property
+    def compiled_keystream(self) -> int | None:
+        """See `Suite.compiled_keystream`."""
+        algorithms: Mapping[Cipher, int] = getattr(self.keystream_provider, "algorithms", {})
+        return algorithms.get(self.terms.cipher)
 
     @property
     def key_bytes(self) -> int:

@@ -4,6 +4,7 @@ import platform
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -11,7 +12,7 @@ import pytest
 
 from p2pfl.crypto import loops
 from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector, add_chunks
+from p2pfl.crypto.masked_vector import MaskedVector, add_chunks, unmask
 from p2pfl.crypto.masks import Mask
 from p2pfl.crypto.products import products, words_of
 from p2pfl.crypto.ring import Ring, decode_into
@@ -44,7 +45,7 @@ def test_an_installation_on_linux_has_the_loops() -> None:
 
 @needs_loops
 @pytest.mark.parametrize("count", COUNTS)
-@pytest.mark.parametrize("members", [1, 2, 3, 4, 9])
+@pytest.mark.parametrize("members", [1, 2, 3, 4, 9, loops.MASKS + 1])
 @pytest.mark.parametrize("kind", ["any", "ties", "strided"])
 def test_masked_words_are_equal(count: int, members: int, kind: str) -> None:
     random, ring = np.random.default_rng(count), Ring(32, members, 8.0)
@@ -90,6 +91,41 @@ def test_decoded_values_are_equal(count: int, in_place: bool) -> None:
     assert compiled == (plain[0], pytest.approx(plain[1], rel=1e-12))
 
 
+@needs_loops
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.parametrize("name", ["aes", "sm4"])
+def test_unmasked_words_are_equal_where_the_counter_passes_32_bits(count: int, name: str) -> None:
+    size = suite(name).key_bytes
+    masks = [Mask(b"a" * size, 1), Mask(b"b" * size, -1, header_key=b"c" * size)]
+    layout = Layout(count << 33, 1 << 33, 32)
+    index = (16 << 32) // layout.chunk(1).position
+
+    def unmasked() -> Any:
+        total = chunk_of(count)
+        unmask(suite(name), layout, index, total.data, masks, parts=3)
+        return total.tobytes()
+
+    compiled, plain = both(unmasked)
+    assert compiled == plain
+
+
+@needs_loops
+@pytest.mark.parametrize(("algorithm", "key"), [(9, bytes(5)), (12345, bytes(32))])
+def test_a_failure_of_libgcrypt_leaves_no_value_without_its_mask(algorithm: int, key: bytes) -> None:
+    if suite("aes").keystream_provider.name != "libgcrypt":
+        pytest.skip("needs libgcrypt")
+    out, compiled = np.zeros(4, np.uint32), loops.compiled()
+    assert compiled is not None
+    with pytest.raises(RuntimeError, match="libgcrypt failed"):
+        compiled.mask(out, algorithm, key, b"\1", bytes(16), np.ones(4, np.float32), 1.0, 9.0)
+    assert not out.any()
+
+
+def test_loops_of_an_earlier_version_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loops, "import_module", lambda _: SimpleNamespace(add=print, encode=print))
+    assert loops._load() is None
+
+
 @pytest.mark.parametrize("value", [-0.0, 1e-45, -3.0, np.inf, -np.inf, np.nan, -np.nan])
 @pytest.mark.parametrize("place", [0, 50, 100])
 def test_the_magnitude_finds_one_value_anywhere(value: float, place: int) -> None:
@@ -108,6 +144,12 @@ def test_the_magnitude_finds_one_value_anywhere(value: float, place: int) -> Non
         ("multiply", (bytes(16), bytes(8), 1)),
         ("multiply", (bytes(16), bytes(8), 2)),
         ("multiply", (bytes(16), bytes(4), 0)),
+        ("mask", (9, b"", b"", bytes(16))),
+        ("mask", (9, bytes(65), bytes(2), bytes(16))),
+        ("mask", (9, bytes(32 * 17), bytes(17), bytes(16))),
+        ("mask", (9, bytes(32), bytes(1), bytes(15))),
+        ("mask", (9, bytes(32), bytes(1), bytes(16), b"", 1.0, 1.0)),
+        ("mask", (9, bytes(32), bytes(1), bytes(16), bytes(64), 1.0, 2.0**31)),
         ("decode", (bytes(60), bytes(64), 1, 1.0)),
         ("decode", (bytes(64), bytes(60), 1, 1.0)),
         ("decode", (bytes(64), bytes(64), -1, 1.0)),

@@ -11,6 +11,7 @@ from functools import cache
 import numpy as np
 
 from p2pfl.core.errors import BadTag
+from p2pfl.crypto.loops import compiled
 from p2pfl.crypto.providers import (
     BLOCK_BYTES,
     TAG_BYTES,
@@ -60,6 +61,9 @@ class Libgcrypt:
     def __init__(self, library: ctypes.CDLL, version: str) -> None:
         self._library = library
         self._version = version
+        loops = compiled()
+        self.algorithms = _ALGORITHMS if loops is not None and loops.bind(library._name) else {}
+        """The ciphers that `p2pfl.crypto.loops.Loops.mask` can take from this library, with their numbers."""
 
     @property
     def version(self) -> str:
