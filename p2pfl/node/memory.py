@@ -2,11 +2,13 @@
 
 import ctypes
 import mmap
+import resource
 import tempfile
 import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -25,6 +27,9 @@ MAX_KEPT = 32 << 20
 LARGE = 1 << 20
 """Blocks from this size on, in bytes, are returned to the system when they are freed. A guess: little else than chunks
 of vectors is larger."""
+BRIEF, FEW_PAGES = 0.02, 32
+"""Local steps with less processor time, in seconds, and fewer new pages leave no memory worth the 0.4 ms that looking
+for it takes. Guesses."""
 KEPT_VECTORS = 1.8
 """The memory for chunks that a peer keeps, in vectors. With its own vector it stays below three."""
 
@@ -49,11 +54,15 @@ def keeping_blocks() -> Iterator[None]:
     if not _set({_M_MMAP_THRESHOLD: MAX_KEPT, _M_TRIM_THRESHOLD: _LARGEST_INT}):
         yield
         return
+    before = resource.getrusage(resource.RUSAGE_SELF)
     try:
         yield
     finally:
         _set({_M_MMAP_THRESHOLD: LARGE, _M_TRIM_THRESHOLD: KEPT_TOP})
-        ctypes.CDLL(None).malloc_trim(0)
+        after = resource.getrusage(resource.RUSAGE_SELF)
+        seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+        if seconds > BRIEF or after.ru_minflt - before.ru_minflt > FEW_PAGES:
+            _c_library().malloc_trim(0)
 
 
 def keep_freed_blocks() -> bool:
@@ -66,10 +75,15 @@ def keep_freed_blocks() -> bool:
     return _set({_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: _LARGEST_INT})
 
 
+@cache
+def _c_library() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
+
 def _set(options: Mapping[int, int]) -> bool:
     """Set options of glibc's allocator; return whether it took them. Other C libraries have none, or ignore them."""
     try:
-        mallopt = ctypes.CDLL(None).mallopt
+        mallopt = _c_library().mallopt
     except (OSError, AttributeError):
         return False
     accepted = [bool(mallopt(option, value)) for option, value in options.items()]

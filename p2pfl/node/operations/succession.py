@@ -22,6 +22,7 @@ from p2pfl.node.disk.draft_desk import DraftDesk
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.start_file import start_path
+from p2pfl.node.disk.store import read_bytes
 from p2pfl.node.network.transport import PeerTransport
 from p2pfl.node.operations.draft_protocol import PROTOCOL, DraftServer, exchange, fetch_draft
 from p2pfl.node.operations.meeting import MissedSignatures
@@ -61,6 +62,7 @@ class Succession:
         self._transport, self._sought, self._stop, self._note = transport, sought, stop, note
         self._signatures = MissedSignatures(home, signer.identity)
         self._noted, self._is_over = "", False
+        self._settings: tuple[bytes | None, Home] = None, home
         self.is_followed = False
         self.absent: frozenset[str] = frozenset()
 
@@ -80,7 +82,12 @@ class Succession:
 
     def _desk(self) -> DraftDesk | None:
         """Return the draft of the next charter, as `peer.toml` names it now."""
-        desk = pending(open_home(self._home.path / self._home.file))
+        path = self._home.path / self._home.file
+        # Each visit needs this at both ends, and checking the settings takes far longer than reading them.
+        content = read_bytes(path, "this peer's settings")
+        if content != self._settings[0]:
+            self._settings = content, open_home(path)
+        desk = pending(self._settings[1])
         return None if desk is None or not continues(desk.read(), self._charter) else desk
 
     async def _look(self) -> None:
