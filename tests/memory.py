@@ -59,6 +59,12 @@ class End:
         self.peer = peer
         self.write, self.read_into, self.close, self.reset = lane.write, lane.read_into, lane.close, lane.reset
 
+    def write_now(self, data: bytes) -> bool:
+        return False
+
+    def divert(self, taker: object) -> None:
+        pass
+
 
 class MemoryNetwork:
     """Who listens, and which connections stand."""

@@ -188,18 +188,25 @@ class Driver:
         self._handle_inputs()
 
     async def _run_inputs(self) -> None:
-        """Handle the statements that all lanes have read in one turn of the loop together.
+        """Handle the statements, pings and payloads that all lanes have read in one turn of the loop together.
 
         They are few, because a lane lets other tasks run after `p2pfl.node.network.budget.SLICE` messages.
         """
         while True:
             self._handle_inputs()
+            self._links.rested()
             await self._idle.park()
 
+    def _feed_soon(self, input: Input) -> None:
+        self._inputs.append(input)
+        if self._idle:
+            self._idle.unpark_all()
+
     def _handle_inputs(self) -> None:
-        if self._handling or self._finished.is_set():
+        if self._handling or not self._inputs or self._finished.is_set():
             return
         self._handling = True
+        self._links.hold()
         try:
             while self._inputs:
                 for effect in self._machine.handle(self._next_input(), Seconds(trio.current_time())):
@@ -209,6 +216,7 @@ class Driver:
             self._finished.set()
         finally:
             self._handling = False
+            self._links.flush()
 
     def _next_input(self) -> Input:
         input = self._inputs.popleft()
@@ -338,10 +346,8 @@ class Driver:
 
     def message(self, peer: PeerId, message: Message) -> None:
         """See `p2pfl.node.network.links.LinkEvents`."""
-        if isinstance(message, StatementMessage):
-            self._inputs.append(Received(peer, message))
-            if self._idle:
-                self._idle.unpark_all()
+        if isinstance(message, (StatementMessage, Ping)):
+            self._feed_soon(Received(peer, message))
         else:
             self.feed(Received(peer, message))
 
@@ -353,7 +359,7 @@ class Driver:
 
     def bulk(self, peer: PeerId, message: Message, payload: Block) -> None:
         """See `p2pfl.node.network.links.LinkEvents`."""
-        self.feed(BulkReceived(peer, message, payload))
+        self._feed_soon(BulkReceived(peer, message, payload))
 
     def fault(self, peer: PeerId, error: RemoteError) -> None:
         """See `p2pfl.node.network.links.LinkEvents`."""

@@ -320,6 +320,9 @@ class DrippingLane:
         self.siege, self.lane, self.peer = siege, lane, lane.peer
         self.close, self.reset = lane.close, lane.reset
 
+    def write_now(self, data: bytes) -> bool:
+        return False
+
     async def write(self, data: bytes | bytearray | memoryview) -> None:
         header = 2 + int.from_bytes(data[:2], "big")
         message = decode_header(data[2:header])

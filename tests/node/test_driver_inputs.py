@@ -52,7 +52,7 @@ def handed_over(*messages: tuple[PeerId, Message]) -> list[Received]:
 def test_messages_keep_their_order_and_the_last_of_a_turn_says_so() -> None:
     found = handed_over((HONEST, VOTE), (HONEST, PING), (HONEST, VOTE), (HONEST, VOTE))
     assert [each.message for each in found] == [VOTE, PING, VOTE, VOTE]
-    assert [each.has_more for each in found] == [True, False, True, False]
+    assert [each.has_more for each in found] == [True, True, True, False]
 
 
 def test_waiting_messages_of_a_disconnected_neighbor_are_dropped() -> None:

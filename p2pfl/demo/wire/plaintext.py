@@ -299,6 +299,10 @@ class _Outgoing:
     async def write(self, data: bytes | bytearray | memoryview) -> None:
         await self._connection.send_frame(_DATA, self._kind, data)
 
+    def write_now(self, data: bytes) -> bool:
+        del data
+        return False
+
     async def close(self) -> None:
         with suppress(StreamReset):
             await self._connection.send_frame(_END, self._kind)
@@ -317,6 +321,9 @@ class _Incoming:
         self._rest = memoryview(b"")
         self._ended = False
         self.peer = connection.peer
+
+    def divert(self, taker: object) -> None:
+        del taker
 
     async def read_into(self, view: memoryview) -> bool:
         filled = 0

@@ -8,6 +8,8 @@ from libp2p.network.stream.net_stream import NetStream
 
 from p2pfl.core.errors import StreamReset
 from p2pfl.core.ids import PeerId
+from p2pfl.node.libp2p.streams import YamuxStream
+from p2pfl.node.network.transport import Taker
 
 CLOSE_DEADLINE = 5.0
 """Longest time that `close` waits until the other end has read everything, in seconds. A guess."""
@@ -39,6 +41,7 @@ class _Lane:
         self._peer = peer
         self._stream = stream
         self._raw = stream.muxed_stream
+        self._own = self._raw if isinstance(self._raw, YamuxStream) else None
         self._muxer: Muxer = stream.muxed_conn
         self._over = False
         self._ended = False
@@ -69,6 +72,10 @@ class _Lane:
 
 class StreamOutgoingLane(_Lane):
     """See `p2pfl.node.network.transport.OutgoingLane`."""
+
+    def write_now(self, data: bytes) -> bool:
+        """Send all of `data` or nothing. libp2p's own multiplexer cannot write without waiting."""
+        return self._own is not None and not self._over and self._own.send_now(data)
 
     async def write(self, data: bytes | bytearray | memoryview) -> None:
         """Send all of `data`, without copying it first. Cancelling resets the lane, not the connection.
@@ -108,6 +115,11 @@ class StreamIncomingLane(_Lane):
     A clean end does not prove that the peer sent everything: a lane can be closed between any two messages. So messages
     have lengths and hashes. A reset by the peer and a lost connection both raise `StreamReset`.
     """
+
+    def divert(self, taker: Taker) -> None:
+        """Show arriving data to `taker` first, if the multiplexer is ours."""
+        if self._own is not None:
+            self._own.taker = taker
 
     async def read_into(self, view: memoryview) -> bool:
         """Fill `view`. Cancelling after the first byte breaks the lane.

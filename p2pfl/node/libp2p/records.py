@@ -115,6 +115,8 @@ class Channel(BaseSession):
         self._turn = Turn()
         self._sealed, self._opened = WorkBuffer(), WorkBuffer()
         self._unyielded = 0
+        self.unsent = b""
+        """What the socket has not taken of a record from `write_now`. The next write begins with it."""
         self._held = bytearray()
         self._peer = PeerId(str(remote_peer))
         self._broken: str | None = None
@@ -152,9 +154,32 @@ class Channel(BaseSession):
         finally:
             self._turn.release()
 
+    def write_now(self, data: bytes) -> bool:
+        """Send 1 to `MAX_PLAINTEXT` bytes as a record, unless that means waiting; return whether they were taken.
+
+        If something is `unsent` afterwards, the caller must call `write_vec` soon, which also reports any error.
+        """
+        if self._socket is None or self._broken is not None or self.unsent or self._turn.is_taken:
+            return False
+        record = self._sealed.take(len(data) + OVERHEAD)
+        try:
+            self._seal(data, record, trio.current_time())
+        except ConnectionClosedError:
+            return False
+        try:
+            sent = self._socket.send_now(record)
+        except ConnectionClosedError:
+            sent = 0
+        if sent < len(record):
+            self.unsent = bytes(record[sent:])
+        return True
+
     async def _write(self, parts: Sequence[Buffer]) -> None:
         """Encrypt and send records, several at a time if they fit into one buffer."""
         self._verify_open()
+        if self.unsent:
+            rest, self.unsent = self.unsent, b""
+            await self._send(memoryview(rest))
         plaintexts = [plaintext for part in parts for plaintext in _cut(memoryview(part).cast("B"))]
         now = trio.current_time()
         room = self._sealed.take(min(sum(map(len, plaintexts)) + len(plaintexts) * OVERHEAD, MAX_RECORD))
@@ -167,7 +192,7 @@ class Channel(BaseSession):
         if end:
             await self._send(room[:end])
 
-    def _seal(self, plaintext: memoryview, record: memoryview, now: float) -> None:
+    def _seal(self, plaintext: Buffer, record: memoryview, now: float) -> None:
         size = len(plaintext) + TAG_BYTES
         last = (
             self._sending.used + size >= self._rekey.after_bytes or now >= self._rekeyed_at + self._rekey.after_seconds

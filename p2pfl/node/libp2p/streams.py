@@ -8,6 +8,7 @@ from libp2p.abc import IMuxedStream
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 
 from p2pfl.node.libp2p.frames import FIN, RST, WINDOW, ReceiveWindow, SendWindow, encode
+from p2pfl.node.network.transport import Taker
 
 SMALL = 4096
 """Pieces up to this size, in bytes, are appended to the previous one, so that tiny frames do not take an object
@@ -26,6 +27,9 @@ class Carrier(Protocol):
     async def write_data(self, stream: "YamuxStream", data: memoryview) -> int:
         """Send one frame with as much of `data` as the peer accepts; return how much that is."""
 
+    def write_now(self, number: int, data: bytes) -> bool:
+        """Send all of `data` on the stream with this number, or nothing if that means waiting; return which."""
+
     def settle(self, stream: "YamuxStream") -> None:
         """Remove a stream that has ended."""
 
@@ -42,6 +46,8 @@ class YamuxStream(IMuxedStream):
         self.window = window
         self.widened = 0
         """How much of the window was added for a connection through a relay."""
+        self.taker: Taker | None = None
+        """See `p2pfl.node.network.transport.IncomingLane.divert`."""
         self._carrier = connection
         self._credit = SendWindow()
         self._chunks: deque[memoryview | bytearray] = deque()
@@ -69,6 +75,12 @@ class YamuxStream(IMuxedStream):
 
     def deliver(self, piece: memoryview) -> None:
         """Take received data: copy it to a waiting reader, or store it."""
+        if self.taker is not None and self._target and not self._broken:
+            taken = self.taker(piece)
+            self._release(taken)
+            if taken == len(piece):
+                return
+            piece = piece[taken:]
         if self._broken:
             return
         if self._target is not None:
@@ -98,7 +110,7 @@ class YamuxStream(IMuxedStream):
                 self._wake_reader()
 
     def _advance(self, target: memoryview, size: int) -> None:
-        self._target = target[size:]
+        self._target, self.taker = target[size:], None
         self._release(size)
 
     def _keep(self, piece: memoryview) -> None:
@@ -213,7 +225,7 @@ class YamuxStream(IMuxedStream):
     def _take(self, view: memoryview) -> int:
         filled = 0
         while self._chunks and filled < len(view):
-            chunk = self._chunks[0]
+            chunk, self.taker = self._chunks[0], None
             size = min(len(chunk) - self._offset, len(view) - filled)
             with memoryview(chunk) as source:
                 view[filled : filled + size] = source[self._offset : self._offset + size]
@@ -247,6 +259,15 @@ class YamuxStream(IMuxedStream):
             if not self._credit.left:
                 await self._await_credit()
             data = data[await self._carrier.write_data(self, data) :]
+
+    def send_now(self, data: bytes) -> bool:
+        """Send all of `data`, or nothing if that means waiting or the stream has ended; return whether it was sent."""
+        if self._broken or self._sent_end or len(data) > self._credit.left:
+            return False
+        is_sent = self._carrier.write_now(self.stream_id, data)
+        if is_sent:
+            self._credit.take(len(data))
+        return is_sent
 
     async def write(self, data: bytes) -> None:
         """Send all of `data`; see `send`."""

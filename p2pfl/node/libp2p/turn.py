@@ -10,12 +10,12 @@ class Turn:
     """
 
     def __init__(self) -> None:
-        self._is_taken = False
+        self.is_taken = False
         self._waiting = trio.lowlevel.ParkingLot()
 
     def take_now(self) -> bool:
         """Take the turn if it is free; return whether it was."""
-        was_free, self._is_taken = not self._is_taken, True
+        was_free, self.is_taken = not self.is_taken, True
         return was_free
 
     async def take(self) -> None:
@@ -29,7 +29,7 @@ class Turn:
         if self._waiting:
             self._waiting.unpark()
         else:
-            self._is_taken = False
+            self.is_taken = False
 
     async def __aenter__(self) -> None:
         await trio.lowlevel.checkpoint()  # like `trio.Lock`; only `take` saves that

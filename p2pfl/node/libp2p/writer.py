@@ -25,6 +25,11 @@ _NOTHING = memoryview(b"")
 class RecordChannel(Protocol):
     """The additional methods of our own encrypted channel."""
 
+    unsent: bytes
+
+    def write_now(self, data: bytes) -> bool:
+        """Send a record unless that means waiting; return whether it was taken. `write_vec` sends what is `unsent`."""
+
     async def write_vec(self, parts: Sequence[bytes | bytearray | memoryview]) -> None:
         """Send each part as a record. Cancelling does not interrupt this, only `close` does."""
 
@@ -95,11 +100,21 @@ class FrameWriter:
             await self._posted.wait()
             self._posted = trio.Event()
             async with self._turn:
-                if self._outbox:
+                if self._outbox or (self._records is not None and self._records.unsent):
                     try:
                         await self._write()
                     except MuxedStreamReset:
                         return
+
+    def write_now(self, number: int, data: bytes) -> bool:
+        """Write `data` as one small frame of a stream, if nothing else waits to be written; return whether it was."""
+        records = self._records
+        if records is None or self._outbox or self._turn.is_taken or self._closed or len(data) > self._frame_size:
+            return False
+        is_taken = records.write_now(encode(DATA, 0, number, len(data)) + data)
+        if records.unsent:
+            self._posted.set()
+        return is_taken
 
     async def write_data(self, stream: YamuxStream, data: memoryview) -> int:
         """Write one frame with as much of `data` as the peer accepts; return how much that is.

@@ -177,6 +177,10 @@ class YamuxConnection(IMuxedConn):
         """See `streams.Carrier`."""
         return self._writer.write_data(stream, data)
 
+    def write_now(self, number: int, data: bytes) -> bool:
+        """See `streams.Carrier`."""
+        return self._writer.write_now(number, data)
+
     def settle(self, stream: YamuxStream) -> None:
         """Remove a stream that has ended."""
         if stream.is_over and self._streams.pop(stream.stream_id, None) is not None:

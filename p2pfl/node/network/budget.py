@@ -64,16 +64,28 @@ class Allowance:
         self._rate, self._burst = rate, burst
         self._left, self._at, self._slice = burst, 0.0, 0.0
 
+    def has_room(self, cost: float) -> bool:
+        """Return whether a cost can be added without a rest."""
+        return self._slice + cost < SLICE
+
     def note(self, cost: float) -> bool:
         """Add a cost; return whether to call `rest` now."""
         self._slice += cost
         return self._slice >= SLICE
 
+    def rested(self, now: float) -> None:
+        """Note that other tasks have run, which replaces a `rest` unless the cost is above the limit."""
+        left = self._left_at(now)
+        if left > 0:
+            self._left, self._at, self._slice = left, now, 0.0
+
+    def _left_at(self, now: float) -> float:
+        return min(self._burst, self._left + (now - self._at) * self._rate) - self._slice
+
     async def rest(self) -> None:
         """Let other tasks run; wait if the cost is above the limit."""
         now = trio.current_time()
-        self._left = min(self._burst, self._left + (now - self._at) * self._rate) - self._slice
-        self._at, self._slice = now, 0.0
+        self._left, self._at, self._slice = self._left_at(now), now, 0.0
         if self._left > 0:
             await trio.lowlevel.checkpoint()
         else:

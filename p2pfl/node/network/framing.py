@@ -3,7 +3,7 @@
 import hmac
 
 from p2pfl.core.arrays import empty_bytes
-from p2pfl.core.errors import Malformed, StreamReset
+from p2pfl.core.errors import Malformed, RemoteError, StreamReset
 from p2pfl.core.machine import Block
 from p2pfl.core.wire import (
     DIGEST_BYTES,
@@ -27,6 +27,46 @@ from p2pfl.node.network.transport import IncomingLane, OutgoingLane
 WRITE_BYTES = 256 * 1024
 """Payloads up to this size, in bytes, are copied into one write with their header. Larger ones are written without a
 copy. It is the size of a frame of the stream multiplexer."""
+SMALL_PAYLOAD = 64 * 1024
+"""Payloads up to this size, in bytes, may be sent and received without a task of their lane. A guess."""
+
+
+def whole_frame(message: Message, payload: memoryview, trailer: bytes, version: int) -> bytes:
+    """Return the bytes that `write_bulk` writes for the same arguments."""
+    return b"".join((encode_header(message, version), payload, _trailer(message, payload, trailer, version)))
+
+
+def _trailer(message: Message, payload: memoryview, known: bytes, version: int) -> bytes:
+    return (known or digest(payload)) if has_digest(message, version) else b""
+
+
+def first_frame(
+    data: memoryview, max_header: int, allowance: Allowance, versions: Versions
+) -> tuple[Message, memoryview, int] | None:
+    """Decode the frame with which `data` begins. The other arguments are those of `read_bulk_header`.
+
+    Returns:
+        Its message, its payload as a part of `data`, and its length. None if it is incomplete, large or invalid, or
+        if the sender has to rest: the functions that read from a lane deal with all that.
+    """
+    length = int.from_bytes(data[:LENGTH_BYTES], "big")
+    begin, cost = LENGTH_BYTES + length, 1 + length / HEADER_BYTES
+    if length > max_header or begin > len(data) or not allowance.has_room(cost):
+        return None
+    try:
+        message = decode_header(bytes(data[LENGTH_BYTES:begin]), versions)
+    except RemoteError:
+        return None
+    size = payload_length(message)
+    payload, end = data[begin : begin + size], begin + size
+    if size > SMALL_PAYLOAD or end > len(data):
+        return None
+    if size and has_digest(message, data[LENGTH_BYTES + 1]):
+        if not hmac.compare_digest(data[end : end + DIGEST_BYTES], digest(payload)):
+            return None
+        end += DIGEST_BYTES
+    allowance.note(cost)
+    return message, payload, end
 
 
 async def write_message(lane: OutgoingLane, *messages: Message, version: int = VERSION) -> None:
@@ -53,13 +93,12 @@ async def write_bulk(
     Raises:
         StreamReset: the lane is broken.
     """
-    header = encode_header(message, version)
-    trailer = (trailer or digest(payload)) if has_digest(message, version) else b""
     if len(payload) <= WRITE_BYTES:
         # One write needs fewer encrypted records.
-        await lane.write(b"".join((header, payload, trailer)))
+        await lane.write(whole_frame(message, payload, trailer, version))
         return
-    await lane.write(header)
+    trailer = _trailer(message, payload, trailer, version)
+    await lane.write(encode_header(message, version))
     await lane.write(payload)
     if trailer:
         await lane.write(trailer)

@@ -15,6 +15,7 @@ lane must take down all of them.
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from typing import Protocol
 
 import trio
@@ -32,15 +33,19 @@ from p2pfl.core.wire import (
     Versions,
     Whereabouts,
     digest,
+    encode_header,
     payload_length,
 )
-from p2pfl.node.network.budget import Allowance, ReceiveCredit, receive_seconds, send_seconds
+from p2pfl.node.network.budget import SKIPPED_BYTES, SLICE, Allowance, ReceiveCredit, receive_seconds, send_seconds
 from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.framing import (
+    SMALL_PAYLOAD,
+    first_frame,
     read_bulk_header,
     read_message,
     read_payload,
     skip_payload,
+    whole_frame,
     write_bulk,
     write_message,
 )
@@ -114,6 +119,7 @@ class _Link:
         }
         self.idle = {kind: trio.lowlevel.ParkingLot() for kind in LaneKind}
         """Where the writer of each lane waits for messages, so that a message wakes no other task."""
+        self.lanes: dict[LaneKind, OutgoingLane] = {}
         self.writing = 0
         self.sending = 0
         """Bytes of the payload that is being written."""
@@ -151,6 +157,10 @@ class Links:
         self._credit = ReceiveCredit()
         self._payload_left = trio.Event()
         self._versions = versions
+        self._tired: set[Allowance] = set()
+        """The allowances that will soon ask for a rest."""
+        self._held: dict[tuple[_Link, LaneKind], None] | None = None
+        """Between `hold` and `flush`, the lanes that got messages, in order."""
         self._links = {peer: _Link(peer, peer in sought, versions.lowest) for peer in directory.members}
         # Only to spread attempts in time; the protocol does not depend on it.
         self._jitter = random.Random(transport.identity)  # noqa: S311
@@ -203,7 +213,33 @@ class Links:
         link = self._links.get(peer)
         if link is not None and link.up:
             link.queues[kind].append(item)
-            if link.idle[kind]:
+            if self._held is None:
+                link.idle[kind].unpark_all()
+            else:
+                self._held[link, kind] = None
+
+    def hold(self) -> None:
+        """Collect what is sent until `flush`, which must be called before any other task runs."""
+        self._held = {}
+
+    def flush(self) -> None:
+        """Write small messages at once, which takes half the time of waking their lane's task; leave it the others."""
+        held, self._held = self._held, None
+        frames: dict[tuple[int, int], tuple[Message, bytes]] = {}  # Most messages go to several neighbors.
+        for link, kind in held or ():
+            queue, version, parts = link.queues[kind], link.version, []
+            if not queue or not link.idle[kind]:
+                continue
+            for message, payload, trailer in queue if len(queue) <= MAX_JOINED else ():
+                if payload is None:
+                    if (key := (id(message), version)) not in frames:
+                        frames[key] = message, encode_header(message, version)
+                    parts.append(frames[key][1])
+                elif len(payload) <= SMALL_PAYLOAD:
+                    parts.append(whole_frame(message, payload, trailer, version))
+            if len(parts) == len(queue) and link.lanes[kind].write_now(b"".join(parts)):
+                queue.clear()
+            else:
                 link.idle[kind].unpark_all()
 
     async def make_room(self, size: int) -> None:
@@ -290,7 +326,7 @@ class Links:
         try:
             await self._open(link, lanes)
             with trio.CancelScope() as scope:
-                link.outgoing = scope
+                link.outgoing, link.lanes = scope, lanes
                 await self._await_hello(link, lanes[LaneKind.CONTROL])
                 self._mark_up(link)
                 async with trio.open_nursery() as nursery:
@@ -300,7 +336,7 @@ class Links:
             taken_down = False  # this peer leaves: let everything arrive
             raise
         finally:
-            link.outgoing = None
+            link.outgoing, link.lanes = None, {}
             await _end(lanes.values(), reset=taken_down and not self._leaving)
 
     async def _open(self, link: _Link, lanes: dict[LaneKind, OutgoingLane]) -> None:
@@ -424,7 +460,9 @@ class Links:
         if kind is LaneKind.CONTROL and not await self._read_hello(link, lane):
             return
         max_header = MAX_HEADER_BYTES if kind is LaneKind.BULK else MAX_MESSAGE_BYTES
+        take = partial(self._take, link, kind is LaneKind.BULK, max_header, reading)
         while not _is_banned(link):
+            lane.divert(take)
             found = await read_bulk_header(lane, max_header, link.allowance, self._versions)
             if found is None:
                 break
@@ -445,6 +483,35 @@ class Links:
                 del payload  # or it would stay in memory until the next one has arrived
             elif not _is_banned(link):
                 await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
+
+    def _take(self, link: _Link, is_bulk: bool, max_header: int, reading: trio.CancelScope, data: memoryview) -> int:
+        """Pass on the ordinary messages at the start of `data`, and return their length; `_read` gets the rest."""
+        taken = 0
+        while taken < len(data) and not reading.cancel_called and not _is_banned(link):
+            found = first_frame(data[taken:], max_header, link.allowance, self._versions)
+            if found is None:
+                break
+            message, payload, length = found
+            if bool(payload) != is_bulk or isinstance(message, Whereabouts):
+                break
+            taken += length
+            if not is_bulk:
+                self._events.message(link.peer, message)
+            elif self._events.offer(link.peer, message):
+                self._events.bulk(link.peer, message, memoryview(bytearray(payload)))
+            else:
+                link.allowance.note(len(payload) / SKIPPED_BYTES)
+        if _is_banned(link):
+            reading.cancel()
+            return len(data)
+        if not link.allowance.has_room(SLICE / 2):
+            self._tired.add(link.allowance)
+        return taken
+
+    def rested(self) -> None:
+        """Note that a task runs that reads no lane, so that no lane has to pause for it."""
+        while self._tired:
+            self._tired.pop().rested(trio.current_time())
 
     async def _read_hello(self, link: _Link, lane: IncomingLane) -> bool:
         """Read the first message of a control lane; return False if the lane was closed before it."""
@@ -498,7 +565,7 @@ class Links:
 
 
 def _is_banned(link: _Link) -> bool:
-    return link.banned_until > trio.current_time()
+    return link.banned_until > 0 and link.banned_until > trio.current_time()
 
 
 async def _end(lanes: Iterable[OutgoingLane], reset: bool) -> None:

@@ -22,6 +22,10 @@ class LaneKind(StrEnum):
     BULK = "bulk"
 
 
+Taker = Callable[[memoryview], int]
+"""Given data that is valid only during the call, uses its first bytes and returns how many. It must not raise."""
+
+
 class OutgoingLane(Protocol):
     """The writing end of a lane, at the peer that opened it."""
 
@@ -36,6 +40,12 @@ class OutgoingLane(Protocol):
 
         Raises:
             StreamReset: the lane is broken; earlier data may not have arrived.
+        """
+
+    def write_now(self, data: bytes) -> bool:
+        """Send all of `data` without waiting, or nothing; return whether it was sent. Never raises.
+
+        A lane may always decline. Do not call it while `write` runs.
         """
 
     async def close(self) -> None:
@@ -60,6 +70,12 @@ class IncomingLane(Protocol):
 
         Raises:
             StreamReset: the lane broke, or was closed in the middle of `view`.
+        """
+
+    def divert(self, taker: Taker) -> None:
+        """Show arriving data to `taker` while the next `read_into` waits for its first byte; that gets the rest.
+
+        Waking the reader takes longer than decoding a small message. A lane may ignore this.
         """
 
     async def reset(self) -> None:

@@ -61,8 +61,11 @@ class PlainChannel:
 class RecordChannel(PlainChannel):
     """One with records, which a muxer must use instead; `written` has all records of a write as one."""
 
-    ahead = b""
+    ahead = unsent = b""
     buffer = bytearray()
+
+    def write_now(self, data: bytes) -> bool:
+        return False
 
     async def write_vec(self, parts: Sequence[bytes | bytearray | memoryview]) -> None:
         with trio.CancelScope(shield=True):
