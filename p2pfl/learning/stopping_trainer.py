@@ -5,23 +5,38 @@ averaged, behind the model: two values for each round, the sum of the members' h
 hide them like the model, all who adopt an average read the same losses in it, and a member that missed a round finds
 them in the next average. An update that enters a later sum than the others' still counts as it should, because sums of
 sums and numbers are sums and numbers.
+
+Any member can falsify these losses. So each compares the end with its own held-out examples, and can veto it for all.
+It must not simply train on alone: among vectors that stay as they are, the average would show its update.
 """
 
 import math
+import secrets
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 import torch
 
-from p2pfl.learning.task import Data, Task
+from p2pfl.core.errors import RoundFailed
+from p2pfl.learning.evaluation import forward
+from p2pfl.learning.own_curve import OwnCurve
+from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.trainer import Trained, Trainer
-from p2pfl.learning.vector import Vector
+from p2pfl.learning.vector import Vector, assign
 
 LARGEST_LOSS = 64.0
 """Larger losses are recorded as this. An untrained classifier has the logarithm of the number of classes."""
 LEAST = 1e-4
 """The share of members from which a value counts. What rounding leaves of a zero is far below."""
+VETO = -3
+"""The place of the veto in a vector: that of the last round's loss, which comes too late for any decision."""
+
+OBJECTS = "this member objects to the end of training: the members' mean loss contradicts what it has seen itself"
+VETOED = (
+    "a member has vetoed the end of training: all rounds train, and in the last each member contributes the average "
+    "that was best on its own held-out examples; either a member lies, or the members' data differ widely"
+)
 
 
 @dataclass(frozen=True)
@@ -45,6 +60,9 @@ class StoppingTrainer(Trainer):
     When training stops, and in the last round with training, each member contributes its copy of the best average. So
     the next average is that one again. Members that do not have the copy contribute the model that they have.
 
+    After a veto nobody reads or writes losses. All go on from where they stopped, and in the last round each member
+    contributes the average that was best on its own held-out examples.
+
     Args:
         task: see `Trainer`.
         data: see `Trainer`.
@@ -58,7 +76,9 @@ class StoppingTrainer(Trainer):
         self._unit = np.float32(stopping.clip / LARGEST_LOSS)  # so that a sum represents every loss
         self._last = self._best = _Copy(-1, np.empty(0, np.float32))
         self._measured: tuple[Vector, dict[str, float]] = (self._last.model, {})
-        self._is_back = False
+        self._own = OwnCurve(task, data.test.targets, stopping.patience)
+        self._accepted = self._last.model  # so that the rounds after the end need not evaluate it again
+        self._is_back = self._objects = self._is_vetoed = False
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
@@ -84,24 +104,85 @@ class StoppingTrainer(Trainer):
             RoundFailed: see `Trainer.train`.
             InvalidConfig: see `Trainer.train`.
         """
-        model, losses = vector[: self.size], self.losses(vector)
-        self._remember(round, model, losses)
-        if self._is_over(vector, round, losses):
-            return self._back(vector, losses)
-        loss = self.evaluate(model)["loss"]
-        trained = super().train(model, round, seconds, mixed)
-        sent = np.concatenate([trained.vector, vector[self.size :]])
-        if trained.steps:  # else the round changed the scaling of the inputs, and its loss compares with no other
-            place = self.size + 2 * round
-            sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
-            sent[place + 1] += self._unit
-        return replace(trained, vector=sent)
+        objected, was_vetoed = self._objects, self._is_vetoed
+        # Without an average, a member would read its own veto, which has reached nobody.
+        if abs(vector[VETO]) > LEAST * self._unit and (mixed or not objected):
+            self._is_vetoed = True
+        trained = (self._after_veto if self._is_vetoed else self._before_veto)(vector, round, seconds)
+        if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
+            trained.vector[VETO] = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
+        if self._is_vetoed != was_vetoed:
+            return replace(trained, note=VETOED)
+        return replace(trained, note=OBJECTS) if self._objects != objected else trained
 
     def losses(self, vector: Vector) -> dict[int, float]:
         """Return the members' mean held-out loss by the number of rounds before, as far as a vector has them."""
         sums, counts = vector[self.size : -1].reshape(-1, 2).T.astype(np.float64)
         known = np.flatnonzero(counts > LEAST * self._unit)
         return {int(round): float(sums[round] / counts[round]) for round in known}
+
+    def _before_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
+        """Do what the members' losses say, and object if this member's own contradict them."""
+        model, losses = vector[: self.size], self.losses(vector)
+        left = self._stopping.rounds - 1 - round
+        if not self._is_back:
+            self._remember(round, model, losses)
+        if self._is_back or self._is_over(vector, round, losses):
+            if left and not self._is_back:
+                self._objects |= round <= self._stopping.patience or self._own.still_falls(round)
+            back = self._back(vector, losses)
+            if self._object_to(back.vector[: self.size]) and not left:  # too late for a veto
+                back.vector[: self.size] = self._own.best
+            return back
+        if left == 1 and len(self._best.model):  # the last chance for a veto
+            self._object_to(self._best.model)
+        loss = self.evaluate(model)["loss"]
+        if not left and self._object_to(model):
+            model = self._own.best
+        trained = self._steps_from(model, vector, round, seconds)
+        if trained.steps:  # else the round changed the scaling of the inputs, and its loss compares with no other
+            sent, place = trained.vector, self.size + 2 * round
+            sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
+            sent[place + 1] += self._unit
+        return trained
+
+    def _after_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
+        """Train, or in the last round return this member's best average."""
+        model = self._last.model if self._is_back else vector[: self.size]
+        self._is_back = False
+        if round < self._stopping.rounds - 1:
+            return self._steps_from(model, vector, round, seconds)
+        self._record(round, model)
+        return Trained(np.concatenate([self._own.best, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
+
+    def _steps_from(self, model: Vector, vector: Vector, round: int, seconds: float) -> Trained:
+        """Train a model, and put the losses of `vector` behind it."""
+        trained = super().train(model, round, seconds)
+        if trained.steps:
+            self._record(round, model)
+        return replace(trained, vector=np.concatenate([trained.vector, vector[self.size :]]))
+
+    def _record(self, round: int, model: Vector) -> None:
+        outputs = self._outputs(model)
+        with blame(self._task, "loss", RoundFailed):
+            self._own.add(round, model, outputs)
+
+    def _object_to(self, model: Vector) -> bool:
+        """Object if a model is clearly worse than one that this member has seen; return whether it is."""
+        if self._is_back and np.array_equal(model, self._accepted):
+            return False
+        outputs = self._outputs(model)
+        with blame(self._task, "loss", RoundFailed):
+            is_worse = self._own.rejects(outputs)
+        if self._is_back and not is_worse:
+            self._accepted = model.copy()
+        self._objects |= is_worse
+        return is_worse
+
+    def _outputs(self, model: Vector) -> torch.Tensor:
+        assign(self._model, model)
+        with blame(self._task, "model", RoundFailed):
+            return forward(self._model, self._data.test.inputs)
 
     def _is_over(self, vector: Vector, round: int, losses: dict[int, float]) -> bool:
         if vector[-1] > LEAST * self._unit:  # another member has stopped
@@ -127,19 +208,33 @@ class StoppingTrainer(Trainer):
             if len(best.model):
                 sent[: self.size] = best.model
                 note += f"; the model after {best.rounds} rounds was the best, and stays"
-        return Trained(sent, min(losses.values(), default=0.0), 0.0, clipped=False, steps=0, note=note)
+        return Trained(sent, max(0.0, min(losses.values(), default=0.0)), 0.0, clipped=False, steps=0, note=note)
 
     def _extra_state(self) -> dict[str, object]:
-        best = self._best
-        return {"best": [best.rounds, torch.from_numpy(best.model)] if len(best.model) else None}
+        return {
+            "best": self._best.state(),
+            "stopped": self._last.state() if self._is_back else None,
+            "veto": [self._objects, self._is_vetoed],
+            "own": self._own.state(),
+        }
 
     def _restore_extra(self, values: dict[str, Any]) -> None:
-        if values["best"] is None:
-            return
-        rounds, model = values["best"]
+        best, last = self._copy_of(values["best"]), self._copy_of(values.get("stopped"))
+        objects, is_vetoed = values.get("veto", (False, False))  # older states have only the best model
+        if "own" in values:
+            self._own.restore(values["own"], self.size)
+        self._best, self._objects, self._is_vetoed = best, bool(objects), bool(is_vetoed)
+        self._is_back = bool(len(last.model))
+        if self._is_back:
+            self._last = last
+
+    def _copy_of(self, state: list[Any] | None) -> "_Copy":
+        if state is None:
+            return _Copy(-1, np.empty(0, np.float32))
+        rounds, model = state
         if model.shape != (self.size,) or model.dtype != torch.float32:
             raise ValueError("the best model belongs to another task")
-        self._best = _Copy(int(rounds), model.numpy())
+        return _Copy(int(rounds), model.numpy())
 
 
 @dataclass(frozen=True)
@@ -148,3 +243,6 @@ class _Copy:
 
     rounds: int
     model: Vector
+
+    def state(self) -> list[object] | None:
+        return [self.rounds, torch.from_numpy(self.model)] if len(self.model) else None
