@@ -79,6 +79,41 @@ static PyObject *magnitude(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return PyFloat_FromDouble(found);
 }
 
+LOOP double distance_loop(const Value *left, const Value *right, Py_ssize_t count) {
+    double squares[LINE] = {0}, total = 0;
+    Py_ssize_t first = 0;
+    for (; first + LINE <= count; first += LINE) {
+        prefetch(left, first + AHEAD);
+        prefetch(right, first + AHEAD);
+#pragma GCC unroll 1 /* or it is unrolled instead of vectorized */
+        for (int i = 0; i < LINE; i++) {
+            double difference = left[first + i] - right[first + i];
+            squares[i] += difference * difference;
+        }
+    }
+    for (; first < count; first++) {
+        double difference = left[first] - right[first];
+        total += difference * difference;
+    }
+    for (int i = 0; i < LINE; i++) total += squares[i];
+    return total;
+}
+
+static PyObject *distance(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer left, right;
+    double total = 0;
+    if (!PyArg_ParseTuple(arguments, "y*y*", &left, &right)) return NULL;
+    int fits = left.len % 4 == 0 && right.len == left.len;
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        total = distance_loop(left.buf, right.buf, left.len / 4);
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&left);
+    PyBuffer_Release(&right);
+    return fits ? PyFloat_FromDouble(total) : refuse();
+}
+
 LOOP void encode_loop(Signed *out, const Value *values, Py_ssize_t count, float factor, float largest) {
     for (Py_ssize_t i = 0; i < count; i++) {
         float whole = rintf(values[i] * factor);
@@ -289,6 +324,7 @@ static PyObject *decode(PyObject *Py_UNUSED(module), PyObject *arguments) {
 
 static PyMethodDef functions[] = {
     {"magnitude", magnitude, METH_VARARGS, NULL},
+    {"distance", distance, METH_VARARGS, NULL},
     {"encode", encode, METH_VARARGS, NULL},
     {"add", add, METH_VARARGS, NULL},
     {"bind", bind, METH_VARARGS, NULL},

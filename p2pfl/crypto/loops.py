@@ -30,6 +30,9 @@ class Loops(Protocol):
     def magnitude(self, values: Array, /) -> float:
         """See the function `magnitude`."""
 
+    def distance(self, left: Array, right: Array, /) -> float:
+        """Return the squared L2 distance, summed in float64. Its last bits can differ from numpy's."""
+
     def encode(self, out: Array, values: Array, factor: float, largest: float, /) -> None:
         """Write the words clip(round(values * factor), -largest, largest), computed in float32."""
 

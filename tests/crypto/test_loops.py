@@ -121,6 +121,16 @@ def test_a_failure_of_libgcrypt_leaves_no_value_without_its_mask(algorithm: int,
     assert not out.any()
 
 
+@needs_loops
+@pytest.mark.parametrize("count", COUNTS)
+@pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
+def test_distances_are_equal(count: int, scale: float) -> None:
+    left, right = (scale * np.random.default_rng(count).normal(size=(2, count))).astype(np.float32)
+    compiled = loops.compiled()
+    assert compiled is not None
+    np.testing.assert_allclose(compiled.distance(left, right), np.square(left - right, dtype=float).sum(), rtol=1e-12)
+
+
 def test_loops_of_an_earlier_version_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loops, "import_module", lambda _: SimpleNamespace(add=print, encode=print))
     assert loops._load() is None
@@ -140,6 +150,7 @@ def test_the_magnitude_finds_one_value_anywhere(value: float, place: int) -> Non
     [
         ("encode", (bytes(60), 1.0, 1.0)),
         ("encode", (bytes(64), 1.0, 2.0**31)),
+        ("distance", (bytes(60),)),
         ("add", ((1, bytes(64)), (1, bytes(68)))),
         ("multiply", (bytes(16), bytes(8), 1)),
         ("multiply", (bytes(16), bytes(8), 2)),
