@@ -28,8 +28,8 @@ LOOK_AHEAD = 2 * OVERHEAD + 16
 """Bytes read beyond a large record: the record with the next frame's header, and the length of the record that
 follows. More bytes would have to be moved to make room for that record. Measured."""
 
-UNYIELDED = 1 << 20
-"""Bytes of large records that are read or written before other tasks may run, which takes 0.4 ms. A checkpoint for each
+UNYIELDED = 4 << 20
+"""Bytes of large records that are read or written before other tasks may run, which takes 2 ms. A checkpoint for each
 record would cost a tenth of the time. Measured."""
 
 

@@ -49,6 +49,8 @@ class Limits:
     """Largest payload of a frame. Larger ones delay other streams."""
     fast_frame: int = 1020 * 1024
     """The same while the connection is fast (see `Pace`): with the frames before it, about the largest record."""
+    fastest_frame: int = 4 * 1024 * 1024
+    """The same while it is four times as fast, so that a frame takes no longer: four of the largest records."""
     plain_frame: int = 4 * 65519 - HEADER.size
     """The same over standard Noise: four full records of 65,519 bytes."""
     incoming: int = 32
@@ -172,7 +174,9 @@ class Pace:
     """By how many bytes writes must be ahead of that rate: more than a socket's buffer and a relay's window take in at
     once. And the most that counts, so that a connection is slow again after a quarter of a second without progress."""
 
-    def __init__(self) -> None:
+    def __init__(self, times: float = 1.0) -> None:
+        """Ask for so many times `RATE`."""
+        self._rate = times * self.RATE
         self._ahead = 0.0
 
     @property
@@ -182,7 +186,7 @@ class Pace:
 
     def note(self, size: int, seconds: float) -> None:
         """Count a write of so many bytes."""
-        self._ahead = min(self.MOST, max(0.0, self._ahead + size - seconds * self.RATE))
+        self._ahead = min(self.MOST, max(0.0, self._ahead + size - seconds * self._rate))
 
 
 class ReceiveWindow:

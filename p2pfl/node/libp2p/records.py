@@ -128,6 +128,11 @@ class Channel(BaseSession):
         """Accept records of up to `MAX_PLAINTEXT` bytes from now on: both ends have accepted each other."""
         self._max_plaintext = MAX_PLAINTEXT
 
+    def set_fast(self, is_fast: bool) -> None:
+        """Say whether the connection is so fast that large records may wait in its socket."""
+        if self._socket is not None:
+            self._socket.set_fast(is_fast)
+
     async def write(self, data: bytes) -> None:
         """Send `data`. If this is cancelled while it waits for other writers, nothing is sent.
 

@@ -73,6 +73,11 @@ class YamuxStream(IMuxedStream):
         """Whether the peer has closed its side."""
         return self._received_end
 
+    @property
+    def is_waking(self) -> bool:
+        """Whether the reader was woken, and has not run yet."""
+        return self._reader is not None and self._reader.is_set()
+
     def deliver(self, piece: memoryview) -> None:
         """Take received data: copy it to a waiting reader, or store it."""
         if self.taker is not None and self._target and not self._broken:

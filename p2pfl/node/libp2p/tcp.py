@@ -49,6 +49,10 @@ WRAP_DEADLINE = 10.0
 ACCEPT_PAUSE = 0.1
 """Seconds to wait if the system has no file descriptor or memory for another connection; trio's number."""
 
+UNSENT_SLOW, UNSENT_FAST = 16 * 1024, 2 << 20
+"""Bytes that may wait in the kernel to be sent, and so delay a control message. The first is trio's number. On a fast
+connection the second takes 0.13 s at most, and saves a wait and a system call for nearly each large record."""
+
 ALLOW_MORE_FILES = "; raise the limit with ulimit -n"
 
 
@@ -164,6 +168,12 @@ class SocketConnection(ReadWriteCloser):
             with suppress(OSError):  # some sandboxes lack the option
                 self._stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
             self._low_water = size
+
+    def set_fast(self, is_fast: bool) -> None:
+        """Choose between `UNSENT_SLOW` and `UNSENT_FAST`, where the system has such a limit."""
+        with suppress(OSError, AttributeError):
+            unsent = UNSENT_FAST if is_fast else UNSENT_SLOW
+            self._stream.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent)
 
     def receive_now(self, view: memoryview) -> int:
         """Receive available data into `view`, without waiting and without a checkpoint; return its size.

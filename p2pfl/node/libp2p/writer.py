@@ -39,6 +39,9 @@ class RecordChannel(Protocol):
         `place` is called with its length just before it is decrypted, and may return the memory to use.
         """
 
+    def set_fast(self, is_fast: bool) -> None:
+        """Say whether the connection is so fast that large records may wait in its socket."""
+
     def leftover(self) -> bytes:
         """Return and remove the data that was read before the multiplexer took over."""
 
@@ -62,7 +65,7 @@ class FrameWriter:
         self._records = records_of(channel)
         self._limits = limits
         self._frame_size = limits.plain_frame if self._records is None else limits.frame
-        self._pace = Pace()
+        self._pace, self._top_pace = Pace(), Pace(limits.fastest_frame / limits.fast_frame)
         self._on_broken = on_broken
         self._outbox: list[bytes] = []
         self._posted = trio.Event()
@@ -127,7 +130,8 @@ class FrameWriter:
         """
         await self._turn.take()
         try:
-            size = stream.claim(min(len(data), self._limits.fast_frame if self._pace.is_fast else self._frame_size))
+            most = self._limits.fast_frame if self._pace.is_fast else self._frame_size
+            size = stream.claim(min(len(data), self._limits.fastest_frame if self._top_pace.is_fast else most))
             if size:
                 await self._write(encode(DATA, 0, stream.stream_id, size), data[:size])
             return size
@@ -152,7 +156,11 @@ class FrameWriter:
                 await self._records.write_vec((b"".join((head, body)),))
             else:
                 await self._records.write_vec((head, body))
-                self._pace.note(len(body), trio.current_time() - self._began)
+                was_fast, seconds = self._pace.is_fast, trio.current_time() - self._began
+                self._pace.note(len(body), seconds)
+                self._top_pace.note(len(body), seconds)
+                if self._pace.is_fast != was_fast:
+                    self._records.set_fast(not was_fast)
         except Exception as error:  # libp2p raises many types
             reason = f"the connection broke: {error}"
             self._on_broken(reason)

@@ -20,7 +20,7 @@ from multiaddr import Multiaddr
 from p2pfl.node.libp2p import frames
 from p2pfl.node.libp2p.frames import Deframer, Frame, Limits, Pulse, ReceiveWindow, StreamNumbers, Violation, encode
 from p2pfl.node.libp2p.streams import YamuxStream
-from p2pfl.node.libp2p.writer import FrameWriter, records_of
+from p2pfl.node.libp2p.writer import OWN_RECORD, FrameWriter, records_of
 from p2pfl.node.network.budget import CONNECTION_BURST, CONNECTION_RATE, FRAME_COST, OPEN_COST, Allowance
 
 logger = logging.getLogger(__name__)
@@ -218,6 +218,9 @@ class YamuxConnection(IMuxedConn):
             if self._records is not None:
                 await self._feed(memoryview(self._records.leftover()))
             while True:
+                # The reader of a message's header is about to ask for its payload, which then needs no copy.
+                while self._deframer.left >= OWN_RECORD and self._sink is not None and self._sink.is_waking:
+                    await trio.lowlevel.checkpoint()
                 self._placed = False
                 piece = await self._receive()
                 if self._placed:  # the frame's header has counted as a sign of life

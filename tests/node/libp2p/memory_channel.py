@@ -63,6 +63,10 @@ class RecordChannel(PlainChannel):
 
     ahead = unsent = b""
     buffer = bytearray()
+    is_fast = False
+
+    def set_fast(self, is_fast: bool) -> None:
+        self.is_fast = is_fast
 
     def write_now(self, data: bytes) -> bool:
         return False

@@ -798,7 +798,7 @@ async def test_others_run_while_a_socket_makes_nobody_wait() -> None:
             await trio.lowlevel.checkpoint()
             turns += 1
 
-    records, size = 32, 256 * 1024
+    records, size = 32, UNYIELDED // 4
     async with trio.open_nursery() as nursery:
         nursery.start_soon(take_turns)
         for _ in range(records):

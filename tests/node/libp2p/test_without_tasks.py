@@ -11,7 +11,8 @@ from trio.testing import wait_all_tasks_blocked
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.wire import Chunk, Hello, Message, Part, Ping, Update, encode_header
-from p2pfl.node.libp2p.frames import INITIAL_WINDOW, Limits
+from p2pfl.node.libp2p import yamux
+from p2pfl.node.libp2p.frames import DATA, INITIAL_WINDOW, Limits, encode
 from p2pfl.node.libp2p.lanes import StreamIncomingLane
 from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.tcp import SocketConnection
@@ -164,6 +165,20 @@ async def test_other_tasks_run_during_a_flood() -> None:
         assert writer.send_now(encode_header(PING) * 500)
         await watch.changed.wait()
         assert len(watch.heard) <= 2 * SLICE
+
+
+@trio_test
+async def test_a_large_payload_right_behind_its_header_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    placed, note = list[int](), YamuxStream.placed
+    monkeypatch.setattr(YamuxStream, "placed", lambda self, size: [placed.append(size), note(self, size)])
+    # So small that all records arrive with one system call.
+    monkeypatch.setattr(yamux, "OWN_RECORD", 1000)
+    header = encode_header(Chunk(CHARTER, Round(0), bytes(32), Part.UPLOAD, 0, 1000))
+    async with reading(LaneKind.BULK) as (writer, watch):
+        records = [encode(DATA, 0, 1, len(header)) + header, encode(DATA, 0, 1, 1000), bytes(1000)]
+        await writer.muxed_conn.secured_conn.write_vec(records)
+        await wait_all_tasks_blocked()
+        assert (watch.payloads, placed) == ([bytes(1000)], [1000])
 
 
 def test_the_turn_of_other_tasks_does_not_lift_the_limit() -> None:
