@@ -25,6 +25,8 @@ WAYS: dict[str, dict[str, Any]] = {
     "8 bits, rand-k": {"bits": 8, "random_parts": 4},
     "32 bits, cycle": {"parts": 4},
 }
+LEAST_LEARNED = 0.5
+"""The accuracy that the run without compression must reach; chance is 0.1."""
 MOST_LOST = 0.03
 """How much accuracy compression may cost. With 360 test pictures, less may be chance."""
 
@@ -112,6 +114,8 @@ def main() -> None:
     targets = {}
     if "32 bits" in found:
         whole = found["32 bits"]
+        if whole["accuracy"] < LEAST_LEARNED:
+            raise SystemExit("the model learned too little for compression to cost anything; run more rounds")
         for way, values in found.items():
             if values is not whole and values["mb"] >= whole["mb"]:
                 raise SystemExit(f"{way} sent no less than 32 bits, so nothing was compressed; run more rounds")

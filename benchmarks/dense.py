@@ -37,7 +37,7 @@ from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.task import Task
 from p2pfl.learning.tasks.digits import Digits
-from p2pfl.learning.vector import assign, initial
+from p2pfl.learning.vector import assign, flatten, initial
 
 PEERS = (16, 100, 1000, 4000, 10_000)
 STEPS, BATCH, SHARE, RATE = 2, 32, 64, 0.1
@@ -95,15 +95,20 @@ def shares(task: Task, n: int) -> Shares:
 
 def dense(task: Task, n: int, tier: str) -> Round:
     """Return a function that runs a round of the dense engine."""
+    return engine_of(task, n, tier).step
+
+
+def engine_of(task: Task, n: int, tier: str) -> Engine:
+    """Return the engine before its first round."""
     data = task.data({})
     experiment = Experiment(
         task, data.train, data.test, Uniform(shares(task, n), BATCH, 0), Mixing(ring(n)), LocalSgd(),
         torch.from_numpy(initial(task, 0)), n, STEPS, lambda _: RATE, 1, evaluated=lambda _: False, tier=tier,
     )  # fmt: skip
-    return Engine(experiment).step
+    return Engine(experiment)
 
 
-def loop(task: Task, n: int) -> Round:
+def loop(task: Task, n: int) -> Callable[[], list[nn.Module]]:
     """Return a function that runs the same round in a loop, with a module and an optimizer for each peer."""
     train, start, neighbors = task.data({}).train, initial(task, 0), ring(n).indices.tolist()
     sampler = Uniform(shares(task, n), BATCH, 0)
@@ -112,7 +117,7 @@ def loop(task: Task, n: int) -> Round:
         assign(model, start)
     optimizers = [torch.optim.SGD(model.parameters(), lr=RATE) for model in models]
 
-    def round() -> None:
+    def round() -> list[nn.Module]:
         for model, optimizer, batches in zip(models, optimizers, sampler.draw(0, 0, STEPS), strict=True):
             for batch in batches:
                 optimizer.zero_grad()
@@ -123,8 +128,20 @@ def loop(task: Task, n: int) -> Round:
             for model, nearby in zip(models, neighbors, strict=True):
                 for i, parameter in enumerate(model.parameters()):
                     parameter.copy_(sum(sent[other][i] for other in nearby) / len(nearby))
+        return models
 
     return round
+
+
+def verify(task: Task, tiers: tuple[str, ...], n: int = 8) -> None:
+    """End the program unless a round of each method gives the models that the loop gives."""
+    expected = np.stack([flatten(model) for model in loop(task, n)()])
+    moved = np.linalg.norm(expected - initial(task, 0))
+    for tier in tiers:
+        engine = engine_of(task, n, tier)
+        engine.step()
+        if not np.linalg.norm(engine.space.rows(engine.state["x"]).numpy() - expected) < 0.01 * moved:
+            sys.exit(f"{tier} and the loop end with different models, so their times do not compare")
 
 
 def gossipy(task: Task, n: int) -> Round:
@@ -272,6 +289,8 @@ def main() -> None:
     if missing:
         print(f"gossipy is left out ({missing}): pip install gossipy-dfl torchvision adds it")
 
+    verify(Digits(), ("fused", "stacked", "vmap"))
+    verify(Convolutions(), ("stacked", "vmap"))
     largest = dense(Digits(), sizes[-1], "fused")
     for _ in range(2):
         largest()

@@ -3,20 +3,21 @@
     python benchmarks/gpu.py [--device cuda] [--peers 1000,10000] [--repeats 5]
 
 A peer's round is `Trainer.train`: the vector goes to the device, 20 steps of 64 examples run there, and the vector
-comes back. One network is a convolutional one for images of 32 by 32 pixels (2.2 million parameters), the other a
-transformer for 64 tokens (3.2 million). The engine has the network for digits (64-64-10) and 2 steps of 32 examples for
+comes back. One network is a convolutional one for images of 32 by 32 pixels (2.1 million parameters), the other a
+transformer for 64 tokens (3.4 million). The engine has the network for digits (64-64-10) and 2 steps of 32 examples for
 each peer.
 
 Times are those of a clock, the median of the repeats after a first round. CPU and GPU take turns. `--device cpu` tries
-the program where there is no GPU; its ratios are then 1.
+the program where there is no GPU; its ratios are then 1. The first round must have the same loss on both devices.
 """
 
 import argparse
 import itertools
+import math
 import statistics
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import torch
 from calibration import report
@@ -36,11 +37,21 @@ LOCAL_STEPS, EXAMPLES = 20, 64
 TOKENS, LENGTH, WIDTH = 1000, 64, 256
 LEAST = 5.0
 """The target: times faster than the CPU. A guess at what makes a GPU worth its price."""
+SAME_LOSS = 0.05
+"""The share by which losses may differ, because GPUs round differently; a guess."""
 
-Round = Callable[[], object]
+Round = Callable[[], float]
+"""Runs a round, and returns its loss."""
 
 
-class Images(Task):
+class Gentle(Task):
+    """Makes small steps, so that differences in rounding stay small."""
+
+    def optimizer(self, parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(parameters, lr=1e-3)
+
+
+class Images(Gentle):
     """A convolutional network for random images."""
 
     def model(self) -> nn.Module:
@@ -61,14 +72,14 @@ class Transformer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.embed, self.places = nn.Embedding(TOKENS, WIDTH), nn.Parameter(torch.zeros(LENGTH, WIDTH))
-        layer = nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, batch_first=True)
+        layer = nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True)
         self.layers, self.out = nn.TransformerEncoder(layer, 4), nn.Linear(WIDTH, 2)
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.out(self.layers(self.embed(tokens) + self.places).mean(1))  # type: ignore[no-any-return]
 
 
-class Texts(Task):
+class Texts(Gentle):
     """The transformer with random texts."""
 
     def model(self) -> nn.Module:
@@ -80,14 +91,22 @@ class Texts(Task):
         return Data(examples, examples)
 
 
+def verify_place(model: Tensor, device: torch.device) -> None:
+    """End the program unless a model's tensor is on the device."""
+    if model.device.type != device.type:
+        sys.exit(f"the model is on {model.device}, so {device} would not be measured")
+
+
 def local_steps(task: Task, device: torch.device) -> Round:
     """Return a function that makes the local steps of a peer's round."""
+    torch.manual_seed(0)
     data = task.data({})
     trainer = Trainer(
         task, data, local_steps=LOCAL_STEPS, batch_size=EXAMPLES, clip_norm=0.0, seed=0, device=device
     )  # fmt: skip
     start = initial(task, 0)
-    return lambda: trainer.train(start, 0)
+    verify_place(next(trainer.model.parameters()), device)
+    return lambda: trainer.train(start, 0).loss
 
 
 def simulated(peers: int, device: torch.device) -> Round:
@@ -101,18 +120,21 @@ def simulated(peers: int, device: torch.device) -> Round:
             local_steps=STEPS, lr=lambda _: RATE, rounds=1, evaluated=lambda _: False, device=device,
         )
     )  # fmt: skip
+    verify_place(engine.state["x"], device)
     return lambda: float(engine.step().loss.mean())
 
 
 def seconds(rounds: Mapping[str, Round], repeats: int) -> dict[str, list[float]]:
     """Return how long rounds took, which run in turn."""
     times: dict[str, list[float]] = {name: [] for name in rounds}
-    for repeat in range(repeats + 1):
+    one, other = (round() for round in rounds.values())  # the first round also compiles, and allocates memory
+    if not math.isclose(one, other, rel_tol=SAME_LOSS):
+        sys.exit(f"the losses of the first round are {one:.4g} and {other:.4g}, so the devices do not do the same work")
+    for _ in range(repeats):
         for name, round in rounds.items():
             began = time.perf_counter()
             round()
-            if repeat:  # the first round also compiles, and allocates memory
-                times[name].append(time.perf_counter() - began)
+            times[name].append(time.perf_counter() - began)
     return times
 
 

@@ -45,6 +45,8 @@ PEERS, ALPHA, ROUNDS, STEPS, BATCH = 4, 0.5, 150, 2, 32
 """As `p2pfl demo --peers 4 --rounds 150`."""
 REGULARIZATIONS = (0.001, 0.01, 0.1, 1.0, 10.0)
 """The values of C from which the regression chooses."""
+LEAST_AUC = 0.55
+"""Below this, a model is hardly better than chance; a guess."""
 TARGET_GAP = 0.01
 """How far the common model may be below pooled logistic regression."""
 
@@ -127,6 +129,8 @@ def main() -> None:
             with tempfile.TemporaryDirectory() as folder:
                 found.append(federate(table, target, seed, Path(folder)))
         figures[name] = {key: round(statistics.fmean(each[key] for each in found), 4) for key in found[0]}
+        if not figures[name]["regression"] > LEAST_AUC:
+            sys.exit(f"{name}: even the regression learned nothing, so a small gap says nothing; check the table")
         if len(found) > 1:
             deviation = statistics.stdev(each["regression"] - each["together"] for each in found)
             figures[name]["standard error of the gap"] = round(deviation / len(found) ** 0.5, 4)

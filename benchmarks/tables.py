@@ -67,27 +67,31 @@ def write_wide(path: Path) -> None:
     frame.assign(y=random.integers(0, 2, WIDE_ROWS)).to_csv(path, index=False)
 
 
-def run(folder: Path, *arguments: str) -> Run:
+def run(folder: Path, *arguments: str, says: str = "") -> Run:
     """Run a command of p2pfl in a folder, and measure it.
 
     Raises:
-        SystemExit: the command failed.
+        SystemExit: the command failed, or its output does not have the text `says`.
     """
     began = time.perf_counter()
-    process = subprocess.Popen([*P2PFL, *arguments], cwd=folder, stdout=subprocess.DEVNULL)
+    with (folder / "output.txt").open("wb") as output:
+        process = subprocess.Popen([*P2PFL, *arguments], cwd=folder, stdout=output)
     _, status, used = os.wait4(process.pid, 0)
     seconds = time.perf_counter() - began
     if status:
         raise SystemExit(f"p2pfl {' '.join(arguments)} failed")
+    if says.encode() not in (folder / "output.txt").read_bytes():
+        raise SystemExit(f"p2pfl {' '.join(arguments)} did not say {says!r}, so it did other work than it should")
     unit = 1e9 if sys.platform == "darwin" else 1e6  # bytes on macOS, kilobytes on Linux
     return Run(seconds, used.ru_utime + used.ru_stime, used.ru_maxrss / unit)
 
 
-def measure(folder: Path, table: str, target: str, repeats: int = 3) -> Run:
+def measure(folder: Path, table: str, target: str, rows: int, repeats: int = 3) -> Run:
     """Draft a charter from a table, and return the quickest check of the table."""
     name = Path(table).stem
     run(folder, "charter", "new", name, "--task", "tabular", "--data", table, "--target", target)
-    return min((run(folder, "data", "check", f"{name}/charter.toml", table) for _ in range(repeats)), key=_seconds)
+    check = ("data", "check", f"{name}/charter.toml", table)
+    return min((run(folder, *check, says=f": {rows} rows") for _ in range(repeats)), key=_seconds)
 
 
 def _seconds(run: Run) -> float:
@@ -105,9 +109,9 @@ def main() -> None:
         write_table(folder / "small.csv", rows // 10, 1)
         write_wide(folder / "wide.csv")
         found = {
-            f"{rows // 10:,} rows, 30 columns": measure(folder, "small.csv", "default"),
-            f"{rows:,} rows, 30 columns": measure(folder, "large.csv", "default"),
-            f"{WIDE_ROWS:,} rows, {WIDE_COLUMNS:,} columns": measure(folder, "wide.csv", "y"),
+            f"{rows // 10:,} rows, 30 columns": measure(folder, "small.csv", "default", rows // 10),
+            f"{rows:,} rows, 30 columns": measure(folder, "large.csv", "default", rows),
+            f"{WIDE_ROWS:,} rows, {WIDE_COLUMNS:,} columns": measure(folder, "wide.csv", "y", WIDE_ROWS),
         }
     for table, each in found.items():
         print(f"{table:<32}{each.seconds:6.1f} s, processor {each.processor:6.1f} s {each.gigabytes:6.2f} GB")
