@@ -273,5 +273,5 @@ def test_without_the_extra_one_is_told_how_to_install_it(monkeypatch: pytest.Mon
 def test_other_algorithms_are_refused() -> None:
     example_noise = ExampleNoise(ExampleTerms(noise=1.0, clip=1.0, epsilon=8.0, samples_min=1), SUITE, os.urandom)
     terms = TrainingTerms(algorithm="local-sgd")
-    with pytest.raises(InvalidConfig, match=r"privacy\.examples: not with local-sgd, only with d-psgd"):
+    with pytest.raises(InvalidConfig, match=r"privacy\.examples supports only d-psgd, not local-sgd"):
         make_trainer(Linear(), Data(EXAMPLES, EXAMPLES), terms, AveragingTerms(), 0, example_noise)
