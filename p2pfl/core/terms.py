@@ -193,7 +193,7 @@ class AveragingTerms(Settings):
             larger change goes into later sums. The default is `CHANGE_CLIP`.
         random_parts: into how many random parts the model is divided. Each round averages one of them (rand-k), which
             divides the traffic by that number. None to average the whole model in each round.
-        parts: the same with a fixed cycle of parts, for charters that were signed with it.
+        parts: the same with a fixed cycle of parts.
         audit: whether random inner products check each sum before anybody adopts it; without masks, only in groups and
             with `protection = 4`.
         protection: which protections against dishonest members are in force. 2: members that lie are found by proof and
