@@ -13,7 +13,7 @@ import threading
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from multiprocessing import forkserver
@@ -29,6 +29,7 @@ from p2pfl.core.errors import P2pflError
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.trace import Entry
 from p2pfl.crypto.charter_signatures import sign_charter
+from p2pfl.demo.scheduling import share_cores
 from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.home import Home, create_home
@@ -356,10 +357,7 @@ def run_process(home: str, debug: bool, tell: Connection, lie: str = "") -> None
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    if sys.platform == "linux":
-        # Peers share the cores. Under this policy the receiver of a message does not interrupt its sender (sched(7)).
-        with suppress(OSError):
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    share_cores()
     from p2pfl.node.disk.home import open_home  # noqa: PLC0415 - after the fork
     from p2pfl.node.peer import Peer  # noqa: PLC0415 - needs torch and libp2p: not for the launcher itself
     from p2pfl.node.running import run_peer  # noqa: PLC0415
