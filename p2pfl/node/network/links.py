@@ -230,16 +230,19 @@ class Links:
             queue, version, parts = link.queues[kind], link.version, []
             if not queue or not link.idle[kind]:
                 continue
-            for message, payload, trailer in queue if len(queue) <= MAX_JOINED else ():
+            lane = link.lanes[kind]
+            for message, payload, trailer in tuple(queue) if len(queue) <= MAX_JOINED else ():
                 if payload is None:
                     if (key := (id(message), version)) not in frames:
                         frames[key] = message, encode_header(message, version)
                     parts.append(frames[key][1])
-                elif len(payload) <= SMALL_PAYLOAD:
-                    parts.append(whole_frame(message, payload, trailer, version))
-            if len(parts) == len(queue) and link.lanes[kind].write_now(b"".join(parts)):
+                elif len(payload) <= SMALL_PAYLOAD and lane.write_now(whole_frame(message, payload, trailer, version)):
+                    queue.popleft()
+                else:
+                    break
+            if parts and lane.write_now(b"".join(parts)):
                 queue.clear()
-            else:
+            if queue:
                 link.idle[kind].unpark_all()
 
     async def make_room(self, size: int) -> None:
