@@ -17,28 +17,21 @@ neighbors. The machine passes each input on to the part that it concerns:
     excluded.py         members that are proven to have lied
     ending.py           the average that all end with, and the goodbyes
 
-It stays one class because all of these depend on the same state: the round, its session, and how far its end has come.
+`state.py` holds these parts, and `inbox.py` takes what other members send.
 """
 
 import math
 from dataclasses import replace
 
 from p2pfl.core.errors import (
-    Malformed,
     NotAMember,
     OutOfTurn,
-    P2pflError,
     RemoteError,
     RoundFailed,
-    TooLarge,
-    WrongCharter,
 )
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Resume
 from p2pfl.core.machine import (
     AcceptBulk,
-    Adopt,
-    Block,
     BulkOffered,
     BulkReceived,
     CancelTimer,
@@ -47,7 +40,6 @@ from p2pfl.core.machine import (
     Disconnect,
     Effect,
     Emit,
-    Finish,
     Input,
     Key,
     LinkDown,
@@ -56,178 +48,47 @@ from p2pfl.core.machine import (
     Persisted,
     Received,
     RefuseBulk,
-    Send,
     SetTimer,
     Started,
     StopRequested,
     TimerFired,
     Trained,
-    Vector,
     WorkFailed,
     WorkKey,
 )
-from p2pfl.core.statements import MAX_GROUP, Adopted, Statement
 from p2pfl.core.trace import (
     LinkChanged,
     MemberChanged,
-    PeerFinished,
-    Refused,
-    RoundEnded,
     State,
-    StateChanged,
 )
-from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want
 from p2pfl.crypto.scales import write_ranges
-from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE, Metrics
+from p2pfl.crypto.sum_header import Metrics
 from p2pfl.gossip.group import events
-from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStatements, PastRounds
-from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.answers import EarlyStatements
 from p2pfl.gossip.group.carried import Carried, SumResult, read_only
-from p2pfl.gossip.group.catch_up import CatchUp, FallingBehind
-from p2pfl.gossip.group.ending import Ending
-from p2pfl.gossip.group.excluded import Excluded
-from p2pfl.gossip.group.group_median import COMBINED, OPENED, GroupMedian
-from p2pfl.gossip.group.left_out import LeftOut
-from p2pfl.gossip.group.members import MESSAGE_BURST, Members
+from p2pfl.gossip.group.group_median import COMBINED, OPENED
+from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.part import after_part
-from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.presence import HEARTBEAT, Presence
-from p2pfl.gossip.group.star_pace import StarPace
-from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.group.presence import HEARTBEAT
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.round.conviction import Conviction, convict, is_accusation
-from p2pfl.gossip.round.deadlines import REPEATS
-from p2pfl.gossip.round.deals import WrongKeys
-from p2pfl.gossip.round.elimination import Elimination
-from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.release import Keyring, verified_release
-from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.conviction import convict
 from p2pfl.gossip.round.session import Outcome, Session
-from p2pfl.gossip.step_limit import FAR, StepLimit
+from p2pfl.gossip.step_limit import FAR
 
-HAVE_COST = 10.0
-"""What a `Have` costs of its sender's budget: the answer is up to some hundred statements, sent as they are stored."""
-MIN_WAIT = 0.25
-"""The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
 START, LEAVE, WAKE = "start", "leave", "wake"
 """The keys of this machine's timers, beside the heartbeat's."""
 CHECKPOINT = "checkpoint/"
 """The key of the record that ends a round."""
 
 
-class GroupMachine:
-    """The machine of one peer; see the module.
-
-    Args:
-        plan: from the charter.
-        keyring: signs and checks statements.
-        initial: the common initial model, float32 [parameters].
-        resume: what is known of this peer's earlier runs, if it had any.
-        masks: how updates are masked; None to average them in the clear.
-        weight: this peer's in a sum, in units of 1 / WEIGHT_ONE.
+class GroupMachine(Inbox):
+    """The machine of one peer; see the module. `GroupState` has the constructor.
 
     Attributes:
         session_type: the kind of its sessions. Simulated liars have others.
     """
 
     session_type: type[Session] = Session
-
-    def __init__(
-        self,
-        plan: GroupPlan,
-        keyring: Keyring,
-        initial: Vector,
-        resume: Resume | None = None,
-        masks: MaskTerms | None = None,
-        weight: int = WEIGHT_ONE,
-    ) -> None:
-        self._plan, self._keyring, self._masks, self.weight = plan, keyring, masks, weight
-        self._places = {peer: place for place, peer in enumerate(plan.roster)}
-        self._state, self._stop_asked = State.STARTING, False
-        self._round, self._above = Round(0), -1
-        """The round this peer is in, and the highest one that it may have taken part in during an earlier run."""
-        self._carried = Carried(read_only(initial))
-        self._bounds = Bounds(plan, initial, masks, weight)
-        self._cut = 0
-        """How many values of this round's own model were cut off, because they were beyond the range of a sum."""
-        self._trained: Vector | None = None
-        """This round's own model, if only a part of it is averaged."""
-        if resume is not None:
-            self._round, self._above = resume.checkpoint.round, resume.above
-            self._carried = Carried.from_checkpoint(resume.checkpoint)
-            self._bounds.steps.resume(initial, resume.checkpoint)
-        self._session: Session | None = None
-        self._ended: RoundEnded | None = None
-        """The record of the session, once it is over and the checkpoint is being written."""
-        self._is_kept = False
-        """Whether that checkpoint is on the disk."""
-        self._patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
-        self._round_began, self._is_advance_due = 0.0, False
-        self._wakes_at: float | None = None
-        self._links_until = 0.0
-        """How long this peer waits at its start for anybody to answer."""
-        self._gives_up_at: float | None = None
-        """When this peer ends because nothing can happen: nobody answers, or too few are there for a sum."""
-        self._is_wait_noted = self._is_budget_noted = self._is_cut_noted = False
-        self._latest: dict[int, Statement] = {}
-        """The latest statement of each member."""
-        self._members = Members(place for place in range(len(plan.roster)) if place != plan.me)
-        self._presence = Presence(plan, self._members)
-        self._training = LocalTraining(plan)
-        self._pace = StarPace(plan, self._members, self._presence)
-        self._behind = FallingBehind()
-        self._catch_up = CatchUp(plan, self._members)
-        self._past, self._early = PastRounds(plan, self._members), EarlyStatements()
-        self._ending = Ending(plan, self._members)
-        self._excluded = Excluded(plan, self._members)
-        self._elimination, self._left_out = Elimination(), LeftOut(plan)
-        self._median = GroupMedian(plan, self._members, keyring, masks)
-        self._announced = Announcements(plan, self._members)
-
-    # What others may ask about
-
-    @property
-    def held(self) -> int:
-        """How many statements and chunks are in memory; bounded, whatever others send."""
-        session = 0 if self._session is None else self._session.held
-        proofs = self._catch_up.held + self._ending.held + self._median.held
-        return session + self._past.held + len(self._early) + len(self._latest) + proofs
-
-    @property
-    def round(self) -> Round:
-        """The round this peer is in."""
-        return self._round
-
-    @property
-    def session(self) -> Session | None:
-        """The sum of the round this peer is in; None between two rounds."""
-        return self._session
-
-    @property
-    def released(self) -> Round:
-        """The round of the last average that this peer adopted; -1 before the first."""
-        return self._carried.released
-
-    @property
-    def released_base(self) -> Vector | None:
-        """The last average that this peer adopted, once all training rounds on an overlay are done; else None."""
-        is_over = self._plan.graph is not None and self._state is State.SETTLING
-        return self._carried.base if is_over else None
-
-    @property
-    def step_limit(self) -> StepLimit | None:
-        """How far an average may move this peer's model now; None for no limit."""
-        return self._bounds.steps.limit
-
-    @property
-    def contribution(self) -> Vector | None:
-        """What this peer averages in its round, float32 [parameters]; None before it has trained."""
-        return None if self._session is None else self._session.contribution
-
-    @property
-    def changed_from(self) -> Vector | None:
-        """The base that `contribution` is the change from; None if it is a whole model."""
-        return None if self._session is None else self._session.changed_from
 
     # Inputs
 
@@ -363,147 +224,6 @@ class GroupMachine:
         waited = f"no member answered within {self._plan.deadlines.start:g} s"
         return self._finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
 
-    # Messages
-
-    def _guarded(self, peer: PeerId, message: Message, now: Seconds) -> list[Effect]:
-        """Return how to refuse a message that its sender must not send; nothing if it may be handled."""
-        place = self._places.get(peer)
-        if place is None or place == self._plan.me:
-            return self._drop(peer, NotAMember("is not a member", peer))
-        if message.charter != self._plan.charter:
-            theirs, ours = message.charter.hex()[:12], self._plan.charter.hex()[:12]
-            return self._drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
-        self._members[place].heard_at = now
-        return []
-
-    def _on_message(self, place: int, message: Message, now: Seconds) -> list[Effect]:
-        known = self._members[place]
-        try:
-            match message:
-                case Hello() | Ping():
-                    known.claim = max(known.claim, message.round)
-                case Bye():
-                    known.left_after = message.round
-                case StatementMessage(_, round, statement):
-                    if not self._members.may_send(place, now):
-                        return []
-                    if statement.content.round != round:
-                        raise Malformed("sent a statement whose round differs from the message's")
-                    return self._on_statement(place, statement, now)
-                case Have():
-                    known.claim = max(known.claim, message.round)
-                    return self._on_have(place, message, now)
-                case Want() if message.part is Part.AVERAGE:
-                    return self._past.answer(place, message, now)
-                case Want() if message.part is Part.ANNOUNCED:
-                    session = self._session_of(message.round)
-                    is_over = message.round < self._round or (session is not None and session.outcome is not None)
-                    return self._announced.answer(place, message, session, now, is_over=is_over)
-                case Want():
-                    session = self._session_of(message.round)
-                    return [] if session is None else session.answer_want(place, message, now)
-                case Proof():
-                    return self._on_proof(place, message, now)
-        except RemoteError as error:
-            return self._drop_sender(place, error)
-        return []
-
-    def _on_statement(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
-        """Take a statement that the member at `place` has signed or passed on."""
-        round, signer = statement.content.round, statement.signer
-        if signer >= len(self._plan.roster):
-            members = len(self._plan.roster)
-            raise Malformed(f"passed on a statement of member {signer}, but there are only {members} members")
-        if signer == self._plan.me:
-            self._on_own_statement(statement)
-            return []
-        if signer == place:
-            self._members[place].claim = max(self._members[place].claim, round)
-        if isinstance(statement.content, Adopted) and self._ending.is_common(round):
-            self._keyring.verify(signer, statement.body, statement.signature)
-            self._ending.note_adopted(signer, statement.content)
-        session = self._session
-        if (ended := self._session_of(round)) is not None and ended.outcome is not None:
-            ended.compare(statement)
-            return self._convict(ended.convictions[signer]) if signer in ended.convictions else []
-        if session is not None and round == self._round:
-            if session.take_statement(statement, now):
-                self._latest[signer] = statement
-                return self._pass_on(session, statement)
-        elif self._round < round <= self._round + ROUNDS_AHEAD or (session is None and round == self._round):
-            self._early.add(place, statement)
-        return []
-
-    def _pass_on(self, session: Session, statement: Statement) -> list[Effect]:
-        """As a star's center, send a leaf's statement to the leaves that have no link with it."""
-        if session.terms.center != self._plan.me:
-            return []
-        near = (self._plan.me, statement.signer, *self._plan.neighbors_of(statement.signer))
-        return [self._tell(who, statement) for who in session.terms.group if who not in near]
-
-    def _on_own_statement(self, statement: Statement) -> None:
-        """Take part in no round that this peer has signed a statement of in an earlier run, if its disk lost that."""
-        round = statement.content.round
-        if round < self._round or (self._session is not None and self._session.holds(statement)):
-            return
-        self._keyring.verify(self._plan.me, statement.body, statement.signature)
-        self._above = max(self._above, round)
-        if self._session is not None:
-            self._session.give_up()
-
-    def _on_have(self, place: int, have: Have, now: Seconds) -> list[Effect]:
-        session = self._session_of(have.round)
-        if session is not None:
-            return session.answer_have(place, have, now) if self._members.may_send(place, now, HAVE_COST) else []
-        return [self._ping(place)] if have.round < self._round and self._members.may_send(place, now) else []
-
-    def _session_of(self, round: Round) -> Session | None:
-        return self._session if round == self._round else self._past.get(round)
-
-    def _on_offer(self, place: int, message: Message, now: Seconds) -> list[Effect]:
-        if not isinstance(message, Chunk):
-            return self._drop_sender(place, Malformed("announced a kind of payload that groups do not use"))
-        # The average of changes is sent with its base, and has half the bytes of the base.
-        changes = self._masks is not None and self._masks.change_clip is not None
-        limit = (6 if changes else 4) * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
-        if message.length > limit:
-            return self._drop_sender(
-                place, TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
-            )
-        try:
-            refusal = self._refusal(place, message)
-        except RemoteError as error:
-            return self._drop_sender(place, error)
-        if refusal is not None:
-            return [RefuseBulk(refusal)]
-        if message.part is Part.ANNOUNCED:
-            self._median.accepted(place, message, now)
-        elif self._session is not None and message.part is not Part.AVERAGE:
-            self._session.accepted(place, message, now)
-        return [AcceptBulk()]
-
-    def _refusal(self, place: int, chunk: Chunk) -> str | None:
-        """Return why an offered payload is refused; None to take it."""
-        if chunk.part is Part.AVERAGE:
-            return self._catch_up.refusal(place, chunk)
-        if chunk.part is Part.ANNOUNCED:
-            return self._median.refusal(place, chunk)
-        if chunk.round == self._round and self._session is not None and self._session.outcome is None:
-            return self._session.wants_chunk(place, chunk)
-        return f"it is of round {chunk.round}, but this peer is in round {self._round}"
-
-    def _on_bulk(self, place: int, message: Message, payload: Block, now: Seconds) -> list[Effect]:
-        if not isinstance(message, Chunk):
-            raise OutOfTurn("a payload was received that was never accepted")
-        self._members[place].heard_at = now
-        if self._refusal(place, message) is not None:
-            return []
-        if message.part is Part.ANNOUNCED:
-            return self._median.received(place, message, payload, now)
-        if message.part is not Part.AVERAGE and self._session is not None:
-            return self._session.received(place, message, payload)
-        return self._catch_up.received(place, payload)
-
     # A round
 
     def _begin_round(self, now: Seconds) -> list[Effect]:
@@ -547,33 +267,10 @@ class GroupMachine:
             effects += self._replay(place, statement, now)
         return effects
 
-    def _replay(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
-        try:
-            return self._on_statement(place, statement, now)
-        except RemoteError as error:
-            return self._drop_sender(place, error)
-
     def _end_stars(self) -> list[Effect]:
         """Take part in no further star; only answer peers that are in earlier rounds."""
         self._session, self._early = None, EarlyStatements()
         return [*self._enter(State.SETTLING), CancelTimer(HEARTBEAT)]
-
-    def _masks_of(self, round: Round) -> MaskTerms | None:
-        """Return how vectors are masked in a round.
-
-        In the first rounds that have all members in one group, they agree on values that are no change from a base.
-        With words of 8 bits, nobody knows the ranges of changes in the first round with training, and in the last one
-        nothing must stay behind. After training, only bases are averaged, which are known. They are masked only
-        where that is the one way to check the sum.
-        """
-        masks, plan = self._masks, self._plan
-        if masks is not None and masks.ranges and round in (plan.all_member_rounds, plan.rounds - 1):
-            return replace(masks, change_clip=None)
-        if masks is None or plan.all_member_rounds <= round < plan.rounds:
-            return masks
-        if round < plan.rounds:
-            return replace(masks, change_clip=None)
-        return replace(masks, change_clip=None, noise=None) if plan.protection > 1 and not plan.checks_all else None
 
     def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         start, base = self._training.end(trained, now), self._carried.base
@@ -757,22 +454,7 @@ class GroupMachine:
         self._round = front
         return self._begin_sync(now, is_final=False)
 
-    def _front(self) -> Round:
-        """Return the round that more members than may collude have reached, at most the last one that there can be."""
-        settling = 0 if self._plan.graph is not None else max(0, self._plan.settle_rounds - 1)
-        return Round(min(self._members.front(self._plan.colluders), self._plan.rounds + settling))
-
     # Catching up
-
-    @property
-    def _wanted(self) -> Round:
-        """The first round whose average would be new to this peer.
-
-        After a restart with the last average, this is that average's round: the disk does not hold its proof.
-        """
-        released = self._carried.released
-        is_unproven = self._ending.common is None and self._ending.is_common(released)
-        return Round(released if is_unproven else released + 1)
 
     def _begin_sync(self, now: Seconds, *, is_final: bool) -> list[Effect]:
         entered, last = self._enter(State.SYNCING), Round(max(0, self._round - 1))
@@ -808,48 +490,6 @@ class GroupMachine:
             notes.append(Emit(events.caught_up(round)))
         self._round = Round(max(self._round, self._front()))
         return [*effects, *notes, self._adopt(self._round - 1), *self._begin_round(now)]
-
-    def _on_proof(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
-        """Check the proof of a released average, if this peer asked for it, or if it is of the last average."""
-        if self._plan.has_median and not proof.statements:
-            self._median.on_proof(place, proof)
-            return []
-        if self._plan.protection > 1 and is_accusation(proof.statements):
-            return self._on_accusation(place, proof, now)
-        if self._median.on_proof(place, proof):
-            return []
-        is_asked, is_common = self._catch_up.is_asked(place), self._ending.is_common(proof.round)
-        if is_common:
-            self._ending.note_proof(place, None)
-        if not (is_asked or is_common) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
-            return []
-        terms, masks = self._plan.all_terms(proof.round), self._masks_of(proof.round)
-        released = verified_release(terms, self._keyring, proof.statements, masks)
-        if is_common:
-            self._ending.note_proof(place, released)
-        return self._catch_up.on_proven(place, released, self._wanted) if is_asked else []
-
-    # Members that have lied
-
-    def _on_accusation(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
-        """Check the proof that a member has lied, unless it is known."""
-        if self._excluded.knows(proof.statements) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
-            return []
-        terms, masks = self._plan.all_terms(proof.round), self._masks_of(proof.round)
-        conviction = convict(terms, self._keyring, masks, proof.statements)
-        if conviction.round != proof.round:  # Others would check it under other terms, and blame who passed it on.
-            raise Malformed("sent a proof of another round than it says")
-        return self._convict(conviction)
-
-    def _convict(self, conviction: Conviction) -> list[Effect]:
-        """Take part in nothing with a member that has lied, and show the proof to all others."""
-        if conviction.who in self._excluded:
-            return []
-        if conviction.who == self._plan.me:
-            return self._finish(RoundFailed(events.own_lie(conviction)))
-        if self._session is not None:
-            self._session.convict(conviction)
-        return self._excluded.add(conviction)
 
     def _on_average(self, place: int, result: object) -> list[Effect]:
         """Take over an average that a member sent, if it is the one that was proved and still new."""
@@ -890,21 +530,7 @@ class GroupMachine:
         byes = [effect for place in self._members.linked() for effect in self._goodbye(place)]
         return [*self._enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._ending.linger))]
 
-    def _finish(self, error: P2pflError | None) -> list[Effect]:
-        outcome = "failed" if error is not None else "stopped" if self._stop_asked else "done"
-        reason = "" if error is None else str(error)
-        return [
-            *self._enter(State.FAILED if error is not None else State.DONE),
-            Emit(PeerFinished(outcome, self._round, self._ending.do_all_agree(), reason)),
-            Finish(error),
-        ]
-
     # Time
-
-    @property
-    def _stage(self) -> float:
-        """Seconds that a stage of a round waits: long enough to ask several times for what was lost."""
-        return REPEATS * self._patience.seconds
 
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
         if key == START and self._state is State.LINKING:
@@ -935,34 +561,3 @@ class GroupMachine:
             return []
         self._wakes_at = wakes_at
         return [CancelTimer(WAKE)] if wakes_at is None else [SetTimer(WAKE, Seconds(wakes_at))]
-
-    # Effects
-
-    def _ping(self, place: int) -> Effect:
-        return self._presence.ping(place, self._round)
-
-    def _tell(self, place: int, statement: Statement) -> Effect:
-        return Send(self._plan.roster[place], StatementMessage(self._plan.charter, statement.content.round, statement))
-
-    def _goodbye(self, place: int) -> list[Effect]:
-        return self._ending.goodbye(place, self._round, self._carried.released)
-
-    def _adopt(self, round: int) -> Effect:
-        return Adopt(Round(round), self._carried.model, self._carried.mixed)
-
-    def _drop_sender(self, place: int, error: RemoteError) -> list[Effect]:
-        peer = self._plan.roster[place]
-        if isinstance(error, WrongKeys) and error.peer is not None:
-            peer = error.peer  # members of older versions pass on such adverts
-        return self._drop(peer, error if error.peer is not None else type(error)(error.reason, peer))
-
-    def _drop(self, peer: PeerId, error: RemoteError) -> list[Effect]:
-        """Close the link with a peer that sent what it must not send."""
-        name = self._plan.names[self._places[peer]] if peer in self._places else peer
-        return [Emit(Refused(name, error.reason)), Disconnect(peer, error)]
-
-    def _enter(self, state: State) -> list[Effect]:
-        if state is self._state:
-            return []
-        self._state = state
-        return [Emit(StateChanged(state, self._round))]

@@ -1,0 +1,208 @@
+"""Checks what other members send, and passes it to the part of the machine that it concerns.
+
+Nothing here begins or ends a round; `p2pfl.gossip.group.machine` does.
+"""
+
+from p2pfl.core.errors import (
+    Malformed,
+    NotAMember,
+    OutOfTurn,
+    RemoteError,
+    TooLarge,
+    WrongCharter,
+)
+from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.core.machine import (
+    AcceptBulk,
+    Block,
+    Effect,
+    RefuseBulk,
+)
+from p2pfl.core.statements import MAX_GROUP, Adopted, Statement
+from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want
+from p2pfl.crypto.sum_header import HEADER_BYTES
+from p2pfl.gossip.group.answers import ROUNDS_AHEAD
+from p2pfl.gossip.group.members import MESSAGE_BURST
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.round.conviction import convict, is_accusation
+from p2pfl.gossip.round.release import verified_release
+from p2pfl.gossip.round.session import Session
+
+HAVE_COST = 10.0
+"""What a `Have` costs of its sender's budget: the answer is up to some hundred statements, sent as they are stored."""
+
+
+class Inbox(GroupState):
+    """How a peer takes messages, payloads and proofs."""
+
+    def _guarded(self, peer: PeerId, message: Message, now: Seconds) -> list[Effect]:
+        """Return how to refuse a message that its sender must not send; nothing if it may be handled."""
+        place = self._places.get(peer)
+        if place is None or place == self._plan.me:
+            return self._drop(peer, NotAMember("is not a member", peer))
+        if message.charter != self._plan.charter:
+            theirs, ours = message.charter.hex()[:12], self._plan.charter.hex()[:12]
+            return self._drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
+        self._members[place].heard_at = now
+        return []
+
+    def _on_message(self, place: int, message: Message, now: Seconds) -> list[Effect]:
+        known = self._members[place]
+        try:
+            match message:
+                case Hello() | Ping():
+                    known.claim = max(known.claim, message.round)
+                case Bye():
+                    known.left_after = message.round
+                case StatementMessage(_, round, statement):
+                    if not self._members.may_send(place, now):
+                        return []
+                    if statement.content.round != round:
+                        raise Malformed("sent a statement whose round differs from the message's")
+                    return self._on_statement(place, statement, now)
+                case Have():
+                    known.claim = max(known.claim, message.round)
+                    return self._on_have(place, message, now)
+                case Want() if message.part is Part.AVERAGE:
+                    return self._past.answer(place, message, now)
+                case Want() if message.part is Part.ANNOUNCED:
+                    session = self._session_of(message.round)
+                    is_over = message.round < self._round or (session is not None and session.outcome is not None)
+                    return self._announced.answer(place, message, session, now, is_over=is_over)
+                case Want():
+                    session = self._session_of(message.round)
+                    return [] if session is None else session.answer_want(place, message, now)
+                case Proof():
+                    return self._on_proof(place, message, now)
+        except RemoteError as error:
+            return self._drop_sender(place, error)
+        return []
+
+    def _on_statement(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
+        """Take a statement that the member at `place` has signed or passed on."""
+        round, signer = statement.content.round, statement.signer
+        if signer >= len(self._plan.roster):
+            members = len(self._plan.roster)
+            raise Malformed(f"passed on a statement of member {signer}, but there are only {members} members")
+        if signer == self._plan.me:
+            self._on_own_statement(statement)
+            return []
+        if signer == place:
+            self._members[place].claim = max(self._members[place].claim, round)
+        if isinstance(statement.content, Adopted) and self._ending.is_common(round):
+            self._keyring.verify(signer, statement.body, statement.signature)
+            self._ending.note_adopted(signer, statement.content)
+        session = self._session
+        if (ended := self._session_of(round)) is not None and ended.outcome is not None:
+            ended.compare(statement)
+            return self._convict(ended.convictions[signer]) if signer in ended.convictions else []
+        if session is not None and round == self._round:
+            if session.take_statement(statement, now):
+                self._latest[signer] = statement
+                return self._pass_on(session, statement)
+        elif self._round < round <= self._round + ROUNDS_AHEAD or (session is None and round == self._round):
+            self._early.add(place, statement)
+        return []
+
+    def _pass_on(self, session: Session, statement: Statement) -> list[Effect]:
+        """As a star's center, send a leaf's statement to the leaves that have no link with it."""
+        if session.terms.center != self._plan.me:
+            return []
+        near = (self._plan.me, statement.signer, *self._plan.neighbors_of(statement.signer))
+        return [self._tell(who, statement) for who in session.terms.group if who not in near]
+
+    def _on_own_statement(self, statement: Statement) -> None:
+        """Take part in no round that this peer has signed a statement of in an earlier run, if its disk lost that."""
+        round = statement.content.round
+        if round < self._round or (self._session is not None and self._session.holds(statement)):
+            return
+        self._keyring.verify(self._plan.me, statement.body, statement.signature)
+        self._above = max(self._above, round)
+        if self._session is not None:
+            self._session.give_up()
+
+    def _on_have(self, place: int, have: Have, now: Seconds) -> list[Effect]:
+        session = self._session_of(have.round)
+        if session is not None:
+            return session.answer_have(place, have, now) if self._members.may_send(place, now, HAVE_COST) else []
+        return [self._ping(place)] if have.round < self._round and self._members.may_send(place, now) else []
+
+    def _on_offer(self, place: int, message: Message, now: Seconds) -> list[Effect]:
+        if not isinstance(message, Chunk):
+            return self._drop_sender(place, Malformed("announced a kind of payload that groups do not use"))
+        # The average of changes is sent with its base, and has half the bytes of the base.
+        changes = self._masks is not None and self._masks.change_clip is not None
+        limit = (6 if changes else 4) * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
+        if message.length > limit:
+            return self._drop_sender(
+                place, TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
+            )
+        try:
+            refusal = self._refusal(place, message)
+        except RemoteError as error:
+            return self._drop_sender(place, error)
+        if refusal is not None:
+            return [RefuseBulk(refusal)]
+        if message.part is Part.ANNOUNCED:
+            self._median.accepted(place, message, now)
+        elif self._session is not None and message.part is not Part.AVERAGE:
+            self._session.accepted(place, message, now)
+        return [AcceptBulk()]
+
+    def _refusal(self, place: int, chunk: Chunk) -> str | None:
+        """Return why an offered payload is refused; None to take it."""
+        if chunk.part is Part.AVERAGE:
+            return self._catch_up.refusal(place, chunk)
+        if chunk.part is Part.ANNOUNCED:
+            return self._median.refusal(place, chunk)
+        if chunk.round == self._round and self._session is not None and self._session.outcome is None:
+            return self._session.wants_chunk(place, chunk)
+        return f"it is of round {chunk.round}, but this peer is in round {self._round}"
+
+    def _on_bulk(self, place: int, message: Message, payload: Block, now: Seconds) -> list[Effect]:
+        if not isinstance(message, Chunk):
+            raise OutOfTurn("a payload was received that was never accepted")
+        self._members[place].heard_at = now
+        if self._refusal(place, message) is not None:
+            return []
+        if message.part is Part.ANNOUNCED:
+            return self._median.received(place, message, payload, now)
+        if message.part is not Part.AVERAGE and self._session is not None:
+            return self._session.received(place, message, payload)
+        return self._catch_up.received(place, payload)
+
+    def _replay(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
+        try:
+            return self._on_statement(place, statement, now)
+        except RemoteError as error:
+            return self._drop_sender(place, error)
+
+    def _on_proof(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
+        """Check the proof of a released average, if this peer asked for it, or if it is of the last average."""
+        if self._plan.has_median and not proof.statements:
+            self._median.on_proof(place, proof)
+            return []
+        if self._plan.protection > 1 and is_accusation(proof.statements):
+            return self._on_accusation(place, proof, now)
+        if self._median.on_proof(place, proof):
+            return []
+        is_asked, is_common = self._catch_up.is_asked(place), self._ending.is_common(proof.round)
+        if is_common:
+            self._ending.note_proof(place, None)
+        if not (is_asked or is_common) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
+            return []
+        terms, masks = self._plan.all_terms(proof.round), self._masks_of(proof.round)
+        released = verified_release(terms, self._keyring, proof.statements, masks)
+        if is_common:
+            self._ending.note_proof(place, released)
+        return self._catch_up.on_proven(place, released, self._wanted) if is_asked else []
+
+    def _on_accusation(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
+        """Check the proof that a member has lied, unless it is known."""
+        if self._excluded.knows(proof.statements) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
+            return []
+        terms, masks = self._plan.all_terms(proof.round), self._masks_of(proof.round)
+        conviction = convict(terms, self._keyring, masks, proof.statements)
+        if conviction.round != proof.round:  # Others would check it under other terms, and blame who passed it on.
+            raise Malformed("sent a proof of another round than it says")
+        return self._convict(conviction)
