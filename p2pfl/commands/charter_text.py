@@ -199,7 +199,9 @@ def describe_defense(charter: Charter) -> Iterator[str]:
     if members < MIN_MASKED:
         return
     if averaging.defense is None:
-        if not charter.training.clip_norm:
+        if vectors_of(charter.training, averaging) > 1:
+            yield "one false update stays in the corrections of this training.algorithm, and can spoil the model"
+        elif not charter.training.clip_norm:
             yield "each peer limits false updates by its own steps; training.clip_norm or averaging.defense is stricter"
         return
     if averaging.defense == "norm-check":

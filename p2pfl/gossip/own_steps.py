@@ -12,14 +12,14 @@ import numpy as np
 
 from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Trained, Vector
-from p2pfl.gossip.step_limit import StepLimit
+from p2pfl.gossip.step_limit import STEPS, StepLimit
 from p2pfl.gossip.vectors import rough_distance
 
 LEAST = 2.0**-7
 """The length that an update counts at least, relative to the initial model's norm. A member whose data that model fits
 already hardly moves it, and still has to follow the others."""
 GROWTH = 1.25
-"""By how much the longest update counts more in each round, once an average was far away. A damaged model has long
+"""By how much the longest update counts more in each round, after an average beyond C. A damaged model has long
 steps, and a liar would widen its own limit with them. But honest members with very unequal data need it to grow."""
 
 
@@ -29,20 +29,17 @@ class OwnSteps:
     Args:
         limit: from the plan. Unless it has `local_steps`, it never changes.
         initial: the common initial model, float32 [parameters].
-
-    Attributes:
-        is_wary: whether an average has been far beyond the limit.
     """
 
     def __init__(self, limit: StepLimit | None, initial: Vector) -> None:
         self._planned, self._longest, self._is_of_statistics = limit, 0.0, False
         model = initial[: limit.values if limit is not None and limit.local_steps else 0]
         self._least = LEAST * rough_distance(model, np.broadcast_to(np.float32(0), model.shape))
-        self.is_wary = False
+        self._is_wary = False
 
     @property
     def limit(self) -> StepLimit | None:
-        """The limit; None if there is none, or before this peer has moved its model."""
+        """The limit; None if there is none, or before this peer has trained."""
         planned = self._planned
         if planned is None or not planned.local_steps:
             return planned
@@ -57,12 +54,16 @@ class OwnSteps:
             way = rough_distance(checkpoint.base[: planned.values], initial[: planned.values])
             self._longest = max(way / math.sqrt(checkpoint.round), self._least) if way else 0.0
 
+    def note_average(self, distance: float) -> None:
+        """Count an average that was so many limits away."""
+        self._is_wary |= distance * STEPS > 1
+
     def note(self, trained: Trained, base: Vector, *, has_statistics: bool = False) -> None:
         """Count the update from `base`, float32 [parameters]. One with a table's statistics counts until the next."""
         if (planned := self._planned) is None or not planned.local_steps:
             return
         length = rough_distance(trained.vector[: planned.values], base[: planned.values])
         length *= max(1.0, planned.local_steps / trained.steps) if trained.steps else 1.0  # The others may be faster.
-        length = max(length, self._least) if length else 0.0
+        length = max(length, self._least) if length or trained.steps else 0.0
         longest, self._is_of_statistics = 0.0 if self._is_of_statistics else self._longest, has_statistics
-        self._longest = max(longest, min(length, GROWTH * longest) if self.is_wary and longest else length)
+        self._longest = max(longest, min(length, GROWTH * longest) if self._is_wary and longest else length)

@@ -10,7 +10,7 @@ from functools import cache
 import numpy as np
 
 from p2pfl.core.machine import Vector
-from p2pfl.crypto.loops import magnitude
+from p2pfl.crypto.loops import compiled, magnitude
 
 _BLOCK = 1 << 16
 """Values that are processed at a time: 256 KiB of float32, which stay in a core's cache."""
@@ -38,6 +38,8 @@ def squared_distance(left: Vector, right: Vector) -> float:
 
 def rough_distance(left: Vector, right: Vector) -> float:
     """Return the L2 distance to three digits, several times as fast. Its last bits depend on the processor."""
+    if (loops := compiled(left, right)) is not None:
+        return math.sqrt(loops.distance(left, right))
     total, scratch = 0.0, np.empty(min(_BLOCK, len(left)), np.float32)
     for start in range(0, len(left), _BLOCK):
         block = left[start : start + _BLOCK]

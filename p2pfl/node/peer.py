@@ -32,6 +32,7 @@ from p2pfl.learning.private_trainer import ExampleNoise
 from p2pfl.learning.ranges import MaskedTrainer, for_sums
 from p2pfl.learning.task import Data, Task, read_data
 from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
@@ -119,7 +120,8 @@ class Peer:
         load_model(start if start.exists() else federation.model_path, trainer.model)
         initial = InitialVector(trainer.begin(flatten(trainer.model)))
         plan = _plan_of(charter, identity.peer_id, initial.size, trainer.fixed, largest_step(task, charter))
-        values = min(trainer.size, initial.size - trainer.fixed)
+        has_steps = vectors_of(charter.training, charter.averaging) > 1  # False ones would enter all later updates.
+        values = initial.size if has_steps else min(trainer.size, initial.size - trainer.fixed)
         limit = StepLimit.of(charter, honest_step(task, charter), values) or StepLimit.by_own_steps(charter, values)
         plan = replace(plan, step_limit=limit)
         if charter.continues is not None:

@@ -73,7 +73,7 @@ class Bounds:
                 return base, math.inf
             if not self._lacks_statistics(before):
                 average, distance = clipped(average, base, radius, values)
-                self.steps.is_wary |= distance > FAR
+                self.steps.note_average(distance)
                 if distance > FAR and limit is not plan.step_limit:  # A measured limit is up to 16 updates wide.
                     average, _ = clipped(average, base, radius / 16, values)
         if self._ranges and round < plan.rounds:

@@ -24,9 +24,9 @@ class LeftOut:
         """Count a session that has ended, given whether its average was far away; return notes on pauses that begin."""
         plan, terms, notes = self._plan, session.terms, list[Effect]()
         was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
-        if kept := self._standstill.note(terms, session.enrolled if session.is_released else (), was_tried=was_tried):
+        causes, averaged = session.causes_of_loss(), session.enrolled if session.is_released else ()
+        if kept := self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=bool(causes)):
             notes.append(Emit(events.stands_aside(terms.round, plan.names[kept[0]], kept[1])))
-        causes = session.causes_of_loss()
         if session.survivors is None:
             causes = self._lost.turn_after_split(causes) - {plan.me}
         if session.acknowledged_for and session.survivors is None:

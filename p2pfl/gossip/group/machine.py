@@ -409,7 +409,8 @@ class GroupMachine(Inbox):
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._convict(convict((session.terms,), self._keyring, None, proof))
         for who in session.terms.group:
-            if who != self._plan.me:
+            # Nobody has missed a star that this peer did not wait for.
+            if who != self._plan.me and (session.took_part(who) or not self._pace.has_sat_out(session)):
                 self._members[who].note_round(self._round, session.took_part(who))
         self._patience = session.patience
         standing, seconds = self._members.standing(self._round), now - self._round_began

@@ -22,7 +22,7 @@ class Standstill:
     """Who stands aside, as one peer sees it."""
 
     def __init__(self) -> None:
-        self._failures, self._next = 0, 0
+        self._failures, self._next = 0.0, 0
         self._kept: int | None = None
         self._until = -FORGIVEN
         """The last round in which the member `_kept` stands aside."""
@@ -36,13 +36,16 @@ class Standstill:
             return self._kept
         return terms.group[terms.round % len(terms.group)] if self._failures >= FAILURES else None
 
-    def note(self, terms: Terms, averaged: Collection[int], *, was_tried: bool) -> tuple[int, int] | None:
+    def note(
+        self, terms: Terms, averaged: Collection[int], *, was_tried: bool, has_cause: bool = False
+    ) -> tuple[int, int] | None:
         """Count a round.
 
         Args:
             terms: of the round.
             averaged: who was in its session, if that gave a whole average; else nobody.
             was_tried: whether enough members were there for a sum.
+            has_cause: whether a pause may mend its failure. Then it counts half, so that pauses are tried first.
 
         Returns:
             The member that stays aside from now on, and for how many rounds; None if there is no news.
@@ -50,7 +53,7 @@ class Standstill:
         aside = self.aside(terms)
         self._failures, self._next = self._failures if terms.round == self._next else 0, terms.round + 1
         if not averaged:
-            self._failures, self._kept = self._failures + was_tried, None
+            self._failures, self._kept = self._failures + was_tried / (1 + has_cause), None
         elif aside is None or aside in averaged or (self._kept is not None and terms.round >= self._until):
             self._failures, self._kept = 0, None
         elif self._kept is None:

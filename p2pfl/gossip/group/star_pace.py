@@ -43,6 +43,10 @@ class StarPace:
         self.skip_at = now + stage if self.skip_at is None else self.skip_at
         return now >= self.skip_at and self._presence.are_enough_here(round)
 
+    def has_sat_out(self, session: Session) -> bool:
+        """Return whether a session that has ended lacked its center, or too many leaves."""
+        return self.skip_at is not None and not session.is_member
+
     def may_enter_next(self, round: Round, now: Seconds, *, had_sum: bool) -> bool:
         """Return whether the next round may begin: once all neighbors that keep step have entered `round`.
 

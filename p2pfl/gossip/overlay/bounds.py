@@ -10,7 +10,7 @@ from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.reach import Reach
-from p2pfl.gossip.step_limit import FAR, clipped
+from p2pfl.gossip.step_limit import clipped
 
 
 class Bounds:
@@ -31,6 +31,13 @@ class Bounds:
         # Steps are in every average from their own round on, so the bound counts one step for each round.
         self._reach = Reach(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
         self._trained: Vector | None = None
+        self._skipped = 0.0
+        """The limits of skipped rounds that this peer has not used yet."""
+
+    def skip(self, rounds: int) -> None:
+        """Count rounds that this peer jumps over. Without their limits, it would draw its neighbors back to itself."""
+        self.missed += rounds
+        self._skipped += rounds
 
     def adopted(self, average: Vector, own: Vector, round: Round) -> Vector:
         """Return what this peer takes over of an average, given its own model; all are float32 [parameters].
@@ -44,8 +51,11 @@ class Bounds:
             self._trained = own if self._trained is None else self._trained
             average, _ = clipped(average, self._trained, limit.radius(self._mixing + self.missed), limit.values)
         elif limit is not None:
-            average, distance = clipped(average, own, limit.radius(1), limit.values)
-            self.steps.is_wary |= distance > FAR
+            rounds = 1 + self._skipped
+            average, distance = clipped(average, own, limit.radius(rounds), limit.values)
+            if distance:  # What is left expires once this peer has reached its neighbors.
+                self._skipped = rounds * max(0.0, 1 - distance) if distance * rounds > 1 else 0.0
+            self.steps.note_average(distance)
         return average if self._reach is None else self._reach.limit(average, round)
 
     @cached_property

@@ -323,7 +323,7 @@ class PeerMachine:
             return []
         before, self._round = self._round, self._neighborhood.front()
         self._settling = self._settling_from(self._round)
-        self._bounds.missed += max(0, min(self._round, self._plan.rounds) - before)
+        self._bounds.skip(max(0, min(self._round, self._plan.rounds) - before))
         self._neighborhood.drop_updates_before(self._round)
         text = f"went from round {before} to {self._round}, where the neighbors are"
         return [Emit(Note(text)), Adopt(Round(self._round - 1), self._vector, self._mixed)]

@@ -1,6 +1,6 @@
 """The recount of a star: if products did not show that the center's result is the sum, the center shows the uploads.
 
-Leaves have no links with each other, so each requests the other survivors' masked uploads from the center, one at a
+Leaves may lack links with each other, so each requests the other survivors' masked uploads from the center, one at a
 time. It learns what the center knows anyway. If they are what their senders had committed to, it signs whether they add
 up to the result (`Recount`) or not (`FalseSum`). Enough signatures settle the result, or convict the center. An honest
 center is safe, because leaves add up only what it has shown them itself.
@@ -12,7 +12,7 @@ from functools import partial
 import numpy as np
 
 from p2pfl.core.machine import Compute, Effect, Send
-from p2pfl.core.statements import Adopted, Commitments, FalseSum, Recount, Result, Statement
+from p2pfl.core.statements import Adopted, Challenge, Commitments, FalseSum, Products, Recount, Result, Statement
 from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.masks import Mask
@@ -47,7 +47,7 @@ class StarRecount:
         context, statements, session = self.context, self.context.statements, self.enrolled.id
         is_center, digests = context.terms.me == self._center, self.holdings.result_digests()
         effects = [] if masks is None or is_center or self._has_compared else self._compare(masks)
-        effects += self._tell()
+        effects += self._tell() + self._show_products()
         agree = {who for who, each in statements.of(Recount, session).items() if each.digests == digests}
         agree |= {each.signer for each in adopters(statements, session, results_digest(digests))}
         false = statements.signed(FalseSum, session).items()
@@ -57,6 +57,9 @@ class StarRecount:
             self._check.contradicted.add(CHUNK)
         elif self._are_enough(agree):
             self._check.close(CHUNK, Verdict.AGREED if CHUNK in self._check.contradicted else Verdict.COMPARED)
+            return effects
+        elif CHUNK not in self._check.contradicted and self._check.passes_late(CHUNK):
+            self._check.close(CHUNK, Verdict.PASSED)  # A center that had all products in time shows nothing any more.
             return effects
         elif self._awaits_leaves(agree) if is_center else self._awaits_center():
             return effects
@@ -121,6 +124,13 @@ class StarRecount:
             return []
         self.holdings.asked.add((number, center))
         return [Send(terms.roster[center], Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, number))]
+
+    def _show_products(self) -> list[Effect]:
+        """Show the center what the check was made of: a leaf may have told it something else than other leaves."""
+        context, deadlines = self.context, self.context.deadlines
+        if not context.traffic.may_answer((self._center, "products"), deadlines.now, deadlines.stage):
+            return []
+        return context.show((Challenge, Products), self.enrolled.id, [self._center])
 
     def _tell(self) -> list[Effect]:
         """Sign what the comparison found, once."""

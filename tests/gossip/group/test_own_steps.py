@@ -83,6 +83,12 @@ def test_fixed_graphs_have_the_limit_too(tmp_path, settings):
     assert np.abs(node.adopted[Round(3)]).max() < 3
 
 
+@pytest.mark.slow
+def test_the_steps_that_an_algorithm_averages_are_limited_too(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl.demo.run._patience", lambda _: {"algorithm": "k-gt"})
+    assert np.abs(Demo(tmp_path / "run", 0, peers=4, rounds=1).nodes[0].adopted[Round(0)]).max() < 1
+
+
 def limits(steps, *lengths, made=10, **more):
     found = []
     for length in lengths:
@@ -102,7 +108,7 @@ def test_the_limit_follows_the_longest_update_in_powers_of_two():
 def test_a_damaged_model_widens_the_limit_only_slowly():
     steps = measuring()
     limits(steps, 1)
-    steps.is_wary = True
+    steps.note_average(0.3)
     assert limits(steps, *[1000] * 4) == [4, 4, 4, 8]
 
 

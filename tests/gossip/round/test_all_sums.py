@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.core.statements import Commitments, Reveal
+from p2pfl.core.statements import Adopted, Commitments, Products, Recount, Reveal
 from p2pfl.core.trace import MemberConvicted, RoundEnded
 from p2pfl.crypto.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group.plan import GroupPlan
@@ -114,6 +114,33 @@ def test_a_leaf_that_hinders_the_check_costs_no_round(lie, bits):
     for peer in run(replace(STAR, rounds=5, bits=bits), lie):
         assert outcomes(peer)[1:5] == ["full"] * 4
         assert not events(peer, MemberConvicted)
+
+
+def test_a_leaf_that_tells_only_the_center_its_true_products_is_excluded(monkeypatch):
+    def tell(liar, sent):
+        told = summing.tell_other_products(liar, sent)
+        return each_own(liar, told, lambda said: None if isinstance(said, Adopted | Recount) else said)
+
+    monkeypatch.setitem(LIES, "two-faced", Way("", tell))
+    faults = Schedule((Lie(0.0, 1, "two-faced", (0, 2, 3, 4)),))  # Member 5 is the center.
+    network = standard_network(replace(STAR, peers=6, faults=faults))
+    network.run(1000)
+    assert [(each.member, each.round) for each in events(network.peers[0], MemberConvicted)] == [("m1", 0)]
+
+
+def test_products_count_that_come_in_time_only_for_the_center(monkeypatch):
+    take = Session.take_statement
+
+    def take_late(session, statement, now):
+        is_late = isinstance(statement.content, Products) and statement.signer == 1 and session.terms.me != 5
+        return False if is_late and session._recount is None else take(session, statement, now)
+
+    def tell(liar, sent):
+        return each_own(liar, sent, lambda said: None if isinstance(said, Adopted) else said)
+
+    monkeypatch.setattr(Session, "take_statement", take_late)
+    monkeypatch.setitem(LIES, "late", Way("", tell))
+    assert {outcomes(peer)[0] for peer in run(replace(STAR, peers=6, rounds=1), "late")} == {"full"}
 
 
 def test_no_leaf_takes_its_mask_off_before_the_center_has_committed_to_its_upload(monkeypatch):
