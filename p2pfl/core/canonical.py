@@ -27,6 +27,8 @@ def canonical(value: Value) -> bytes:
             parts += _head(b"b", len(each)), each
         elif type(each) is str:
             parts += _head(b"s", len(text := each.encode())), text
+        elif type(each) is int:
+            parts += _head(b"i", len(text := b"%d" % each)), text
         else:
             parts.append(canonical(each))
     content = b"".join(parts)

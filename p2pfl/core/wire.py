@@ -324,6 +324,10 @@ def header_length(prefix: bytes | bytearray | memoryview, max_length: int = MAX_
     return length
 
 
+_OF_STATEMENT = int, int, bytes, int, int, bytes, bytes
+"""The types of the fields in the header of a `StatementMessage`."""
+
+
 def decode_header(header: bytes | bytearray | memoryview, versions: Versions = SPOKEN) -> Message:
     """Decode the header of a frame. Every message has exactly one valid encoding.
 
@@ -342,6 +346,11 @@ def decode_header(header: bytes | bytearray | memoryview, versions: Versions = S
     if not isinstance(fields, list) or len(fields) < 4:
         raise Malformed("the header is not a list of at least four fields")
     version, kind = fields[:2]
+    if kind == StatementMessage.kind and tuple(map(type, fields)) == _OF_STATEMENT and version in versions:
+        # The most frequent message. With exactly these types, it encodes as its fields do.
+        _, _, charter, number, signer, body, signature = fields
+        if len(charter) == CHARTER_HASH_BYTES and 0 <= number <= MAX_ROUND and msgpack.packb(fields) == header:
+            return StatementMessage(charter, number, decode_statement(signer, body, signature))
     is_hello = kind == Hello.kind
     if version not in (Versions(0, MAX_VERSION) if is_hello else versions) or isinstance(version, bool):
         raise Malformed(f"wire version {ascii(version)[:20]}; this peer speaks {versions}")

@@ -97,7 +97,10 @@ def public_key(peer: PeerId) -> Ed25519PublicKey:
     return Ed25519PublicKey.from_public_bytes(raw[len(_PEER_ID_PREFIX) :])
 
 
-_key_of = lru_cache(maxsize=1024)(public_key)
+@lru_cache(maxsize=1024)
+def _key_of(peer: PeerId) -> tuple[Ed25519PublicKey, bytes]:
+    key = public_key(peer)
+    return key, key.public_bytes_raw()
 
 
 def verify_signature(peer: PeerId, domain: str, message: bytes, signature: bytes) -> None:
@@ -107,12 +110,12 @@ def verify_signature(peer: PeerId, domain: str, message: bytes, signature: bytes
         BadSignature: the signature is invalid; names the peer.
         InvalidConfig: `peer` is not a peer id.
     """
-    key, signed = _key_of(peer), canonical([domain, message])
+    (key, raw), signed = _key_of(peer), canonical([domain, message])
     # libsodium takes half of OpenSSL's time, but also refuses points of small order. Members must agree on what is
     # signed, and earlier releases use OpenSSL alone. So OpenSSL has the last word on what libsodium refuses.
     if len(signature) == SIGNATURE_BYTES:
         with suppress(BadSignatureError):
-            crypto_sign_open(signature + signed, key.public_bytes_raw())
+            crypto_sign_open(signature + signed, raw)
             return
     try:
         key.verify(signature, signed)

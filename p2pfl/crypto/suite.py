@@ -11,6 +11,7 @@ serve each cipher. A suite uses only libraries that pass the known-answer tests,
 same bytes. Whether a cipher runs in constant time depends on its library.
 """
 
+import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
@@ -170,6 +171,8 @@ class CipherSuite:
 
     def hash(self, data: Buffer) -> bytes:
         """Return the 32-byte hash; see `Suite.hash`."""
+        if self.terms.hash_name == "SHA-256":  # hashlib is faster for short data, but may lack SM3.
+            return hashlib.sha256(data).digest()
         digest = hashes.Hash(self.terms.hash_algorithm)
         digest.update(data)
         return digest.finalize()

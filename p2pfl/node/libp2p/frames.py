@@ -118,6 +118,13 @@ class Deframer:
         self.left = 0
         """Bytes of the current frame's data that have not arrived yet."""
 
+    def stream_of(self, piece: memoryview) -> int:
+        """Return the stream's number if `piece` is exactly one frame with data and without flags, else 0."""
+        if self.left or self._header or len(piece) <= HEADER.size:
+            return 0
+        version, kind, flags, stream, length = HEADER.unpack_from(piece)
+        return stream if (version, kind, flags, length) == (0, DATA, 0, len(piece) - HEADER.size) else 0
+
     def feed(self, piece: memoryview) -> Iterator[Frame | memoryview]:
         """Yield the headers in `piece`, and the data of frames as slices of `piece`, without copying it.
 

@@ -227,7 +227,8 @@ class YamuxConnection(IMuxedConn):
                     self._on_placed(len(piece))
                 else:
                     self._pulse.hear(trio.current_time())
-                    await self._feed(memoryview(piece))
+                    if not self._feed_whole(view := memoryview(piece)):
+                        await self._feed(view)
         except Violation as violation:
             logger.debug("%s broke the muxer's protocol: %s", self.peer_id, violation)
             self._leave(frames.PROTOCOL_ERROR, f"the peer broke the protocol: {violation}")
@@ -260,6 +261,17 @@ class YamuxConnection(IMuxedConn):
             self._sink.placed(size)
             if self._sink_ends and not self._deframer.left:
                 self._sink.end()
+
+    def _feed_whole(self, piece: memoryview) -> bool:
+        """Do what `_feed` does if `piece` is exactly one ordinary frame, as nearly all are; return whether it is."""
+        stream = self._streams.get(self._deframer.stream_of(piece))
+        if stream is None or stream.has_ended or not self._allowance.has_room(FRAME_COST):
+            return False
+        self._allowance.note(FRAME_COST)
+        data = piece[frames.HEADER.size :]
+        stream.window.take(len(data))
+        stream.deliver(data)
+        return True
 
     async def _feed(self, piece: memoryview) -> None:
         for part in self._deframer.feed(piece):
