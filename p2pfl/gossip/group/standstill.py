@@ -4,7 +4,7 @@ Messages with the right timing can make honest members miss each other, and leav
 stands aside neither leads nor joins a session, so nobody waits for what it says. The turn follows from the round's
 number alone. So peers that saw different things agree again once all have seen the standstill.
 
-This is for federations with one group. With several, those without the liar go on.
+This is for rounds with all members in one group. With several groups, those without the liar go on.
 """
 
 from collections.abc import Collection
@@ -30,7 +30,7 @@ class Standstill:
     def aside(self, terms: Terms) -> int | None:
         """Return who stands aside in a round. Nobody does for a peer that has missed the round before."""
         is_all = terms.center is None and len(terms.group) == len(terms.roster) > terms.min_survivors
-        if terms.protection < 4 or terms.after_training or not is_all or terms.round != self._next:
+        if terms.protection < 4 or not is_all or terms.round != self._next:
             return None
         if self._kept is not None:
             return self._kept
@@ -51,7 +51,8 @@ class Standstill:
             The member that stays aside from now on, and for how many rounds; None if there is no news.
         """
         aside = self.aside(terms)
-        self._failures, self._next = self._failures if terms.round == self._next else 0, terms.round + 1
+        # Only a sum ends the count. A liar can make each peer in turn miss some rounds.
+        self._next = terms.round + 1
         if not averaged:
             self._failures, self._kept = self._failures + was_tried / (1 + has_cause), None
         elif aside is None or aside in averaged or (self._kept is not None and terms.round >= self._until):

@@ -16,6 +16,9 @@ request in sixteen still stays unanswered."""
 LONGEST_SUM = 4
 """Stages by which a group may exceed the charter's patience if a member dies in the middle. Three were measured where a
 stage took one second and the patience was five."""
+LONGEST_LAG = 24
+"""Longest stages for which a liar can hold a member in a session that others have left: 4 for the uploads, 7 for the
+votes, 10 for the results, 2 to adopt them, and one to spare."""
 
 
 class Wait(StrEnum):
@@ -26,6 +29,7 @@ class Wait(StrEnum):
     LATE = "Members that come late into the round with their group are named until the patience is over."
     CLOSE = "The others should not wait longer than the charter's patience for a member's advert."
     CLOSE_FOR_LATE = "Members that are late with their group get some stages more: their last round may have lost one."
+    HELD_BACK = "A member that a liar has held in the round before would be here by now."
     ALONE = "If the group is still too small by then, no sum will come of this round."
     LEAD = "Leaders before this peer in the order get a stage each to propose who begins."
     ENROLLMENT = "Every possible leader has had its turn, so the members enroll anew."

@@ -18,7 +18,7 @@ from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Commitments, Deal, Enrol
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.conviction import Lie
-from p2pfl.gossip.round.deadlines import LONGEST_SUM, Wait
+from p2pfl.gossip.round.deadlines import LONGEST_LAG, LONGEST_SUM, Wait
 from p2pfl.gossip.round.deals import WrongKeys, about_attempt, verify_keys
 from p2pfl.gossip.round.rules import Began, Enrolled, threshold
 from p2pfl.gossip.round.session_secrets import Secrets
@@ -95,6 +95,8 @@ class Enroll:
         # The others stay in the attempt before for up to five stages, as they measure them.
         again = 4 * deadlines.stage + (5 * deadlines.longest_stage if terms.protection > 3 else 0.0)
         deadlines.set(Wait.ALONE, longest if self.attempt == 0 else again)
+        if context.aside is not None and self.attempt == 0:
+            deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
         return effects
 
     def verify_keys(self, statement: Statement) -> None:
@@ -141,7 +143,19 @@ class Enroll:
         if self.enrolled is not None:
             return False
         is_over = self._is_closed or self.context.deadlines.is_due(Wait.ALONE)
-        return is_over and not self._are_enough
+        return is_over and not self._are_enough and not self._awaits_held_back
+
+    @property
+    def _awaits_held_back(self) -> bool:
+        """Whether a session without the member that stands aside needs members that are linked, but not here yet.
+
+        A liar could hold one of them in the round before, and so be needed whenever it is its turn.
+        """
+        context, may_begin = self.context, self.context.terms.may_begin
+        if context.aside is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
+            return False
+        here, out = set(context.statements.signed(Advert, 0)), context.suspects | self._unfit() | {context.aside}
+        return not may_begin(here - out) and may_begin((here | context.linked) - out)
 
     @property
     def _are_enough(self) -> bool:
@@ -180,13 +194,13 @@ class Enroll:
             deadlines.set(Wait.CLOSE, 2 * deadlines.stage)
         # In a star only the center knows whom to wait for.
         are_all_here = expected - self._set_aside() <= set(adverts) and terms.center in (None, terms.me)
-        if not (are_all_here or self._is_closed) or not self._are_enough:
+        if not (are_all_here or self._is_closed) or not self._are_enough or self._awaits_held_back:
             return []
         if self._gathered_at is None:
             self._gathered_at, self._gathered = deadlines.now, frozenset(adverts)
         aside = self._set_aside()
         if terms.me in aside:
-            return []
+            return self._stand_aside(len(adverts))
         place = sorted(adverts.keys() - aside, key=lambda who: context.rank(self.attempt, who)).index(terms.me)
         deadlines.set(Wait.LEAD, place * deadlines.stage)
         deadlines.set(Wait.ENROLLMENT, (len(adverts) + 1) * deadlines.stage)
@@ -202,6 +216,13 @@ class Enroll:
         named = tuple(adverts[member].digest() for member in members)
         return context.state(Enrollment(terms.round, self.attempt, members, named, self._common_base(members)))
 
+    def _stand_aside(self, leaders: int) -> list[Effect]:
+        """Give up the attempt if the others find no session: some of them may think that they stand aside, too."""
+        deadlines, proposed = self.context.deadlines, self.context.statements.of(Enrollment, self.attempt).values()
+        deadlines.set(Wait.ENROLLMENT, (leaders + 1) * deadlines.stage)
+        is_joined = any(len(self._joined(each)) > self._few for each in proposed)
+        return self._try_again() if deadlines.is_due(Wait.ENROLLMENT) and not is_joined else []
+
     def _set_aside(self) -> frozenset[int]:
         """Return who has no part in the session, and does not lead."""
         context, unfit = self.context, self._unfit()
@@ -210,7 +231,7 @@ class Enroll:
         # Members that are about to advert count, or a liar could propose a session with itself before they do.
         here = {*context.statements.signed(Advert, self.attempt), *(() if self._is_closed else self._expected)}
         aside = unfit | {context.aside}
-        return aside if context.terms.may_begin(here - context.suspects - aside) else unfit
+        return aside if self._awaits_held_back or context.terms.may_begin(here - context.suspects - aside) else unfit
 
     def _unfit(self) -> frozenset[int]:
         """Return who is here and must not be in the session: who rests, and who has another base than most members.
@@ -402,6 +423,7 @@ class Enroll:
 
         Whoever signs the last `Ready` chooses when each member begins. One upload is enough while this peer has joined
         no other session, which cannot begin without it. With its own upload there are two, and the rest follow.
+        But who has uploaded enrolls no more. If it did, it could call some back to one session, and some to another.
         """
         context, statements = self.context, self.context.statements
         if self.began is not None or (self.enrolled is not None and not self.is_member):
@@ -414,7 +436,8 @@ class Enroll:
                 if deals is not None:
                     return context.state(Ready(context.terms.round, enrolled.id, deals))
             uploaders = statements.signed(Commitments, enrolled.id).keys() & enrolled.members
-            are_enough = len(uploaders) >= self._few + self.is_member
+            later = {who for each, _ in self.given_up if each.attempt > enrolled.attempt for who in each.members}
+            are_enough = len(uploaders) >= self._few + (self.is_member or uploaders <= later)
             if are_enough and Began.find(enrolled, statements.of(Ready, enrolled.id)) is not None:
                 self.follow(enrolled)
                 self.is_member, self.secrets, self._joined_at, self.given_up = True, secrets, None, []

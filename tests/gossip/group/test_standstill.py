@@ -7,9 +7,11 @@ from p2pfl.core.trace import MemberConvicted, Note
 from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.session import Session
+from p2pfl.simulation import links
+from p2pfl.simulation.faults import Cut, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way
-from p2pfl.simulation.standard import Case, plans_of
+from p2pfl.simulation.standard import Case, plans_of, standard_network
 from tests.gossip.round import test_late_ready
 from tests.gossip.round.test_all_sums import events, outcomes, run
 
@@ -50,6 +52,75 @@ def test_a_peer_that_alone_sees_a_standstill_costs_no_round(monkeypatch, aside):
         assert set(outcomes(peer)) <= {"full", "late"}
 
 
+class JoinsAny(Enroll):
+    """Leads a session of three in round 0, and later joins whatever others propose."""
+
+    def propose(self, expected, lagging):
+        return super().propose(frozenset(), lagging) if self.context.terms.round == 0 else []
+
+    def _counts(self, *_):
+        return True
+
+
+class HoldsBack(Session):
+    """Leaves each session that has begun, and cuts its link to one member. That gives up long before the other one."""
+
+    network = None
+
+    def __init__(self, *given):
+        super().__init__(*given)
+        self._enroll = JoinsAny(self._context)
+
+    def advance(self, *given):
+        self.may_skip = False
+        effects, network = super().advance(*given), self.network
+        if self._enroll.began and self.outcome is None:
+            cut = Cut(network.now + 0.3, network.now + 10.5, 1, self.enrolled[-1], one_way=False)
+            network._events.add(cut.at, network._begin, cut)
+            self.give_up()
+        return effects
+
+    def _run_stages(self):
+        return [] if self.is_member else super()._run_stages()
+
+
+def test_a_liar_that_holds_a_member_back_stands_aside_all_the_same(monkeypatch):
+    monkeypatch.setattr(links, "LONGEST_PAUSE", 0.2)  # The liar dials again when it likes.
+    monkeypatch.setitem(LIES, "hold", Way("", session=HoldsBack))
+    faults = Schedule((Lie(0.0, 1, "hold", ()),))
+    network = standard_network(Case(1, "none", faults, 4, 4, 10, masked=True, protection=4))
+    monkeypatch.setattr(HoldsBack, "network", network)
+    network.run(1000)
+    for who in (0, 2, 3):
+        assert [each == "full" for each in outcomes(network.peers[who])[:10]] == [False] * 5 + [True] * 5
+
+
+def test_two_peers_that_both_stand_aside_do_not_wait_for_ever(monkeypatch):
+    class Staying(Session):
+        def advance(self, now, *_):
+            self._context.deadlines.now = now
+            return self._enroll.advertise()
+
+    monkeypatch.setattr(Standstill, "aside", lambda _, terms: None if terms.round else min(terms.me, 2))
+    monkeypatch.setitem(LIES, "staying", Way("", session=Staying))
+    for peer in run(Case(1, "none", None, 4, 4, 3, masked=True, protection=4), "staying"):
+        assert outcomes(peer)[-2:] == ["full"] * 2
+
+
+def test_members_with_different_bases_get_around_one_whose_sessions_all_fail(monkeypatch):
+    advance = Session.advance
+
+    def failing(session, *given):
+        if len(session.terms.group) == 6 and session.survivors and 1 in session.enrolled:
+            session.give_up()
+        return advance(session, *given)
+
+    monkeypatch.setattr(Session, "advance", failing)
+    honest = run(Case(1, "none", None, 6, 3, 4, masked=True, protection=4), "salts")
+    assert outcomes(honest[0])[3:] == ["void"] * 3 + ["skip", "full"]  # It stands aside itself in round 6.
+    assert len({peer.adopted[-1][1].tobytes() for peer in honest}) == 1
+
+
 def turns(has_sum, rounds, *, was_tried=True):
     plan, standstill, found = plans_of(Case(1, peers=4, rounds=100, protection=4))[0][0], Standstill(), ""
     for terms in (plan.terms(Round(round)) for round in rounds):
@@ -66,4 +137,8 @@ def test_a_member_stands_aside_longer_if_the_standstill_returns():
 def test_an_outage_costs_a_member_few_rounds_and_absent_members_none():
     assert turns(lambda round, _: round > 2, range(10)) == "...33333.."
     assert turns(lambda *_: False, range(6), was_tried=False) == "......"
-    assert turns(lambda *_: False, [0, 1, 2, 9, 10]) == "....."
+    assert turns(lambda round, _: round > 2, [0, 1, 2, 9, 10]) == "....."
+
+
+def test_missed_rounds_do_not_hide_a_standstill():
+    assert turns(lambda *_: False, [0, 1, 4, 5, 8, 9]) == "...1.1"
