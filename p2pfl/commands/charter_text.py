@@ -202,7 +202,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
         if vectors_of(charter.training, averaging) > 1:
             yield "one false update stays in the corrections of this training.algorithm, and can spoil the model"
         elif not charter.training.clip_norm:
-            yield "each peer limits false updates by its own steps; training.clip_norm or averaging.defense is stricter"
+            yield "a liar can spoil the model within the step limit; see training.clip_norm and averaging.defense"
         return
     if averaging.defense == "norm-check":
         norm, told = charter.training.clip_norm, told_by_lengths(charter)

@@ -274,16 +274,15 @@ class HonestUnharmed(Check):
 
     def __init__(self, roster: Sequence[PeerId], liars: Collection[int]) -> None:
         self._honest = {place: peer for place, peer in enumerate(roster) if place not in liars}
-        self._started: set[int] = set()
-        self._restarted: set[int] = set()
-        """Those that have restarted, and signed no advert since."""
+        self._adverted: dict[int, set[Round]] = {}
+        """By member, the rounds of its adverts since it last started."""
         self._excused: set[tuple[Round, int]] = set()
 
     def step(self, step: Step) -> None:
         """See `Check`."""
         who, place = step.peer.name, step.peer.place
         if isinstance(step.input, Started):
-            (self._restarted if place in self._started else self._started).add(place)
+            self._excused |= {(round, place) for round in self._adverted.pop(place, ())}
         for effect in step.effects:
             if isinstance(effect, Disconnect) and effect.peer in self._honest.values():
                 raise InvariantViolated(f"{who} accuses {effect.peer}, which is honest: {effect.error}")
@@ -296,9 +295,8 @@ class HonestUnharmed(Check):
                 raise InvariantViolated(f"{who} excludes m{other} from round {round}, which is honest")
 
     def _see(self, place: int, statement: Statement) -> None:
-        if place in self._restarted and statement.signer == place and isinstance(statement.content, Advert):
-            self._restarted.discard(place)
-            self._excused.add((statement.content.round, place))
+        if statement.signer == place and isinstance(statement.content, Advert):
+            self._adverted.setdefault(place, set()).add(statement.content.round)
 
     def disk_lost(self, peer: PeerView) -> None:
         """See `Check`."""

@@ -69,8 +69,8 @@ class Steps:
         self.faults = faults() - before
         return types.SimpleNamespace(vector=vector, loss=0.0, steps=16, note="")
 
-    def state(self):
-        return b""
+    def begin_state(self):
+        return bytes
 
 steps = Steps()
 assert return_large_blocks()
