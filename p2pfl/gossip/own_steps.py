@@ -16,10 +16,10 @@ from p2pfl.gossip.step_limit import STEPS, StepLimit
 from p2pfl.gossip.vectors import rough_distance
 
 LEAST = 2.0**-7
-"""The length that an update counts at least, relative to the initial model's norm. A member whose data that model fits
-already hardly moves it, and still has to follow the others."""
+"""The minimum length of an update, relative to the initial model's norm. If that model fits a member's data already,
+its updates are tiny, but it still has to follow the others."""
 GROWTH = 1.25
-"""By how much the longest update counts more in each round, after an average beyond C. A damaged model has long
+"""The largest factor by which the measured length grows in a round, after an average beyond C. A damaged model has long
 steps, and a liar would widen its own limit with them. But honest members with very unequal data need it to grow."""
 
 

@@ -156,6 +156,13 @@ def test_no_leaf_takes_its_mask_off_before_the_center_has_committed_to_its_uploa
     assert revealed == {1}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("lie", ["hush", "obstruct"])
+def test_centers_get_around_a_leaf_that_hinders_the_check(lie):
+    late = outcomes(run(replace(STAR, seed=1, rounds=50), lie)[0])[30:50]
+    assert late.count("full") >= 9, late
+
+
 # After training
 
 

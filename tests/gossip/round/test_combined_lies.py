@@ -7,17 +7,15 @@ import numpy as np
 import pytest
 
 from p2pfl.core.machine import Send
-from p2pfl.core.statements import Acknowledged, Adopted, Advert, Deal, Enrollment, Proposal, Result, SecondReveal, Vote
+from p2pfl.core.statements import Adopted, Advert, Deal, Enrollment, Result, SecondReveal
 from p2pfl.core.trace import Note, RoundEnded
-from p2pfl.core.wire import Part, Ping, StatementMessage
+from p2pfl.core.wire import Part, StatementMessage
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
-from p2pfl.simulation.lies.agreeing import Selecting
 from p2pfl.simulation.lies.liar import Way, each_message, each_own, resigned
 from p2pfl.simulation.lies.updating import WithoutPauses
 from p2pfl.simulation.simnet import SimulatedKeyring
@@ -113,32 +111,6 @@ def test_turns_that_a_liar_has_caused_let_it_void_one_round_at_most(beside):
 def test_a_member_that_says_ready_and_never_deals_is_left_out(beside):
     for peer in beside(lambda liar, sent: each_own(liar, sent, lambda said: None if isinstance(said, Deal) else said)):
         assert outcomes(peer) == ["full"] * 5
-
-
-class Splitting(Agree):
-    """Seems gone to member 2, which lacks its upload. Once that has voted, it proposes all members to the rest."""
-
-    has_left = False
-
-    def acknowledge(self):
-        return []
-
-    def propose(self):
-        context, terms, session = self.context, self.context.terms, self.enrolled.id
-        if not self.has_left and 0 in context.statements.of(Acknowledged, session):
-            self.has_left = True
-            return [Send(terms.roster[2], Ping(terms.charter, terms.round + 1))]
-        if 2 not in context.statements.of(Vote, session) or self.holdings.is_closed:
-            return []
-        return super().acknowledge() + context.state(Proposal(terms.round, session, (0, 1, 3), terms.group))
-
-    def vote(self):
-        return []
-
-
-def test_a_member_that_splits_the_votes_pauses(beside):
-    for peer in beside(summing.starve, type("Split", (Selecting, WithoutPauses), {"stage": Splitting}), rounds=7):
-        assert outcomes(peer)[:7] == ["void"] * 3 + ["full"] * 4
 
 
 def test_what_only_one_peer_may_see_makes_no_suspect():

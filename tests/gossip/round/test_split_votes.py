@@ -56,3 +56,10 @@ def test_a_liar_that_changes_its_victim_pauses(monkeypatch):
     monkeypatch.setitem(LIES, "split", Way("", tell, InStep))
     for peer in run(Case(1, "none", None, 4, 4, 12, masked=True, protection=4), "split"):
         assert outcomes(peer)[8:] == ["full"] * 5
+
+
+def test_a_member_that_splits_the_votes_pauses(monkeypatch):
+    monkeypatch.setitem(globals(), "victim", lambda _: 2)
+    monkeypatch.setitem(LIES, "split", Way("", summing.starve, InStep))
+    for peer in run(Case(1, "none", None, 4, 4, 7, masked=True, protection=4), "split"):
+        assert outcomes(peer)[:7] == ["void"] * 3 + ["full"] * 4
