@@ -1,4 +1,4 @@
-/* The inner loops over words of 32 bits. `loops.py` says what each computes, and why they are in C.
+/* The inner loops over words of 32, 16 or 8 bits. `loops.py` says what each computes, and why they are in C.
  *
  * Only arithmetic belongs here: no cipher, no parsing, no allocation, and no address that depends on a value.
  * Keystreams come from libgcrypt, which is called for pieces so small that they never leave the first-level cache.
@@ -29,7 +29,7 @@
 
 /* Buffers may begin at any address. */
 typedef uint32_t Word __attribute__((aligned(1)));
-typedef int32_t Signed __attribute__((aligned(1)));
+typedef uint16_t Half __attribute__((aligned(1)));
 typedef float Value __attribute__((aligned(1)));
 
 enum {
@@ -38,19 +38,36 @@ enum {
     PARTS = 4,     /* what one pass adds */
     PRODUCTS = 16, /* as in products.py */
     STRIP = 8,     /* rows that are multiplied at a time, each in a register */
-    LANES = 8,     /* words in a register */
+    REGISTER = 32, /* bytes of a register */
     TILE = 64,     /* values that are decoded at a time */
-    PIECE = 1024,  /* words that are masked at a time */
+    PIECE = 4096,  /* bytes that are masked at a time */
     MASKS = 16,    /* as in loops.py */
     BLOCK = 16,    /* bytes of a cipher's block */
     CTR = 6,       /* GCRY_CIPHER_MODE_CTR of gcrypt.h */
 };
 
-typedef uint32_t Lanes __attribute__((vector_size(4 * LANES)));
-typedef Lanes Words __attribute__((aligned(1), may_alias));
+/* A loop is written once, and compiled for each size of words: its last argument, in bytes. */
+#define INLINE __attribute__((always_inline)) static inline
+#define BY_SIZE(size, loop, ...) \
+    (size == 4 ? loop(__VA_ARGS__, 4) : size == 2 ? loop(__VA_ARGS__, 2) : loop(__VA_ARGS__, 1))
+
+INLINE int32_t load(const void *words, Py_ssize_t i, int size) {
+    if (size == 4) return (int32_t)((const Word *)words)[i];
+    return size == 2 ? (int16_t)((const Half *)words)[i] : ((const int8_t *)words)[i];
+}
+
+INLINE void store(void *words, Py_ssize_t i, uint32_t word, int size) {
+    if (size == 4) ((Word *)words)[i] = word;
+    if (size == 2) ((Half *)words)[i] = (uint16_t)word;
+    if (size == 1) ((uint8_t *)words)[i] = (uint8_t)word;
+}
+
+static int has_words(const Py_buffer *words, int size) {
+    return (size == 1 || size == 2 || size == 4) && words->len % size == 0;
+}
 
 /* A hint that never faults, so it may point beyond a buffer. */
-static inline void prefetch(const void *words, Py_ssize_t index) {
+INLINE void prefetch(const void *words, Py_ssize_t index) {
     __builtin_prefetch((const void *)((uintptr_t)words + 4 * (uintptr_t)index));
 }
 
@@ -114,28 +131,50 @@ static PyObject *distance(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return fits ? PyFloat_FromDouble(total) : refuse();
 }
 
-LOOP void encode_loop(Signed *out, const Value *values, Py_ssize_t count, float factor, float largest) {
-    for (Py_ssize_t i = 0; i < count; i++) {
-        float whole = rintf(values[i] * factor);
-        whole = whole < largest ? whole : largest; /* also NaN, whose conversion would be undefined */
-        whole = whole > -largest ? whole : -largest;
-        out[i] = (int32_t)whole;
-    }
+INLINE float rounded(float value, float factor, float largest) {
+    float whole = rintf(value * factor);
+    whole = whole < largest ? whole : largest; /* also NaN, whose conversion would be undefined */
+    return whole > -largest ? whole : -largest;
+}
+
+INLINE void encode_words(void *out, const Value *values, Py_ssize_t count, float factor, float largest, int size) {
+    for (Py_ssize_t i = 0; i < count; i++) store(out, i, (int32_t)rounded(values[i], factor, largest), size);
+}
+
+LOOP void encode_loop(void *out, const Value *values, Py_ssize_t count, float factor, float largest, int size) {
+    BY_SIZE(size, encode_words, out, values, count, factor, largest);
 }
 
 static PyObject *encode(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Py_buffer out, values;
     float factor, largest;
-    if (!PyArg_ParseTuple(arguments, "w*y*ff", &out, &values, &factor, &largest)) return NULL;
-    int fits = out.len % 4 == 0 && values.len == out.len && largest >= 0 && largest < 0x1p31f;
+    int size;
+    if (!PyArg_ParseTuple(arguments, "iw*y*ff", &size, &out, &values, &factor, &largest)) return NULL;
+    int fits = has_words(&out, size) && values.len == out.len / size * 4 && largest >= 0 && largest < 0x1p31f;
     if (fits) {
         Py_BEGIN_ALLOW_THREADS
-        encode_loop(out.buf, values.buf, out.len / 4, factor, largest);
+        encode_loop(out.buf, values.buf, out.len / size, factor, largest, size);
         Py_END_ALLOW_THREADS
     }
     PyBuffer_Release(&out);
     PyBuffer_Release(&values);
     return fits ? Py_NewRef(Py_None) : refuse();
+}
+
+LOOP void residual_loop(Value *values, Py_ssize_t count, float factor, float largest, double unit) {
+    for (Py_ssize_t i = 0; i < count; i++) values[i] = (float)(values[i] - rounded(values[i], factor, largest) * unit);
+}
+
+static PyObject *residual(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer values;
+    float factor, largest;
+    double unit;
+    if (!PyArg_ParseTuple(arguments, "w*ffd", &values, &factor, &largest, &unit)) return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    residual_loop(values.buf, values.len / 4, factor, largest, unit);
+    Py_END_ALLOW_THREADS
+    PyBuffer_Release(&values);
+    Py_RETURN_NONE;
 }
 
 LOOP void add_loop(Word *total, Py_ssize_t count, const Py_buffer *parts, const uint32_t *signs, int used) {
@@ -188,43 +227,56 @@ static PyObject *bind(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return PyBool_FromLong(gcrypt.open == found.open);
 }
 
-LOOP unsigned mask_loop(Word *out, const Value *values, Py_ssize_t count, float factor, float largest,
-                        void *const *ciphers, const char *is_added, int used) {
-    static const _Alignas(4 * LINE) uint32_t zeros[PIECE];
-    _Alignas(4 * LINE) uint32_t stream[PIECE];
-    for (Py_ssize_t first = 0; first < count; first += PIECE) {
-        Py_ssize_t length = Py_MIN(PIECE, count - first);
-        Word *words = out + first;
-        if (values) encode_loop((Signed *)words, values + first, length, factor, largest);
+INLINE void add_stream(void *restrict words, const void *restrict stream, Py_ssize_t count, int is_added, int size) {
+    if (is_added)
+        for (Py_ssize_t i = 0; i < count; i++)
+            store(words, i, (uint32_t)load(words, i, size) + load(stream, i, size), size);
+    else
+        for (Py_ssize_t i = 0; i < count; i++)
+            store(words, i, (uint32_t)load(words, i, size) - load(stream, i, size), size);
+}
+
+INLINE unsigned mask_words(char *out, const Value *values, Py_ssize_t count, float factor, float largest,
+                           void *const *ciphers, const char *is_added, int used, int size) {
+    static const _Alignas(4 * LINE) char zeros[PIECE];
+    _Alignas(4 * LINE) char stream[PIECE];
+    const int piece = PIECE / size;
+    for (Py_ssize_t first = 0; first < count; first += piece) {
+        Py_ssize_t length = Py_MIN(piece, count - first);
+        char *words = out + first * size;
+        if (values) encode_loop(words, values + first, length, factor, largest, size);
         for (int each = 0, line = 0; each < used; each++) {
             /* The next piece comes from memory while the cipher works. */
-            for (; line * used < (each + 1) * PIECE; line += LINE) {
-                prefetch(words, PIECE + line);
-                if (values) prefetch(values, first + PIECE + line);
+            for (; line * used < (each + 1) * piece; line += LINE) {
+                prefetch(words, PIECE / 4 + line * size / 4);
+                if (values) prefetch(values, first + piece + line);
             }
-            unsigned error = gcrypt.encrypt(ciphers[each], stream, 4 * length, zeros, 4 * length);
+            unsigned error = gcrypt.encrypt(ciphers[each], stream, size * length, zeros, size * length);
             if (error) return error;
-            if (is_added[each])
-                for (Py_ssize_t i = 0; i < length; i++) words[i] += stream[i];
-            else
-                for (Py_ssize_t i = 0; i < length; i++) words[i] -= stream[i];
+            add_stream(words, stream, length, is_added[each], size);
         }
     }
     return 0;
+}
+
+LOOP unsigned mask_loop(char *out, const Value *values, Py_ssize_t count, float factor, float largest,
+                        void *const *ciphers, const char *is_added, int used, int size) {
+    return BY_SIZE(size, mask_words, out, values, count, factor, largest, ciphers, is_added, used);
 }
 
 static PyObject *mask(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Py_buffer out, values = {0};
     const char *keys, *is_added, *counter;
     Py_ssize_t keys_length, used, counter_length;
-    int algorithm;
+    int size, algorithm;
     float factor = 0, largest = 0;
     unsigned error = 0;
-    if (!PyArg_ParseTuple(arguments, "w*iy#y#y#|y*ff", &out, &algorithm, &keys, &keys_length, &is_added, &used,
+    if (!PyArg_ParseTuple(arguments, "iw*iy#y#y#|y*ff", &size, &out, &algorithm, &keys, &keys_length, &is_added, &used,
                           &counter, &counter_length, &values, &factor, &largest))
         return NULL;
-    int fits = gcrypt.open && out.len % 4 == 0 && used > 0 && used <= MASKS && keys_length % used == 0 &&
-               counter_length == BLOCK && (!values.obj || values.len == out.len) && largest >= 0 && largest < 0x1p31f;
+    int fits = gcrypt.open && has_words(&out, size) && used > 0 && used <= MASKS && keys_length % used == 0 &&
+               counter_length == BLOCK && (!values.obj || values.len == out.len / size * 4) && largest >= 0 &&
+               largest < 0x1p31f;
     if (fits) {
         void *ciphers[MASKS] = {0};
         Py_ssize_t length = keys_length / used;
@@ -234,7 +286,8 @@ static PyObject *mask(PyObject *Py_UNUSED(module), PyObject *arguments) {
             if (!error) error = gcrypt.setkey(ciphers[each], keys + each * length, length);
             if (!error) error = gcrypt.setctr(ciphers[each], counter, BLOCK);
         }
-        if (!error) error = mask_loop(out.buf, values.buf, out.len / 4, factor, largest, ciphers, is_added, (int)used);
+        if (!error)
+            error = mask_loop(out.buf, values.buf, out.len / size, factor, largest, ciphers, is_added, (int)used, size);
         for (int each = 0; each < used && ciphers[each]; each++) gcrypt.close(ciphers[each]); /* erases the key */
         Py_END_ALLOW_THREADS
     }
@@ -244,39 +297,48 @@ static PyObject *mask(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return fits ? Py_NewRef(Py_None) : refuse();
 }
 
-LOOP void multiply_loop(Word *restrict total, const uint8_t *left, const Word *restrict words, Py_ssize_t count,
-                        Py_ssize_t width, Py_ssize_t stride) {
-    Py_ssize_t strip = STRIP * width;
-    for (; width % LANES == 0 && count >= strip; count -= strip, words += strip, left += STRIP * PRODUCTS) {
-        Lanes factors[STRIP * PRODUCTS], rows[STRIP];
-        for (int i = 0; i < STRIP * PRODUCTS; i++) factors[i] = (Lanes){0} + (uint32_t)left[i];
-        for (Py_ssize_t i = 0; i < width; i += LANES) {
-            for (int line = 0; line < STRIP * LANES; line += LINE) prefetch(words, strip + i * STRIP + line);
-            for (int row = 0; row < STRIP; row++) rows[row] = *(const Words *)(words + row * width + i);
-            for (int product = 0; product < PRODUCTS; product++) {
-                Lanes sum = {0};
-                for (int row = 0; row < STRIP; row++) sum += factors[row * PRODUCTS + product] * rows[row];
-                *(Words *)(total + product * stride + i) += sum;
-            }
-        }
+#define MULTIPLY_LOOP(name, Unaligned, Lane)                                                                      \
+    LOOP void name(Unaligned *restrict total, const uint8_t *left, const Unaligned *restrict words,               \
+                   Py_ssize_t count, Py_ssize_t width, Py_ssize_t stride) {                                       \
+        typedef Lane Lanes __attribute__((vector_size(REGISTER)));                                                \
+        typedef Lanes Words __attribute__((aligned(1), may_alias));                                               \
+        const Py_ssize_t size = sizeof(Lane), lanes = REGISTER / size, strip = STRIP * width;                     \
+        for (; width % lanes == 0 && count >= strip; count -= strip, words += strip, left += STRIP * PRODUCTS) {  \
+            Lanes factors[STRIP * PRODUCTS], rows[STRIP];                                                         \
+            for (int i = 0; i < STRIP * PRODUCTS; i++) factors[i] = (Lanes){0} + (Lane)left[i];                   \
+            for (Py_ssize_t i = 0; i < width; i += lanes) {                                                       \
+                for (int line = 0; line < STRIP * REGISTER / 4; line += LINE)                                     \
+                    prefetch(words, (strip + i * STRIP) * size / 4 + line);                                       \
+                for (int row = 0; row < STRIP; row++) rows[row] = *(const Words *)(words + row * width + i);      \
+                for (int product = 0; product < PRODUCTS; product++) {                                            \
+                    Lanes sum = {0};                                                                              \
+                    for (int row = 0; row < STRIP; row++) sum += factors[row * PRODUCTS + product] * rows[row];   \
+                    *(Words *)(total + product * stride + i) += sum;                                              \
+                }                                                                                                 \
+            }                                                                                                     \
+        }                                                                                                         \
+        for (Py_ssize_t first = 0; first < count; first += width, left += PRODUCTS)                               \
+            for (int product = 0; product < PRODUCTS; product++)                                                  \
+                for (Py_ssize_t i = 0; i < Py_MIN(width, count - first); i++)                                     \
+                    total[product * stride + i] += left[product] * words[first + i];                              \
     }
-    for (Py_ssize_t first = 0; first < count; first += width, left += PRODUCTS) {
-        Py_ssize_t length = Py_MIN(width, count - first);
-        for (int product = 0; product < PRODUCTS; product++)
-            for (Py_ssize_t i = 0; i < length; i++) total[product * stride + i] += left[product] * words[first + i];
-    }
-}
+
+MULTIPLY_LOOP(multiply_words, Word, uint32_t)
+MULTIPLY_LOOP(multiply_halves, Half, uint16_t)
 
 static PyObject *multiply(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Py_buffer total, left, words;
     Py_ssize_t width;
-    if (!PyArg_ParseTuple(arguments, "w*y*y*n", &total, &left, &words, &width)) return NULL;
-    Py_ssize_t stride = total.len / (4 * PRODUCTS), count = words.len / 4;
-    int fits = width > 0 && width <= stride && total.len % (4 * PRODUCTS) == 0 && words.len % 4 == 0 &&
-               left.len % PRODUCTS == 0 && left.len / PRODUCTS == (count + width - 1) / width;
+    int size;
+    if (!PyArg_ParseTuple(arguments, "iw*y*y*n", &size, &total, &left, &words, &width)) return NULL;
+    int fits = size > 1 && has_words(&words, size);
+    Py_ssize_t stride = fits ? total.len / (size * PRODUCTS) : 0, count = fits ? words.len / size : 0;
+    fits = fits && width > 0 && width <= stride && total.len % (size * PRODUCTS) == 0 && left.len % PRODUCTS == 0 &&
+           left.len / PRODUCTS == (count + width - 1) / width;
     if (fits) {
         Py_BEGIN_ALLOW_THREADS
-        multiply_loop(total.buf, left.buf, words.buf, count, width, stride);
+        if (size == 4) multiply_words(total.buf, left.buf, words.buf, count, width, stride);
+        if (size == 2) multiply_halves(total.buf, left.buf, words.buf, count, width, stride);
         Py_END_ALLOW_THREADS
     }
     PyBuffer_Release(&total);
@@ -285,18 +347,22 @@ static PyObject *multiply(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return fits ? Py_NewRef(Py_None) : refuse();
 }
 
-LOOP double decode_loop(Value *out, const Signed *words, const Value *own, Py_ssize_t count, int limit, double step) {
+INLINE double decode_words(Value *out, const void *words, const Value *own, const Value *base, const Value *units,
+                           Py_ssize_t count, int limit, double step, int size) {
     /* The compiler may not reorder one sum of floats, but it can compute many side by side. */
     double squares[TILE] = {0}, distance = 0;
     for (Py_ssize_t first = 0; first < count; first += TILE) {
         for (int i = 0; i < TILE; i += LINE) {
-            prefetch(words, first + AHEAD + i);
+            prefetch(words, (first + i) * size / 4 + AHEAD);
             prefetch(own, first + AHEAD + i);
         }
         Py_ssize_t length = Py_MIN(TILE, count - first);
         for (Py_ssize_t i = 0; i < length; i++) {
-            int32_t word = Py_MIN(words[first + i], limit);
+            int32_t word = load(words, first + i, size);
+            word = Py_MIN(word, limit);
             double decoded = Py_MAX(word, -limit) * step, difference = own[first + i] - decoded;
+            if (units) difference *= units[first + i], decoded *= units[first + i];
+            if (base) decoded += base[first + i];
             squares[i] += difference * difference;
             out[first + i] = (float)decoded;
         }
@@ -305,20 +371,29 @@ LOOP double decode_loop(Value *out, const Signed *words, const Value *own, Py_ss
     return distance;
 }
 
+LOOP double decode_loop(Value *out, const void *words, const Value *own, const Value *base, const Value *units,
+                        Py_ssize_t count, int limit, double step, int size) {
+    return BY_SIZE(size, decode_words, out, words, own, base, units, count, limit, step);
+}
+
 static PyObject *decode(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Py_buffer out, words, own;
-    int limit;
+    Py_buffer out, words, own, base = {0}, units = {0};
+    int size, limit;
     double step, distance = 0;
-    if (!PyArg_ParseTuple(arguments, "w*y*y*id", &out, &words, &own, &limit, &step)) return NULL;
-    int fits = out.len % 4 == 0 && words.len == out.len && own.len == out.len && limit >= 0;
+    if (!PyArg_ParseTuple(arguments, "iw*y*y*id|z*z*", &size, &out, &words, &own, &limit, &step, &base, &units))
+        return NULL;
+    int fits = has_words(&words, size) && out.len == words.len / size * 4 && own.len == out.len && limit >= 0 &&
+               (!base.buf || base.len == out.len) && (!units.buf || units.len == out.len);
     if (fits) {
         Py_BEGIN_ALLOW_THREADS
-        distance = decode_loop(out.buf, words.buf, own.buf, out.len / 4, limit, step);
+        distance = decode_loop(out.buf, words.buf, own.buf, base.buf, units.buf, out.len / 4, limit, step, size);
         Py_END_ALLOW_THREADS
     }
     PyBuffer_Release(&out);
     PyBuffer_Release(&words);
     PyBuffer_Release(&own);
+    PyBuffer_Release(&base);
+    PyBuffer_Release(&units);
     return fits ? PyFloat_FromDouble(distance) : refuse();
 }
 
@@ -326,6 +401,7 @@ static PyMethodDef functions[] = {
     {"magnitude", magnitude, METH_VARARGS, NULL},
     {"distance", distance, METH_VARARGS, NULL},
     {"encode", encode, METH_VARARGS, NULL},
+    {"residual", residual, METH_VARARGS, NULL},
     {"add", add, METH_VARARGS, NULL},
     {"bind", bind, METH_VARARGS, NULL},
     {"mask", mask, METH_VARARGS, NULL},

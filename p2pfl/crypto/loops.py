@@ -22,9 +22,10 @@ MASKS = 16
 
 
 class Loops(Protocol):
-    """Arithmetic on contiguous arrays of 32-bit words and float32 values, without the interpreter lock.
+    """Arithmetic on contiguous arrays of words and float32 values, without the interpreter lock.
 
-    Each function raises `ValueError` if lengths do not fit each other, and then changes nothing.
+    `size` is that of a word: 4, 2 or 1 bytes. Each function raises `ValueError` if lengths do not fit each other, and
+    then changes nothing.
     """
 
     def magnitude(self, values: Array, /) -> float:
@@ -33,8 +34,11 @@ class Loops(Protocol):
     def distance(self, left: Array, right: Array, /) -> float:
         """Return the squared L2 distance, summed in float64. Its last bits can differ from numpy's."""
 
-    def encode(self, out: Array, values: Array, factor: float, largest: float, /) -> None:
+    def encode(self, size: int, out: Array, values: Array, factor: float, largest: float, /) -> None:
         """Write the words clip(round(values * factor), -largest, largest), computed in float32."""
+
+    def residual(self, values: Array, factor: float, largest: float, unit: float, /) -> None:
+        """Subtract from each value its word (see `encode`) times `unit`, computed in float64."""
 
     def add(self, total: Array, /, *parts: tuple[int, Array]) -> None:
         """Add 1 to `PARTS` parts, each a sign and words, to `total`, modulo 2^32."""
@@ -44,6 +48,7 @@ class Loops(Protocol):
 
     def mask(
         self,
+        size: int,
         out: Array,
         algorithm: int,
         keys: bytes,
@@ -54,9 +59,10 @@ class Loops(Protocol):
         largest: float = ...,
         /,
     ) -> None:
-        """Add keystreams to `out`, modulo 2^32.
+        """Add keystreams to `out`.
 
         Args:
+            size: of a word.
             out: the words.
             algorithm: libgcrypt's number of the cipher.
             keys: 1 to `MASKS` keys, one after the other.
@@ -70,14 +76,25 @@ class Loops(Protocol):
             RuntimeError: libgcrypt failed.
         """
 
-    def multiply(self, total: Array, left: Array, words: Array, width: int, /) -> None:
+    def multiply(self, size: int, total: Array, left: Array, words: Array, width: int, /) -> None:
         """Add the transpose of `left`, uint8 [rows, 16], times the rows of `words` to `total[:, :width]`.
 
-        `total` has 16 rows. Those of `words` have `width` words, but the last may be shorter.
+        `total` has 16 rows. Those of `words` have `width` words, but the last may be shorter. `size` is 4 or 2.
         """
 
-    def decode(self, out: Array, words: Array, own: Array, limit: int, step: float, /) -> float:
-        """Write clip(words, -limit, limit) * step, computed in float64; return its squared distance to `own`.
+    def decode(
+        self,
+        size: int,
+        out: Array,
+        words: Array,
+        own: Array,
+        limit: int,
+        step: float,
+        base: Array | None = None,
+        units: Array | None = None,
+        /,
+    ) -> float:
+        """Write clip(words, -limit, limit) * step * units + base, in float64; return the distance of `decode_into`.
 
         `own` may be `out`. The distance is summed in another order than by numpy, so its last bits can differ.
         """

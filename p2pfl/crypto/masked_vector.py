@@ -125,7 +125,7 @@ class MaskedVector:
             self._words(masker, words, self.values[first : first + words.size], chunk.position + offset)
 
     def _words(self, masker: "Masker", words: NDArray[Any], values: NDArray[Any], position: int) -> None:
-        loops = compiled(values) if self.ring.bits == 32 else None
+        loops = compiled(values)
         factor, largest = float(self.ring.factor(self.weight)), self.ring.largest
         if loops is not None and masker.add_at_once(words, position, (values, factor, largest)):
             return
@@ -134,7 +134,7 @@ class MaskedVector:
         for begin in range(0, words.size, step):
             piece, given = words[begin : begin + step], values[begin : begin + step]
             if loops is not None:
-                loops.encode(piece, given, factor, largest)
+                loops.encode(piece.itemsize, piece, given, factor, largest)
             else:
                 if given.dtype == np.float32:
                     self.ring.round_into(given, self.weight, rounded[: piece.size], clip=self.clipped > 0)
@@ -246,7 +246,7 @@ class Masker:
             ValueError: a key has the wrong length.
         """
         loops, algorithm = compiled(), self._suite.compiled_keystream
-        if loops is None or algorithm is None or words.itemsize != 4 or not self._masks:
+        if loops is None or algorithm is None or not self._masks:
             return False
         keys = [mask.header_key if is_header and mask.header_key else mask.key for mask in self._masks]
         if set(map(len, keys)) != {self._suite.key_bytes}:
@@ -254,7 +254,7 @@ class Masker:
         is_added, counter = bytes([mask.sign > 0 for mask in self._masks]), first_counter(position)
         for first in range(0, len(keys), MASKS):
             some = slice(first, first + MASKS)
-            loops.mask(words, algorithm, b"".join(keys[some]), is_added[some], counter, *encoded)
+            loops.mask(words.itemsize, words, algorithm, b"".join(keys[some]), is_added[some], counter, *encoded)
             encoded = ()
         return True
 

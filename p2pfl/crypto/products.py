@@ -74,29 +74,35 @@ def products(suite: Suite, layout: Layout, index: int, challenge: bytes, sources
     place, size = layout.chunk(index), layout.bits // 8
     count = (place.size - HEADER_BYTES) // size
     width = _width(count)
-    height = max(1, min(_PIECE_WORDS // width, -(-count // width)))
-    random, right = suite.keystream(challenge), np.empty((PRODUCTS, PRODUCTS * width), "<u4")
-    lefts: Bytes = np.empty((height, PRODUCTS), np.uint8)
-    data: Bytes = aligned(1, height * width * size, np.dtype(np.uint8))[0]
-    # Rows that are a power of two apart would compete for the same places in the cache.
-    totals = [aligned(PRODUCTS, width + LINE_BYTES // 4, np.dtype(np.uint32)) for _ in sources]
-    for total in totals:
-        total.fill(0)
-    loops = compiled()
-    for first in range(0, -(-count // width), height):
-        length, offset = min(height * width, count - first * width), HEADER_BYTES + first * width * size
-        left = lefts[: -(-length // width)]
-        random.expand_into(right.nbytes + first * PRODUCTS, left.data.cast("B"))
-        for total, source in zip(totals, sources, strict=True):
-            words = _read(source, offset, data[: length * size]).view(f"<i{size}")
-            if loops is None:
-                _multiply(total[:, :width], left, words)
-            else:
-                loops.multiply(total, left, words.astype(np.int32, copy=False), width)
-    mixed = [total[:, :width].reshape(-1) for total in totals]
-    random.expand_into(0, right.data.cast("B"))
+    right_bytes = PRODUCTS * PRODUCTS * width * 4
+    random = np.empty(right_bytes + -(-count // width) * PRODUCTS, np.uint8)
+    suite.keystream(challenge).expand_into(0, random.data)
+    right, left = random[:right_bytes].view("<u4").reshape(PRODUCTS, -1), random[right_bytes:].reshape(-1, PRODUCTS)
+    mixed = [_mixed(source, left, count, size).astype(np.uint32).reshape(-1) for source in sources]
     results = np.array([np.einsum("ij,j->i", right, each) for each in mixed], "<u4") & _mask(layout.bits)
     return [_header(source) + each.tobytes() for source, each in zip(sources, results, strict=True)]
+
+
+def _mixed(source: Source, left: Bytes, count: int, size: int) -> NDArray[Any]:
+    """Return Y, [PRODUCTS, W], for `count` words of `size` bytes. `left` is the transpose of A."""
+    loops, width = compiled(), _width(count)
+    wide = 4 if loops is None else max(2, size)
+    # Rows that are a power of two apart would compete for the same places in the cache.
+    total = aligned(PRODUCTS, width + LINE_BYTES // wide, np.dtype(f"u{wide}"))
+    total.fill(0)
+    if loops is not None and isinstance(source, _Stored) and wide == size:
+        loops.multiply(size, total, left, source.chunk[HEADER_BYTES:], width)
+        return total[:, :width]
+    height = max(1, min(_PIECE_WORDS // width, len(left)))
+    data: Bytes = aligned(1, height * width * size, np.dtype(np.uint8))[0]
+    for first in range(0, len(left), height):
+        piece, rows = data[: (count - first * width) * size], left[first : first + height]
+        source(HEADER_BYTES + first * width * size, piece.data)
+        if loops is None:
+            _multiply(total[:, :width], rows, piece.view(f"<i{size}"))
+        else:
+            loops.multiply(wide, total, rows, piece if wide == size else piece.astype(np.uint16), width)
+    return total[:, :width]
 
 
 def _multiply(total: NDArray[np.uint32], left: Bytes, words: NDArray[Any]) -> None:
@@ -123,14 +129,6 @@ class _Stored:
 
     def __call__(self, offset: int, out: memoryview) -> None:
         out[:] = self.chunk[offset : offset + len(out)].data
-
-
-def _read(source: Source, offset: int, scratch: Bytes) -> Bytes:
-    """Return as many bytes of a source as `scratch` has, from `offset` on."""
-    if isinstance(source, _Stored) and offset + len(scratch) <= len(source.chunk):
-        return source.chunk[offset : offset + len(scratch)]
-    source(offset, scratch.data)
-    return scratch
 
 
 def _header(source: Source) -> bytes:

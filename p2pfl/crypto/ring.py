@@ -177,6 +177,9 @@ class Ring:
             LocalError: the weight is out of range.
         """
         unit = self.step * WEIGHT_ONE / weight
+        if loops := compiled(values):
+            loops.residual(values, float(self.factor(weight)), self.largest, unit)
+            return
         words = np.empty(min(_BLOCK, values.size), np.float32)
         for begin in range(0, values.size, _BLOCK):
             block = values[begin : begin + _BLOCK]
@@ -236,9 +239,9 @@ def decode_into(
     limit = contributors * (ring.largest_noisy if ring.noise else ring.largest)
     if not cuts_off and _exceeds(words, limit):
         raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
-    is_whole_model = ring.bits == 32 and base is None and units is None
-    if is_whole_model and own is not None and limit < 2**31 and (loops := compiled(out, own)):
-        return loops.decode(out, words, own, limit, ring.step / divisor)
+    given = [each for each in (out, own, base, units) if each is not None]
+    if own is not None and limit < 2**31 and (loops := compiled(*given)):
+        return loops.decode(words.itemsize, out, words, own, limit, ring.step / divisor, base, units)
     if cuts_off and _exceeds(words, limit):
         words = np.clip(words, -limit, limit)
     distance, step, scratch = 0.0, ring.step / divisor, np.empty((2, min(_BLOCK, words.size)), np.float64)

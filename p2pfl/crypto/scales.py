@@ -95,6 +95,8 @@ def units(base: Floats, count: int, first: int, last: int) -> Floats:
     begin, end = first * count // values, min(count, inside * count // values + 1)
     ends = np.clip(_bounds(values, count, begin, end), first, inside)
     model = np.repeat(_largest(base[values + begin : values + end]), ends[1:] - ends[:-1])
+    if last == inside:
+        return model
     return np.concatenate((model, np.full(last - inside, FASTEST / UNIT, np.float32)))
 
 

@@ -47,18 +47,23 @@ def test_an_installation_on_linux_has_the_loops() -> None:
 @pytest.mark.parametrize("count", COUNTS)
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 9, loops.MASKS + 1])
 @pytest.mark.parametrize("kind", ["any", "ties", "strided"])
-def test_masked_words_are_equal(count: int, members: int, kind: str) -> None:
-    random, ring = np.random.default_rng(count), Ring(32, members, 8.0)
+@pytest.mark.parametrize("bits", [8, 16, 32])
+def test_masked_words_and_residuals_are_equal(count: int, members: int, kind: str, bits: int) -> None:
+    random, ring = np.random.default_rng(count), Ring(bits, members, 8.0)
     values = (random.uniform(-3, 3, count) * 10.0 ** random.integers(-45, 39, count)).astype(np.float32)
     if kind == "ties":
-        ring, values = Ring(32, members, ring.largest), np.arange(count, dtype=np.float32) - count // 2 + 0.5
+        ring, values = Ring(bits, members, ring.largest), np.arange(count, dtype=np.float32) - count // 2 + 0.5
     masks = tuple(Mask(bytes([number]) * 32, (-1) ** number) for number in range(members))
 
-    def masked() -> tuple[int, bytes]:
-        given, out = values[::-1] if kind == "strided" else values, chunk_of(count)
-        hidden = MaskedVector(suite("aes"), ring, Layout(count, 1, 32), given, WEIGHT_ONE, masks)
+    def masked() -> tuple[object, ...]:
+        given, out = values[::-1] if kind == "strided" else values, chunk_of(count, bits)
+        hidden = MaskedVector(suite("aes"), ring, Layout(count, 1, bits), given, WEIGHT_ONE, masks)
         hidden.block_into(0, 0, out.data)
-        return hidden.clipped, out.tobytes()
+        ring.leave_residual(residual := given.copy(), WEIGHT_ONE)
+        sources = [partial(hidden.block_into, 0), words_of(out)]
+        read, stored = products(hidden.suite, hidden.layout, 0, bytes(32), sources)
+        assert read == stored
+        return hidden.clipped, out.tobytes(), residual.tobytes(), read
 
     compiled, plain = both(masked)
     assert compiled == plain
@@ -80,11 +85,16 @@ def test_sums_and_their_products_are_equal(count: int, bits: int) -> None:
 @needs_loops
 @pytest.mark.parametrize("count", COUNTS)
 @pytest.mark.parametrize("in_place", [False, True])
-def test_decoded_values_are_equal(count: int, in_place: bool) -> None:
+@pytest.mark.parametrize("bits", [8, 16, 32])
+@pytest.mark.parametrize("given", [(), ("base",), ("units",), ("base", "units")])
+def test_decoded_values_are_equal(count: int, in_place: bool, bits: int, given: tuple[str, ...]) -> None:
+    random = np.random.default_rng(count)
+    more = {name: random.random(count, np.float32) for name in given}
+
     def decoded() -> tuple[bytes, float]:
         own = np.linspace(-1, 1, count, dtype=np.float32)
         out = own if in_place else np.empty_like(own)
-        distance = decode_into(Ring(32, 5, 8.0), chunk_of(count).data, 3, 2.7, out, own, cuts_off=True)
+        distance = decode_into(Ring(bits, 5, 8.0), chunk_of(count, bits).data, 3, 2.7, out, own, cuts_off=True, **more)
         return out.tobytes(), distance
 
     compiled, plain = both(decoded)
@@ -117,7 +127,7 @@ def test_a_failure_of_libgcrypt_leaves_no_value_without_its_mask(algorithm: int,
     out, compiled = np.zeros(4, np.uint32), loops.compiled()
     assert compiled is not None
     with pytest.raises(RuntimeError, match="libgcrypt failed"):
-        compiled.mask(out, algorithm, key, b"\1", bytes(16), np.ones(4, np.float32), 1.0, 9.0)
+        compiled.mask(4, out, algorithm, key, b"\1", bytes(16), np.ones(4, np.float32), 1.0, 9.0)
     assert not out.any()
 
 
@@ -164,11 +174,14 @@ def test_the_magnitude_finds_one_value_anywhere(value: float, place: int) -> Non
         ("decode", (bytes(60), bytes(64), 1, 1.0)),
         ("decode", (bytes(64), bytes(60), 1, 1.0)),
         ("decode", (bytes(64), bytes(64), -1, 1.0)),
+        ("decode", (bytes(64), bytes(64), 1, 1.0, b"")),
+        ("decode", (bytes(64), bytes(64), 1, 1.0, None, bytes(60))),
     ],
 )
-def test_arguments_that_do_not_fit_are_refused(name: str, arguments: tuple[object, ...]) -> None:
+@pytest.mark.parametrize("size", [4, 3, 0, -4])
+def test_arguments_that_do_not_fit_are_refused(name: str, arguments: tuple[object, ...], size: int) -> None:
     out = bytearray(range(64))
     with pytest.raises(ValueError, match="do not fit"):
-        getattr(loops.compiled(), name)(out, *arguments)
+        getattr(loops.compiled(), name)(*(() if name in ("add", "distance") else (size,)), out, *arguments)
     assert out == bytes(range(64))
     out.clear()  # fails if the buffer was not released
