@@ -29,6 +29,8 @@ MAX_GROUP = 64
 MAX_ATTEMPTS = 3
 MAX_BODY_BYTES = 20 * 1024
 """The deal of a group of 64 members has 17 kB."""
+MAX_KEPT_BYTES = 19 * 1024
+"""Longer bodies are ignored, because two of them may not fit into a proof. Older versions pass them on."""
 MAX_KEYS_BYTES = 256
 MAX_SEALED_BYTES = 256
 MAX_PRODUCTS_BYTES = 80

@@ -14,6 +14,7 @@ before.
 The messages and their encoding are in one file, because a new message changes both.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import ClassVar
@@ -278,6 +279,12 @@ def encode_header(message: Message, version: int = VERSION) -> bytes:
         version = message.versions.lowest
     header: bytes = msgpack.packb([version, message.kind, message.charter, message.round, *_fields(message)])
     return len(header).to_bytes(LENGTH_BYTES, "big") + header
+
+
+def fits_proof(statements: Sequence[Statement]) -> bool:
+    """Return whether receivers accept the size of a `Proof` with these statements, in any round and version."""
+    fields = [MAX_VERSION, Proof.kind, bytes(CHARTER_HASH_BYTES), MAX_ROUND, [*map(_packed, statements)]]
+    return len(statements) <= MAX_STATEMENTS and len(msgpack.packb(fields)) <= MAX_MESSAGE_BYTES
 
 
 def _fields(message: Message) -> list[object]:

@@ -18,7 +18,7 @@ from p2pfl.core.machine import (
     Effect,
     RefuseBulk,
 )
-from p2pfl.core.statements import MAX_GROUP, Adopted, Statement
+from p2pfl.core.statements import MAX_GROUP, MAX_KEPT_BYTES, Adopted, Statement
 from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want
 from p2pfl.crypto.sum_header import HEADER_BYTES
 from p2pfl.gossip.group.answers import ROUNDS_AHEAD
@@ -84,6 +84,8 @@ class Inbox(GroupState):
         if signer >= len(self._plan.roster):
             members = len(self._plan.roster)
             raise Malformed(f"passed on a statement of member {signer}, but there are only {members} members")
+        if len(statement.body) > MAX_KEPT_BYTES:
+            return []
         if signer == self._plan.me:
             self._on_own_statement(statement)
             return []

@@ -27,7 +27,7 @@ from enum import StrEnum
 
 import numpy as np
 
-from p2pfl.core.errors import LocalError, Malformed, RemoteError
+from p2pfl.core.errors import LocalError, Malformed, RemoteError, TooLarge
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.statements import (
     Acknowledged,
@@ -53,6 +53,7 @@ from p2pfl.core.statements import (
     Statement,
     Vote,
 )
+from p2pfl.core.wire import fits_proof
 from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.masked_vector import Masker
 from p2pfl.crypto.masks import Mask, pair_masks
@@ -146,8 +147,10 @@ def convict(
         proof: the statements, in the order in which this module makes them.
 
     Raises:
-        RemoteError: they convict nobody.
+        RemoteError: they convict nobody, or are too long to be passed on.
     """
+    if not fits_proof(proof):
+        raise TooLarge("sent a proof that is too long to be passed on")
     for statement in proof:
         keyring.verify(statement.signer, statement.body, statement.signature)
     try:

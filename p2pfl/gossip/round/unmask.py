@@ -10,6 +10,7 @@ from contextlib import suppress
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Advert, Commitments, Deal, ReturnedShares
+from p2pfl.core.wire import fits_proof
 from p2pfl.crypto.masks import Mask
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
@@ -79,7 +80,10 @@ class Unmask:
         for who in self._secrets.false_dealers - context.convictions.keys():
             advert = context.statements.signed(Advert, enrolled.attempt)[who]
             deal = context.statements.signed(Deal, enrolled.id)[who]
+            proof = [context.enrollment_of(enrolled), advert, deal, *sorted(returned, key=lambda each: len(each.body))]
+            while not fits_proof(proof):  # T shares are enough, and the dealer can pad those that it returns itself.
+                proof.pop()
             with suppress(RemoteError):  # too few of the shares are signed yet
-                context.accuse((context.enrollment_of(enrolled), advert, deal, *returned))
+                context.accuse(proof)
         is_in_sum = not self._secrets.false_dealers.isdisjoint(self.certificate.survivors)
         return context.vote_again(self.certificate) if is_in_sum else []
