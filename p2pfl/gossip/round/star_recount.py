@@ -56,6 +56,10 @@ class StarRecount:
             context.accuse((self._signed, *witnesses))
             self._check.contradicted.add(CHUNK)
         elif self._are_enough(agree):
+            # A liar may have told the leaves something else, so that they need more of them to compare. The center
+            # keeps the uploads until `adopt` settles the result: then an honest leaf has it, too.
+            if is_center and self._awaits_leaves(set()):
+                return effects
             self._check.close(CHUNK, Verdict.AGREED if CHUNK in self._check.contradicted else Verdict.COMPARED)
             return effects
         elif CHUNK not in self._check.contradicted and self._check.passes_late(CHUNK):
