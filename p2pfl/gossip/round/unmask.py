@@ -62,6 +62,8 @@ class Unmask:
             if silent:
                 self._has_returned = True
                 effects += context.state(self._secrets.give_back(silent))
+        if self.masks is None and context.deadlines.is_due(Wait.REVEALS):
+            self._forget_false()
         reveals, returned = context.revealed(certificate)
         # After a second vote the same members return more shares.
         seen = len(reveals), sum(len(each.shares) for each in returned.values())
@@ -70,6 +72,13 @@ class Unmask:
             self.masks = self._secrets.leftover(reveals, returned)
             effects += self._accuse_dealers()
         return effects
+
+    def _forget_false(self) -> None:
+        """Forget false reveals, so that this peer asks again. Members that have the true ones return no shares."""
+        reveals, _ = self.context.revealed(self.certificate)
+        for who in reveals.keys() & self._secrets.silent(reveals):
+            self.context.statements.forget(type(reveals[who]), self.certificate.enrolled.id, who)
+            self._seen = (0, 0)
 
     def _accuse_dealers(self) -> list[Effect]:
         """Prove that silent members dealt false shares, and vote to go on without those of them that are in the sum."""

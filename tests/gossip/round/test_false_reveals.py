@@ -1,0 +1,27 @@
+"""Who reveals a false seed to only some members costs no sum, although the others return no shares of it."""
+
+from dataclasses import replace
+
+import pytest
+
+from p2pfl.core.statements import Reveal
+from p2pfl.simulation.faults import Lie, Schedule
+from p2pfl.simulation.liars import LIES
+from p2pfl.simulation.lies.liar import Way, each_own
+from p2pfl.simulation.standard import Case, standard_network
+from tests.gossip.round.test_all_sums import outcomes
+
+
+def tell(liar, sent):
+    return each_own(liar, sent, lambda said: replace(said, seed=bytes(32)) if isinstance(said, Reveal) else said)
+
+
+@pytest.mark.parametrize("topology", ["groups", "complete"])
+@pytest.mark.parametrize("deceived", [(2, 3), (0, 2, 3)])
+def test_members_get_the_true_seed_from_those_that_have_it(monkeypatch, topology, deceived):
+    monkeypatch.setitem(LIES, "seed", Way("", tell))
+    faults = Schedule((Lie(0.0, 1, "seed", deceived),))
+    network = standard_network(Case(1, "none", faults, 5, 5, 4, masked=True, protection=4, topology=topology))
+    network.run(1000)
+    for who in (0, 2, 3, 4):
+        assert outcomes(network.peers[who])[:4] == ["full"] * 4
