@@ -14,15 +14,19 @@ class LeftOut:
 
     def __init__(self, plan: GroupPlan) -> None:
         self._plan, self._lost, self._spoiled, self._standstill = plan, Pauses(), CommonCause(), Standstill()
+        self._has_failed = False
 
     def apply(self, session: Session) -> None:
         """Tell a new session who stands aside, and who pauses as far as the sum can spare them, in that order."""
+        if self._has_failed:
+            session.await_most()
         session.set_aside(self._standstill.aside(session.terms))
         session.pause(tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(session.terms)))))
 
     def note(self, session: Session, *, is_far: bool) -> list[Effect]:
         """Count a session that has ended, given whether its average was far away; return notes on pauses that begin."""
         plan, terms, notes = self._plan, session.terms, list[Effect]()
+        self._has_failed = not session.is_released
         was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
         causes, averaged = session.causes_of_loss(), session.enrolled if session.is_released else ()
         if kept := self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=bool(causes)):

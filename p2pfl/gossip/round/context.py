@@ -72,6 +72,7 @@ class Context:
         convictions: those of them that are proven to have lied, in this round or before.
         resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
         aside: who stands aside after a standstill; see `p2pfl.gossip.group.standstill`.
+        follows_failure: whether the last round of this peer gave it no whole average.
         paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
         linked: the members of the group that have a link to this peer, and this peer.
         heard_at: when a member last gave a sign of life in this round; minus infinity if it is in a later round.
@@ -99,6 +100,7 @@ class Context:
         self.convictions: dict[int, Conviction] = {}
         self.resting: frozenset[int] = frozenset()
         self.aside: int | None = None
+        self.follows_failure = False
         self.paused: tuple[int, ...] = ()
         self.linked = frozenset(terms.group)
         self.heard_at: Callable[[int], float] = dict.fromkeys(terms.group, math.inf).__getitem__

@@ -9,7 +9,7 @@ without it, at most `MAX_ATTEMPTS` times; nothing of anybody's vector has left b
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import starmap
 
 from p2pfl.core.errors import RemoteError
@@ -95,7 +95,7 @@ class Enroll:
         # The others stay in the attempt before for up to five stages, as they measure them.
         again = 4 * deadlines.stage + (5 * deadlines.longest_stage if terms.protection > 3 else 0.0)
         deadlines.set(Wait.ALONE, longest if self.attempt == 0 else again)
-        if context.aside is not None and self.attempt == 0:
+        if (context.aside is not None or context.follows_failure) and self.attempt == 0:
             deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
         return effects
 
@@ -143,7 +143,13 @@ class Enroll:
         if self.enrolled is not None:
             return False
         is_over = self._is_closed or self.context.deadlines.is_due(Wait.ALONE)
-        return is_over and not self._are_enough and not self._awaits_held_back
+        return is_over and not self._are_enough and not self._awaits_more
+
+    @property
+    def _awaits_more(self) -> bool:
+        """Whether the first attempt waits beyond the group's patience, for members that a liar may hold back."""
+        here = self.context.statements.signed(Advert, 0).keys() - self.context.suspects
+        return self._awaits_held_back or (self.attempt == 0 and self._leaves_many_behind(here))
 
     @property
     def _awaits_held_back(self) -> bool:
@@ -194,7 +200,7 @@ class Enroll:
             deadlines.set(Wait.CLOSE, 2 * deadlines.stage)
         # In a star only the center knows whom to wait for.
         are_all_here = expected - self._set_aside() <= set(adverts) and terms.center in (None, terms.me)
-        if not (are_all_here or self._is_closed) or not self._are_enough or self._awaits_held_back:
+        if not (are_all_here or self._is_closed) or not self._are_enough or self._awaits_more:
             return []
         if self._gathered_at is None:
             self._gathered_at, self._gathered = deadlines.now, frozenset(adverts)
@@ -211,7 +217,7 @@ class Enroll:
             return []
         unreliable = self._outvoted | set(filter(self._is_left_out, adverts))
         members = tuple(sorted(set(adverts) - context.suspects - unreliable - aside))
-        if terms.me not in members or not terms.may_begin(members):
+        if terms.me not in members or not terms.may_begin(members) or self._leaves_many_behind(members):
             return []
         named = tuple(adverts[member].digest() for member in members)
         return context.state(Enrollment(terms.round, self.attempt, members, named, self._common_base(members)))
@@ -311,17 +317,40 @@ class Enroll:
         is_leaf = terms.center not in (None, terms.me)  # it does not see the other leaves
         if leader == terms.me or is_leaf or len(self._joined(enrollment)) > self._few:
             return True
+        if self._leaves_many_behind(enrollment.members):
+            return False
         adverts = {who for kind, who in self._came_at if kind == Advert.kind}
         left_out = (self._expected | adverts).difference(
             enrollment.members, context.suspects, self._outvoted, self._silent, self._set_aside()
         )
-        here = self._expected.union(enrollment.members)
+        here = self._expected.union(enrollment.members) - self._set_aside()
         if len(here - left_out) < threshold(len(here)):
             since = max(since, self._closes_at(leader))
         # A leader asks for adverts only once it has signed its own.
         asks_from = self._came_at[Advert.kind, leader]
         held = [max(asks_from, self._came_at[Advert.kind, who]) for who in left_out & adverts]
         return deadlines.now >= since and all(at > since - deadlines.stage for at in held)
+
+    def _leaves_many_behind(self, members: Collection[int]) -> bool:
+        """Return whether these are fewer than T of the members that came to an attempt or round that has failed.
+
+        Members give those up at different times. A liar could hold most of them there, and go on with the few whose
+        updates it wants to learn.
+        """
+        context, terms = self.context, self.context.terms
+        if terms.protection < 4 or context.masks is None or terms.center is not None:
+            return False
+        if self.attempt > 0:
+            came = context.linked.intersection(context.statements.signed(Advert, 0))
+            there = {who for who in came if context.is_here(who) or context.heard_at(who) == -math.inf}
+        elif context.follows_failure and not context.deadlines.is_due(Wait.HELD_BACK):
+            there = set(self._expected)
+        else:
+            return False
+        aside = self._set_aside()
+        taken = set(members) - aside
+        behind = there.difference(taken, aside, context.suspects, self._outvoted, self._silent)
+        return len(behind) > self._few and len(taken) < threshold(len(taken | behind))
 
     def _is_left_out(self, who: int) -> bool:
         """Return whether a member has no part in this attempt, the last one, because it kept others from beginning."""
@@ -438,7 +467,7 @@ class Enroll:
             uploaders = statements.signed(Commitments, enrolled.id).keys() & enrolled.members
             later = {who for each, _ in self.given_up if each.attempt > enrolled.attempt for who in each.members}
             are_enough = len(uploaders) >= self._few + (self.is_member or uploaders <= later)
-            if are_enough and Began.find(enrolled, statements.of(Ready, enrolled.id)) is not None:
+            if are_enough and self._find_began(enrolled) is not None:
                 self.follow(enrolled)
                 self.is_member, self.secrets, self._joined_at, self.given_up = True, secrets, None, []
                 return context.show((Ready, Commitments), enrolled.id, enrolled.members)
@@ -528,6 +557,15 @@ class Enroll:
         complained = {each.proof[-1].signer for each in about if each.lie in (Lie.DEAL, Lie.COMPLAINT)}
         return not complained.intersection(enrolled.members) <= ready.keys()
 
+    def _find_began(self, enrolled: Enrolled) -> Began | None:
+        """Return the proof that a session began. Make room for the `Ready` that a suspect has signed for others."""
+        context, ready = self.context, self.context.statements.of(Ready, enrolled.id)
+        if context.terms.me in ready and context.statements.signed(Commitments, enrolled.id):
+            for who in context.suspects & ready.keys():
+                if ready[who] != ready[context.terms.me]:
+                    context.statements.forget(Ready, enrolled.id, who)
+        return Began.find(enrolled, ready)
+
     def _await_ready(self, enrolled: Enrolled) -> list[Effect]:
         context, terms, deadlines, effects = self.context, self.context.terms, self.context.deadlines, list[Effect]()
         if terms.me not in context.statements.of(Ready, enrolled.id):
@@ -536,7 +574,7 @@ class Enroll:
                 effects += context.state(Ready(terms.round, enrolled.id, deals))
         ready = context.statements.of(Ready, enrolled.id)
         effects += self._show_deals(enrolled, ready)
-        self.began = Began.find(enrolled, ready)
+        self.began = self._find_began(enrolled)
         if self.began is not None:
             adverts = context.statements.of(Advert, self.attempt)
             training = max(min(adverts[member].seconds, terms.patience) for member in enrolled.members)
@@ -544,7 +582,9 @@ class Enroll:
             return effects
         # Members that have uploaded have seen that all are ready, and will pass that on to this peer.
         others_began = bool(context.statements.signed(Commitments, enrolled.id))
-        if not others_began and self._follow_attempts():
+        # A liar can claim an upload, to keep this peer out of the next attempt.
+        uploaders = context.statements.signed(Commitments, enrolled.id).keys() & ready.keys() & set(enrolled.members)
+        if not any(ready[who] == ready.get(terms.me) for who in uploaders) and self._follow_attempts():
             return effects
         if not others_began and self._is_hopeless(enrolled, ready):
             return effects + self._try_again()

@@ -179,6 +179,10 @@ class Session(Progress):
         """Go on without this member if enough others are here; see `p2pfl.gossip.group.standstill`."""
         self._context.aside = member
 
+    def await_most(self) -> None:
+        """Wait longer for T of the members: the round before has failed, and a liar may hold them there."""
+        self._context.follows_failure = True
+
     def convict(self, conviction: Conviction) -> None:
         """Let no session of this round have a member that is proven to have lied."""
         self._context.convict(conviction)
