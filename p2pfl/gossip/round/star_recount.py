@@ -58,7 +58,7 @@ class StarRecount:
         elif self._are_enough(agree):
             # A liar may have told the leaves something else, so that they need more of them to compare. The center
             # keeps the uploads until `adopt` settles the result: then an honest leaf has it, too.
-            if is_center and self._awaits_leaves(set()):
+            if is_center and self._awaits_leaves(agree):
                 return effects
             self._check.close(CHUNK, Verdict.AGREED if CHUNK in self._check.contradicted else Verdict.COMPARED)
             return effects
@@ -95,7 +95,8 @@ class StarRecount:
         deadlines.set(Wait.RECOUNTED, 4 * deadlines.stage + usual_seconds(shown))
         busy = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
         is_over = deadlines.is_due(Wait.RECOUNTED) or context.are_gone(busy - agree, Wait.RECOUNTERS_GONE)
-        return len(busy) > context.terms.colluders and not is_over
+        are_needed = not self._are_enough(agree) and self._are_enough(agree | busy)
+        return (len(busy) > context.terms.colluders or are_needed) and not is_over
 
     def _awaits_center(self) -> bool:
         context, deadlines = self.context, self.context.deadlines
