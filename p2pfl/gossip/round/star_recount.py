@@ -92,7 +92,8 @@ class StarRecount:
     def _awaits_leaves(self, agree: set[int]) -> bool:
         context, deadlines = self.context, self.context.deadlines
         shown = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)
-        deadlines.set(Wait.RECOUNTED, 4 * deadlines.stage + usual_seconds(shown))
+        # Only the center sees that a leaf is gone. The others first wait 9 stages for its products.
+        deadlines.set(Wait.RECOUNTED, (9 + 4) * deadlines.stage + usual_seconds(shown))
         busy = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
         is_over = deadlines.is_due(Wait.RECOUNTED) or context.are_gone(busy - agree, Wait.RECOUNTERS_GONE)
         are_needed = not self._are_enough(agree) and self._are_enough(agree | busy)
