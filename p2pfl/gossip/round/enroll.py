@@ -4,70 +4,31 @@ Each member signs an advert. A leader proposes the members of a session in an en
 one in the order does. Under masks each member then deals shares of its secrets. When all members say that they are
 ready, and hold the same deals, the session has begun (`Began`). If a member does not get ready, the others enroll anew
 without it, at most `MAX_ATTEMPTS` times; nothing of anybody's vector has left by then.
+
+This file has what a peer signs and sends. `enroll_state.py` says who is awaited, and `enroll_rules.py` what counts.
 """
 
 import hashlib
 import math
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from itertools import starmap
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Compute, Effect
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Commitments, Deal, Enrollment, Ready, Statement
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.conviction import Lie
 from p2pfl.gossip.round.deadlines import LONGEST_LAG, LONGEST_SUM, Wait
 from p2pfl.gossip.round.deals import WrongKeys, about_attempt, verify_keys
-from p2pfl.gossip.round.rules import Began, Enrolled, threshold
+from p2pfl.gossip.round.enroll_rules import EnrollRules
+from p2pfl.gossip.round.rules import Began, Enrolled
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.statement_store import said_as
 
 
-class Enroll:
-    """The first stage of a round.
-
-    Attributes:
-        attempt: the number of this attempt to enroll, from 0.
-        enrolled: the session that this peer joined or follows; None while there is none.
-        is_member: whether this peer joined the session, and does not only follow it.
-        began: the proof that the session began; None before, and for a session that this peer only follows.
-        secrets: this peer's secrets in this attempt; None without masks.
-        training_ends: when this peer expects to have trained; None while that is too far away to say so.
-    """
-
-    def __init__(self, context: Context) -> None:
-        self.context = context
-        self.attempt = 0
-        self.enrolled: Enrolled | None = None
-        self.is_member = False
-        self.began: Began | None = None
-        self.secrets: Secrets | None = None
-        self.training_ends: float | None = None
-        self._late: frozenset[int] = frozenset()
-        """Who came late into this round with its group: their adverts are waited for longer."""
-        self._expected: frozenset[int] = frozenset()
-        """The members of the group that are linked and keep step."""
-        self._came_at: dict[tuple[int, int], float] = {}
-        """By kind and signer, when this attempt's adverts and enrollments were here."""
-        self._gathered_at: float | None = None
-        self._gathered: frozenset[int] = frozenset()
-        """Whose adverts were here when this peer stopped waiting for more, at `_gathered_at`."""
-        self._outvoted: set[int] = set()
-        """Who proposed to leave out members that others began with. It has joined that session of its own."""
-        self._silent: set[int] = set()
-        """Who did not get ready in an earlier attempt. Such members are left out of the last one."""
-        self.given_up: list[tuple[Enrolled, Secrets | None]] = []
-        """The sessions of earlier attempts that this peer had joined. Others may begin them all the same."""
-        self._are_deals_shown = False
-        self._shown: set[tuple[int, int]] = set()
-        """Attempt and signer of the adverts that this peer has passed on."""
-        self._joined_at: float | None = None
-        self._is_hashing = False
-        self._overdue: dict[bytes, set[int]] = {}
-        """By session, whose deals were missing two stages after this peer had joined."""
-        context.deadlines.set(Wait.LATE, context.terms.patience)
+class Enroll(EnrollRules):
+    """The first stage of a round. `EnrollState` has the constructor and the attributes."""
 
     # Adverts
 
@@ -133,46 +94,6 @@ class Enroll:
         self._shown |= {(self.attempt, each.signer) for each in new}
         return context.pass_on([*grounds, *new], context.terms.group)
 
-    @property
-    def _has_adverted(self) -> bool:
-        return self.context.terms.me in self.context.statements.signed(Advert, self.attempt)
-
-    @property
-    def is_short(self) -> bool:
-        """Whether too few members adverted for a sum, though the group's patience is over."""
-        if self.enrolled is not None:
-            return False
-        is_over = self._is_closed or self.context.deadlines.is_due(Wait.ALONE)
-        return is_over and not self._are_enough and not self._awaits_more
-
-    @property
-    def _awaits_more(self) -> bool:
-        """Whether the first attempt waits beyond the group's patience, for members that a liar may hold back."""
-        here = self.context.statements.signed(Advert, 0).keys() - self.context.suspects
-        return self._awaits_held_back or (self.attempt == 0 and self._leaves_many_behind(here))
-
-    @property
-    def _awaits_held_back(self) -> bool:
-        """Whether a session without the member that stands aside needs members that are linked, but not here yet.
-
-        A liar could hold one of them in the round before, and so be needed whenever it is its turn.
-        """
-        context, may_begin = self.context, self.context.terms.may_begin
-        if context.aside is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
-            return False
-        here, out = set(context.statements.signed(Advert, 0)), context.suspects | self._unfit() | {context.aside}
-        return not may_begin(here - out) and may_begin((here | context.linked) - out)
-
-    @property
-    def _are_enough(self) -> bool:
-        return self.context.terms.may_begin(self.context.statements.signed(Advert, self.attempt))
-
-    @property
-    def _is_closed(self) -> bool:
-        """Whether no more adverts are waited for."""
-        deadlines, late = self.context.deadlines, self._late.difference(self.context.statements.signed(Advert, 0))
-        return deadlines.is_due(Wait.CLOSE) and (not late or deadlines.is_due(Wait.CLOSE_FOR_LATE))
-
     # Enrollments
 
     def propose(self, expected: frozenset[int], lagging: frozenset[int]) -> list[Effect]:
@@ -229,197 +150,7 @@ class Enroll:
         is_joined = any(len(self._joined(each)) > self._few for each in proposed)
         return self._try_again() if deadlines.is_due(Wait.ENROLLMENT) and not is_joined else []
 
-    def _set_aside(self) -> frozenset[int]:
-        """Return who has no part in the session, and does not lead."""
-        context, unfit = self.context, self._unfit()
-        if context.aside is None:
-            return unfit
-        # Members that are about to advert count, or a liar could propose a session with itself before they do.
-        here = {*context.statements.signed(Advert, self.attempt), *(() if self._is_closed else self._expected)}
-        aside = unfit | {context.aside}
-        return aside if self._awaits_held_back or context.terms.may_begin(here - context.suspects - aside) else unfit
-
-    def _unfit(self) -> frozenset[int]:
-        """Return who is here and must not be in the session: who rests, and who has another base than most members.
-
-        Members prove the length of their updates from a base that all of them have. The others adopt the average, and
-        then have it, too. Nobody is set aside if too few members for a sum would be left. A leader that lies could
-        propose a session with such members, so no honest one joins it.
-        """
-        context, adverts = self.context, self.context.statements.of(Advert, self.attempt)
-        resting, odd = context.resting & adverts.keys(), frozenset[int]()
-        if context.terms.max_update:
-            odd = _with_another_base({who: each.base for who, each in adverts.items()})
-        here = adverts.keys() - context.suspects
-        choices = odd | resting, odd, resting
-        return next((aside for aside in choices if context.terms.may_begin(here - aside)), frozenset())
-
-    def _common_base(self, members: Sequence[int]) -> bytes:
-        """Return the digest of the base whose changes these members sum; empty if they have several, or none."""
-        if self.context.base is None:
-            return b""
-        adverts = self.context.statements.of(Advert, self.attempt)
-        named = {adverts[member].base for member in members}
-        return named.pop() if len(named) == 1 else b""
-
-    # Which enrollments count
-
-    def _note_arrivals(self) -> None:
-        for kind in (Advert, Enrollment):
-            for who in self.context.statements.signed(kind, self.attempt):
-                self._came_at.setdefault((kind.kind, who), self.context.deadlines.now)
-
-    def _is_known(self, enrollment: Enrollment) -> bool:
-        """Return whether the adverts that an enrollment names are here."""
-        adverts = self.context.statements.signed(Advert, self.attempt)
-        return len(enrollment.members) == len(enrollment.adverts) and all(
-            member in adverts and adverts[member].digest() == named
-            for member, named in zip(enrollment.members, enrollment.adverts, strict=True)
-        )
-
-    def _joined(self, enrollment: Enrollment) -> set[int]:
-        """Return which of the proposed members have joined."""
-        statements, session = self.context.statements, self.context.enrolled(enrollment).id
-        signers = {*statements.signed(Deal, session), *statements.signed(Ready, session)}
-        return signers.intersection(enrollment.members)
-
-    @property
-    def _few(self) -> int:
-        """How many members may all be liars; of more than these, one is honest."""
-        return max(1, self.context.terms.colluders)
-
-    def _counts(self, leader: int, enrollment: Enrollment) -> bool:
-        """Return whether an honest leader could have proposed this; if not, the next leader's turn comes.
-
-        An honest leader leaves out nobody whose advert has been here for a stage, because it has that, too. Before its
-        patience is over, it may leave out a few members that have not adverted: those that did not take part in its
-        last round. Other members may not know that, so T of those that are here are enough.
-
-        Members can also differ about who is here. So an enrollment counts, too, once more members than may collude have
-        joined it: one of these is honest, and has found nothing wrong.
-        """
-        context, terms, deadlines = self.context, self.context.terms, self.context.deadlines
-        is_trusted = leader in enrollment.members and context.suspects.isdisjoint(enrollment.members)
-        if not is_trusted or not terms.may_begin(enrollment.members):
-            return False
-        if leader != terms.me and not self._has_turn(leader, enrollment) and len(self._joined(enrollment)) <= self._few:
-            return False
-        since = self._came_at.get((Enrollment.kind, leader), deadlines.now)
-        if not self._is_known(enrollment):
-            return deadlines.now < since + deadlines.stage  # by then the adverts are here, if there are any
-        if enrollment.base != self._common_base(enrollment.members):
-            return False  # Its leader is no suspect for that: the others may never see it, and go on without this peer.
-        aside = self._unfit() if len(self._joined(enrollment)) > self._few else self._set_aside()
-        if not aside.isdisjoint(enrollment.members):
-            return False
-        if self._is_left_out(leader) and leader != terms.me and len(self._joined(enrollment)) <= self._few:
-            return False
-        is_leaf = terms.center not in (None, terms.me)  # it does not see the other leaves
-        if leader == terms.me or is_leaf or len(self._joined(enrollment)) > self._few:
-            return True
-        if self._leaves_many_behind(enrollment.members):
-            return False
-        adverts = {who for kind, who in self._came_at if kind == Advert.kind}
-        left_out = (self._expected | adverts).difference(
-            enrollment.members, context.suspects, self._outvoted, self._silent, self._set_aside()
-        )
-        here = self._expected.union(enrollment.members) - self._set_aside()
-        if len(here - left_out) < threshold(len(here)):
-            since = max(since, self._closes_at(leader))
-        # A leader asks for adverts only once it has signed its own.
-        asks_from = self._came_at[Advert.kind, leader]
-        held = [max(asks_from, self._came_at[Advert.kind, who]) for who in left_out & adverts]
-        return deadlines.now >= since and all(at > since - deadlines.stage for at in held)
-
-    def _leaves_many_behind(self, members: Collection[int]) -> bool:
-        """Return whether these are fewer than T of the members that came to an attempt or round that has failed.
-
-        Members give those up at different times. A liar could hold most of them there, and go on with the few whose
-        updates it wants to learn.
-        """
-        context, terms = self.context, self.context.terms
-        if terms.protection < 4 or context.masks is None or terms.center is not None:
-            return False
-        if self.attempt > 0:
-            came = context.linked.intersection(context.statements.signed(Advert, 0))
-            there = {who for who in came if context.is_here(who) or context.heard_at(who) == -math.inf}
-        elif context.follows_failure and not context.deadlines.is_due(Wait.HELD_BACK):
-            there = set(self._expected)
-        else:
-            return False
-        aside = self._set_aside()
-        taken = set(members) - aside
-        behind = there.difference(taken, aside, context.suspects, self._outvoted, self._silent)
-        return len(behind) > self._few and len(taken) < threshold(len(taken | behind))
-
-    def _is_left_out(self, who: int) -> bool:
-        """Return whether a member has no part in this attempt, the last one, because it kept others from beginning."""
-        return self.attempt + 1 == MAX_ATTEMPTS and who in self._silent
-
-    def _has_turn(self, leader: int, enrollment: Enrollment) -> bool:
-        """Return whether a member may lead by now: it is the first, or those before it have had a stage each.
-
-        Otherwise a liar could propose in every attempt before the first leader does. Whoever joined its session would
-        be missing in that leader's, so that neither would begin.
-        """
-        context, deadlines = self.context, self.context.deadlines
-        if context.terms.center is not None:
-            return leader == context.terms.center
-        came = self._came_at.get((Enrollment.kind, leader), deadlines.now)
-        able = {who for (kind, who), at in self._came_at.items() if kind == Advert.kind and at <= came}
-        able.update(enrollment.members, self._expected if self._gathered_at is None else self._gathered)
-        able -= context.suspects | self._set_aside()
-        before = sum(context.rank(self.attempt, who) < context.rank(self.attempt, leader) for who in able)
-        if self._gathered_at is None or not before:
-            return not before
-        # Members measure stages differently, so the turn begins half a stage early.
-        return deadlines.now >= self._gathered_at + (before - 0.5) * deadlines.stage
-
-    def _closes_at(self, leader: int) -> float:
-        """Return when a leader may have stopped waiting for adverts, with a stage to spare; see `_is_closed`."""
-        terms, stage = self.context.terms, self.context.deadlines.stage
-        came = sorted(at for (kind, _), at in self._came_at.items() if kind == Advert.kind)
-        began = max(self._came_at[Advert.kind, leader], came[min(terms.colluders, len(came) - 1)])
-        if self.attempt > 0:
-            return began + stage
-        late = self._late.difference(self.context.statements.signed(Advert, 0))
-        return began + terms.patience + (LONGEST_SUM * stage if late else 0.0) - stage
-
     # Attempts
-
-    def _note_failures(self) -> None:
-        """Note who kept this attempt from beginning a session.
-
-        That follows from what is signed, not from how things look to this peer, so that all members find the same.
-        """
-        proposed, suspects = self.context.statements.of(Enrollment, self.attempt), self.context.suspects
-        if self.context.terms.protection > 1 and any(suspects.intersection(each.members) for each in proposed.values()):
-            return  # The suspect explains the failure: some had joined a session with it before they knew.
-        joined = {leader: self._joined(enrollment) for leader, enrollment in proposed.items()}
-        first = max(joined, key=lambda leader: (len(joined[leader]), leader), default=None)
-        if first is None or len(joined[first]) <= self._few:
-            return
-        members = set(proposed[first].members)
-        for leader, enrollment in proposed.items():
-            if len(joined[leader]) <= self._few and not members <= set(enrollment.members):
-                self._outvoted.add(leader)
-        session = self.context.enrolled(proposed[first]).id
-        # Without a member's deal nobody gets ready, whatever else it signs.
-        dealers = members if self.context.masks is None else set(self.context.statements.signed(Deal, session))
-        # A late deal excuses the others: they may have given up before it came.
-        overdue = self._overdue.get(session, set())
-        unready = overdue if 0 < len(overdue) <= self._few else self._unready(session, members)
-        for silent in (members.difference(*joined.values()), members - dealers, unready):
-            if len(silent) <= self._few:
-                self._silent |= silent
-
-    def _unready(self, session: bytes, members: set[int]) -> set[int]:
-        """Return who did not get ready for a session with the same deals as most others; nobody if no others did."""
-        ready = self.context.statements.of(Ready, session)
-        (deals, count), *_ = [*Counter(each.deals for each in ready.values()).most_common(1), (b"", 0)]
-        if self.context.terms.protection == 1 or count <= self._few:
-            return set()
-        return {who for who in members if who not in ready or ready[who].deals != deals}
 
     def _follow_attempts(self) -> bool:
         """Go to a later attempt if more members than can collude are in it; return whether there is one."""
@@ -600,21 +331,7 @@ class Enroll:
             deadlines.set(Wait.OTHERS_BEGAN, 3 * deadlines.stage)
         return effects
 
-    # Questions
-
     def measure(self, now: float) -> None:
         """Measure how long another member took to get ready."""
         if self._joined_at is not None:
             self.context.deadlines.patience = self.context.deadlines.patience.after(now - self._joined_at)
-
-    def took_part(self, who: int) -> bool:
-        """Return whether a member adverted in an attempt that there was, or is in the session."""
-        adverts = (self.context.statements.signed(Advert, attempt) for attempt in range(self.attempt + 1))
-        return (self.enrolled is not None and who in self.enrolled.members) or any(who in each for each in adverts)
-
-
-def _with_another_base(bases: Mapping[int, bytes]) -> frozenset[int]:
-    """Return the members that do not have the base that most have; of several such bases, the one that comes first."""
-    count = Counter(bases.values())
-    usual = min(count, key=lambda base: (-count[base], base), default=b"")
-    return frozenset(who for who, base in bases.items() if base != usual)
