@@ -5,11 +5,14 @@ A peer whose last average b is k rounds old adopts
     b + min(1, k L / |a - b|) (a - b)        L = 4 C
 
 in place of an average a, where C is the length of an honest step. So whatever members contribute or sign, they move its
-model by at most L in a round.
+model by at most L in a round. An average that is more than four limits away is almost certainly false, and moves it
+by only k C / 4.
 """
 
 import math
 from dataclasses import dataclass, replace
+
+import numpy as np
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.machine import Vector
@@ -24,6 +27,9 @@ was late brings the steps of several rounds."""
 FAR = 4.0
 """How many step limits away an average counts as far. Members that have adopted a clipped one are up to one limit away
 from the others, and must not come under suspicion for it."""
+FAR_SHARE = 1 / 16
+"""The share of the limit by which a far average moves a model. One honest step undoes that. With 0, honest members
+whose models are far apart would never meet again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +41,14 @@ class StepLimit:
         values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
         has_statistics: whether the first average brings statistics of the members' tables, each between -1 and 1.
         local_steps: the steps of a round, if the charter has no C, so that `p2pfl.gossip.own_steps` adds one; else 0.
+        has_tracker: whether the second half of a vector enters the algorithm's corrections, which keep it for ever.
     """
 
     step: float
     values: int
     has_statistics: bool = False
     local_steps: int = 0
+    has_tracker: bool = False
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "StepLimit | None":
@@ -52,7 +60,9 @@ class StepLimit:
         """Return the limit of a charter without a C; None under noise, which would not hide the measured length."""
         if noise_of(charter) is not None:
             return None
-        return replace(cls._with_errors(charter, 0.0, values), local_steps=charter.training.local_steps)
+        training, limit = charter.training, cls._with_errors(charter, 0.0, values)
+        has_tracker = (training.options or {}).get("inner", training.algorithm) in ("k-gt", "gradient-tracking")
+        return replace(limit, local_steps=training.local_steps, has_tracker=has_tracker)
 
     @classmethod
     def _with_errors(cls, charter: Charter, step: float, values: int) -> "StepLimit":
@@ -66,6 +76,19 @@ class StepLimit:
     def radius(self, rounds: float) -> float:
         """Return k L for so many rounds."""
         return rounds * STEPS * self.step
+
+    def without_tracker(self, limited: Vector) -> Vector:
+        """Return an average that was beyond the limit with zeros for its tracker, which the trainer looks for."""
+        half = len(limited) // 2
+        return np.pad(limited[:half], (0, len(limited) - half)) if self.has_tracker else limited
+
+
+def step_toward(average: Vector, last: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:
+    """Return what a peer adopts of an average, and how many limits that was away; see `clipped` for the arguments."""
+    adopted, distance = clipped(average, last, radius, values)
+    if distance > FAR:
+        adopted, _ = clipped(adopted, last, FAR_SHARE * radius, values)
+    return adopted, distance
 
 
 def clipped(vector: Vector, center: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:

@@ -9,12 +9,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pfl.core.ids import Round
+from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.ring import Ring
 from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.rules import min_masked
-from p2pfl.gossip.step_limit import StepLimit, clipped
-from p2pfl.lab.dense.engine import Exchange
+from p2pfl.gossip.step_limit import FAR, StepLimit, step_toward
+from p2pfl.gossip.vectors import weighted_sum
+from p2pfl.lab.dense.engine import Exchange, Schedule
 from p2pfl.lab.matrices import seed_slices
 from p2pfl.lab.noise import noise_of_scenario
 from p2pfl.lab.scenario import Scenario
@@ -30,13 +32,14 @@ class Reached:
     Args:
         exchange: makes the averages.
         reaches: the reach in each seed.
+        graph: the mixing matrices, if peers see their neighbors' vectors and take the mean; else None.
 
     Attributes:
         kept: the last averages, float32 [seeds * peers, P], and their age in rounds, [seeds * peers]; empty at first.
     """
 
-    def __init__(self, exchange: Exchange, reaches: Sequence[Reach]) -> None:
-        self._exchange, self._reaches = exchange, reaches
+    def __init__(self, exchange: Exchange, reaches: Sequence[Reach], graph: Schedule | None = None) -> None:
+        self._exchange, self._reaches, self._graph = exchange, reaches, graph
         self.kept: list[NDArray[np.float32]] = []
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
@@ -47,24 +50,27 @@ class Reached:
         before, ages = self.kept or (sent, np.ones(len(rows), np.float32))
         limited, is_alone = rows.copy(), (rows == sent).all(axis=1)
         for part, reach in zip(seed_slices(len(rows), len(self._reaches)), self._reaches, strict=True):
-            _limit(limited[part], before[part], ages[part], reach, Round(round))
+            size = rows.shape[1]
+            radii = ages * StepLimit(reach.step + (reach.noise + reach.rounding) * size**0.5, size).radius(1)
+            for peer in part.start + np.flatnonzero(np.linalg.norm(rows[part] - before[part], axis=1) > radii[part]):
+                limited[peer] = self._step(peer, rows[peer], before[peer], float(radii[peer]), sent, round)
+            ways = np.linalg.norm(limited[part] - reach.initial, axis=1)
+            for peer in part.start + np.flatnonzero(ways > 0.99 * reach.radius(Round(round))):
+                limited[peer] = reach.limit(limited[peer], Round(round))
         self.kept = [limited.copy(), ages * is_alone + np.float32(1)]
         if np.array_equal(limited, rows):
             return reply
         models = space.from_rows(torch.from_numpy(limited).to(space.device, space.dtype))
         return dataclasses.replace(reply, vectors=(models, *reply.vectors[1:]))
 
-
-def _limit(
-    rows: NDArray[np.float32], before: NDArray[np.float32], ages: NDArray[np.float32], reach: Reach, round: Round
-) -> None:
-    """Move averages into their bounds, in place. The arguments are those of one seed."""
-    size = rows.shape[1]
-    radii = ages * StepLimit(reach.step + (reach.noise + reach.rounding) * size**0.5, size).radius(1)
-    for peer in np.flatnonzero(np.linalg.norm(rows - before, axis=1) > radii):
-        rows[peer], _ = clipped(rows[peer], before[peer], float(radii[peer]))
-    for peer in np.flatnonzero(np.linalg.norm(rows - reach.initial, axis=1) > 0.99 * reach.radius(round)):
-        rows[peer] = reach.limit(rows[peer], round)
+    def _step(self, peer: int, average: Vector, last: Vector, radius: float, sent: Vector, round: int) -> Vector:
+        """Return what a peer adopts of an average beyond its limit, given what all peers sent, [seeds * peers, P]."""
+        adopted, distance = step_toward(average, last, radius)
+        if distance <= FAR or self._graph is None:
+            return adopted
+        matrix = self._graph.at(round)
+        near = [step_toward(sent[other], last, radius)[0] for other in matrix.indices[peer]]
+        return weighted_sum(near, matrix.weights[peer].tolist())
 
 
 def reaches_of(scenario: Scenario, initial: NDArray[np.float32], *, grouped: bool, median: bool) -> list[Reach]:

@@ -73,7 +73,8 @@ class ScenarioExchange:
         if terms.global_every:
             made = Global(made, terms.global_every, self._schedules)
         if scenario.training.clip_norm:
-            made = Reached(made, reaches_of(scenario, start, grouped=self._grouped, median=is_median))
+            graph = schedule if isinstance(made, Mixing) and not self._grouped and terms.masks == "off" else None
+            made = Reached(made, reaches_of(scenario, start, grouped=self._grouped, median=is_median), graph)
             self.memories.append(made)
         limit = None
         if terms.masks == "on":

@@ -13,12 +13,23 @@ from torch import Tensor, nn
 
 from p2pfl.learning.algorithms import Algorithm, State
 from p2pfl.learning.algorithms.engine import Request, Steps
+from p2pfl.learning.algorithms.tracking import faded
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.shared_part import SharedPart, positions, to_tensor, to_vector
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.task import Data, Task, make_model
 from p2pfl.learning.trainer import Trained, Trainer, round_seed, verify_finite
 from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
+
+FADING = 0.25
+"""The share by which corrections fade in each round, once an average was beyond the step limit. A single restart would
+have to be in the same round for all members, or it leaves a new error in the corrections' sum."""
+ALARM = 2.0**-10
+"""The last value of a member's vector once its corrections fade: small beside a step, large beside a sum's rounding."""
+FADES = (
+    "an average was beyond a member's step limit, so from now on the algorithm's corrections fade; a false update "
+    "would stay in them for ever"
+)
 
 
 @dataclass(frozen=True)
@@ -48,6 +59,8 @@ class AlgorithmTrainer(Trainer):
         algorithm: the algorithm to run.
         task: see `Trainer`.
         data: see `Trainer`.
+        has_alarm: whether vectors with a tracker end in one more value, which tells all members that corrections fade.
+            If only some members' did, the model would come to fit only their data.
         terms: see `Trainer`. `clip_norm` limits the distance between the model that is averaged and the one before the
             steps.
 
@@ -55,7 +68,7 @@ class AlgorithmTrainer(Trainer):
         InvalidConfig: see `Trainer`; or the algorithm does not fit the model.
     """
 
-    def __init__(self, algorithm: Algorithm, task: Task, data: Data, **terms: Any) -> None:
+    def __init__(self, algorithm: Algorithm, task: Task, data: Data, *, has_alarm: bool = False, **terms: Any) -> None:
         super().__init__(task, data, **terms)
         self._algorithm = algorithm
         self._space = _space(self._model)
@@ -70,6 +83,7 @@ class AlgorithmTrainer(Trainer):
             held &= torch.zeros_like(held).index_fill_(0, self._shared.indices, True)
         self._held = held if bool(held.any()) else None
         self._proposed: _Proposed | None = None
+        self._has_alarm, self._fades = has_alarm and algorithm.vectors > 1, False
 
     @staticmethod
     def verify(algorithm: Algorithm, task: Task) -> None:
@@ -84,12 +98,12 @@ class AlgorithmTrainer(Trainer):
     @property
     def fixed(self) -> int:
         """How many values at the end of an averaged vector do not belong to the model."""
-        return (self._algorithm.vectors - 1) * self._shared.width
+        return (self._algorithm.vectors - 1) * self._shared.width + self._has_alarm
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the shared part of `initial`, followed by zeros."""
         self._initial = to_tensor(initial)
-        return self._shared.join((self._initial,))
+        return self._join((self._initial,))
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         """Return the model, float32 [size], of a peer whose state is `vector`."""
@@ -111,6 +125,11 @@ class AlgorithmTrainer(Trainer):
         """
         until = self._deadline(round, seconds)
         state = self._after(vector, mixed)
+        is_alarmed = (self._has_alarm and abs(vector[-1]) > ALARM / 1024) or (mixed and self._lacks_tracker(vector))
+        note = FADES if is_alarmed and not self._fades else ""
+        self._fades |= bool(is_alarmed)
+        if self._fades:
+            state = faded(state, FADING)
         begun = state["x"].clone()  # the steps of an algorithm may overwrite it
         assign(self._model, to_vector(begun))
         try:
@@ -118,7 +137,7 @@ class AlgorithmTrainer(Trainer):
                 measured = self._without_steps(round, to_vector(begun))
                 state = {**state, "x": to_tensor(measured.vector)}
                 self._proposed = _Proposed(state, (), math.nan, 0)
-                return replace(measured, vector=self._shared.join((state["x"],)))
+                return replace(measured, vector=self._join((state["x"],)))
             local = _Local(self, round, until, self._rate, self._local_steps)
             with seeded(round_seed(self._seed, round), self._device), self._verifying_constants(round):
                 state, request = self._algorithm.propose(state, local, self._space)
@@ -136,17 +155,23 @@ class AlgorithmTrainer(Trainer):
             vectors = (start + (vectors[0] - start) * (self._clip_norm / norm), *vectors[1:])
         # A single assignment, because another thread may ask for the model.
         self._proposed = _Proposed(state, vectors, local.lr, local.count)
-        return Trained(self._shared.join(vectors), local.loss, norm, clipped=clipped, steps=local.count)
+        return Trained(self._join(vectors), local.loss, norm, clipped=clipped, steps=local.count, note=note)
+
+    def _join(self, vectors: tuple[Tensor, ...]) -> Vector:
+        joined = self._shared.join(vectors, spare=self._has_alarm)
+        if self._has_alarm and self._fades:
+            joined[-1] = ALARM
+        return joined
 
     def _after(self, vector: Vector, mixed: bool) -> State:
         """Return the algorithm's state at `vector`."""
-        parts, proposed = self._shared.split(vector), self._proposed
+        parts, proposed = self._shared.split(vector[:-1] if self._has_alarm else vector), self._proposed
         if proposed is None:
             return self._algorithm.init(self._shared.merge(self._initial, parts[0]), self._space)
         if not proposed.vectors:
             return {**proposed.state, "x": self._shared.merge(proposed.state["x"], parts[0])}
         local = _Local(self, 0, 0.0, proposed.lr, proposed.count)
-        if mixed:
+        if mixed and not self._lacks_tracker(vector):
             state = self._algorithm.apply(proposed.state, Request(parts), local, self._space)
             x = state["x"] if self._held is None else torch.where(self._held, parts[0], state["x"])
             return {**state, "x": x}
@@ -154,6 +179,13 @@ class AlgorithmTrainer(Trainer):
         request = Request(proposed.vectors)
         state = self._algorithm.missed(proposed.state, proposed.state, request, local, self._space)
         return {**state, "x": self._shared.merge(state["x"], parts[0])}
+
+    def _lacks_tracker(self, vector: Vector) -> bool:
+        """Return whether the step limit has cleared the second vector of an average; see `p2pfl.gossip.step_limit`."""
+        proposed, tracker = self._proposed, vector[self._shared.width :]
+        if proposed is None or len(proposed.vectors) <= 1:
+            return False
+        return not (tracker[::1024].any() or tracker.any())  # A few values usually settle it.
 
     def _with_buffers(self, vectors: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Replace the buffers in the model that will be averaged by their current values."""
@@ -167,7 +199,8 @@ class AlgorithmTrainer(Trainer):
         proposed = self._proposed
         if proposed is None:
             return {"proposed": None}
-        return {"proposed": [proposed.state, list(proposed.vectors), proposed.lr, proposed.count]}
+        kept = [proposed.state, list(proposed.vectors), proposed.lr, proposed.count]
+        return {"proposed": kept, "fades": self._fades}
 
     def _restore_extra(self, values: dict[str, Any]) -> None:
         if values["proposed"] is None:
@@ -181,6 +214,7 @@ class AlgorithmTrainer(Trainer):
         if any(each.shape != self._initial.shape for each in vectors):
             raise ValueError("the vectors belong to another model")
         self._proposed = _Proposed(state, tuple(vectors), float(lr), int(count))
+        self._fades = bool(values.get("fades"))  # older states lack it
 
     # Local work, for `_Local`
 

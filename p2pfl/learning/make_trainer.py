@@ -68,7 +68,8 @@ def make_trainer(
         return StoppingTrainer(task, data, stopping=stopping, **terms)
     if algorithm is None:
         return Trainer(task, data, **terms)
-    return AlgorithmTrainer(algorithm, task, data, **terms)
+    # A charter without `protection` may have members of the first release, whose vectors have no alarm.
+    return AlgorithmTrainer(algorithm, task, data, has_alarm=averaging.protection is not None, **terms)
 
 
 def largest_step(task: Task, charter: Charter) -> float:

@@ -29,9 +29,9 @@ class SharedPart:
         self.indices = _indices(algorithm, space)
         self.width = space.size if self.indices is None else len(self.indices)
 
-    def join(self, vectors: tuple[Tensor, ...]) -> Vector:
-        """Return the vector that is sent. If there are fewer vectors than the algorithm has, zeros fill the rest."""
-        joined = np.zeros(self._algorithm.vectors * self.width, np.float32)
+    def join(self, vectors: tuple[Tensor, ...], spare: int = 0) -> Vector:
+        """Return the vector that is sent, with zeros for vectors that are not given, and `spare` more at its end."""
+        joined = np.zeros(self._algorithm.vectors * self.width + spare, np.float32)
         for number, each in enumerate(vectors):
             shared = each if self.indices is None else each[self.indices]
             joined[number * self.width : (number + 1) * self.width] = to_vector(shared)

@@ -42,6 +42,17 @@ def test_both_engines_move_a_false_average_to_the_same_place():
     np.testing.assert_allclose(final(peers), final(dense), rtol=0.5)
 
 
+@pytest.mark.parametrize("averaging", [MASKED, {"topology": "ring"}], ids=["groups", "ring"])
+def test_far_averages_do_no_harm_on_either_engine(averaging):
+    terms = {
+        "attackers": {"attack": "gaussian", "count": 1, "strength": 1e6}, "averaging": averaging,
+        "training": {"clip_norm": 2.0, "rounds": 3},
+    }  # fmt: skip
+    dense, peers = simulate(scenario(**terms)), simulate(scenario(engine="simnet", **terms))
+    np.testing.assert_allclose(final(peers), final(dense), rtol=0.05)
+    assert final(dense) < 1.05 * dense.frame["loss"].iloc[0]
+
+
 def test_the_reach_changes_no_honest_run():
     masked = {"averaging": MASKED, "data": {"examples": 200}}
     wide, free = (simulate(scenario(training={"clip_norm": clip}, **masked)) for clip in (1e3, 0.0))

@@ -21,7 +21,7 @@ from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import FAR, clipped
+from p2pfl.gossip.step_limit import clipped, step_toward
 
 _INSIDE = 1.0 - 2.0**-20
 """The share of the range up to which no rounding leads out of it."""
@@ -70,12 +70,11 @@ class Bounds:
             values = part.count_below(limit.values)
             if limit.has_statistics and clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
                 # No training mends statistics that were moved. Members that have none contribute theirs again.
-                return base, math.inf
+                return limit.without_tracker(base), math.inf
             if not self._lacks_statistics(before):
-                average, distance = clipped(average, base, radius, values)
+                average, distance = step_toward(average, base, radius, values)
                 self.steps.note_average(distance)
-                if distance > FAR and limit is not plan.step_limit:  # A measured limit is up to 16 updates wide.
-                    average, _ = clipped(average, base, radius / 16, values)
+                average = limit.without_tracker(average) if distance > 1 else average
         if self._ranges and round < plan.rounds:
             common = limit if limit is plan.step_limit else None  # All members need the same ranges.
             average = within(average, self._ranges, math.inf if common is None else common.radius(plan.parts))

@@ -1,16 +1,19 @@
 """How far neighbors can move a peer's model on a fixed graph."""
 
-from functools import cached_property
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cached_property, partial
 
 import numpy as np
 
-from p2pfl.core.ids import Round
+from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
+from p2pfl.gossip.overlay.average import Average, average
 from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.reach import Reach
-from p2pfl.gossip.step_limit import clipped
+from p2pfl.gossip.step_limit import FAR, StepLimit, clipped, step_toward
 
 
 class Bounds:
@@ -39,24 +42,48 @@ class Bounds:
         self.missed += rounds
         self._skipped += rounds
 
-    def adopted(self, average: Vector, own: Vector, round: Round) -> Vector:
-        """Return what this peer takes over of an average, given its own model; all are float32 [parameters].
+    def adopted(
+        self, own: Vector, others: Mapping[PeerId, Vector], weights: Mapping[PeerId, float], round: Round
+    ) -> Average:
+        """Return the average that this peer takes over in a round; see `average` for the arguments."""
+        result, limit = average(own, others, weights), self.steps.limit
+        vector = result.vector
+        if limit is not None:
+            limited = self._in_training if round < self._plan.rounds else self._in_settling
+            vector = limited(limit, vector, own, {peer: others[peer] for peer in result.heard}, weights)
+        return replace(result, vector=vector if self._reach is None else self._reach.limit(vector, round))
 
-        After training, a neighbor that always sends the same vector would draw all models to it, and no steps would
-        undo that. So all those rounds have one limit together. Honest peers still agree if any model is within the
-        limits of all.
+    def _in_training(
+        self, limit: StepLimit, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+    ) -> Vector:
+        """Limit an average. If it is far, limit each neighbor's vector instead, so that the honest ones still count."""
+        rounds = 1 + self._skipped
+        radius = limit.radius(rounds)
+        mean, distance = clipped(mean, own, radius, limit.values)
+        if distance:  # What is left expires once this peer has reached its neighbors.
+            self._skipped = rounds * max(0.0, 1 - distance) if distance * rounds > 1 else 0.0
+        self.steps.note_average(distance)
+        if distance > FAR:
+            near = {peer: step_toward(vector, own, radius, limit.values)[0] for peer, vector in others.items()}
+            mean = average(own, near, weights).vector
+        return limit.without_tracker(mean) if distance > 1 else mean
+
+    def _in_settling(
+        self, limit: StepLimit, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+    ) -> Vector:
+        """Limit an average after training.
+
+        A neighbor that always sends the same vector would draw all models to it, and no steps would undo that. So all
+        these rounds have one limit together. Honest peers still agree if any model is within the limits of all. A far
+        neighbor cannot be reached, so it does not count.
         """
-        limit = self.steps.limit
-        if limit is not None and round >= self._plan.rounds:
-            self._trained = own if self._trained is None else self._trained
-            average, _ = clipped(average, self._trained, limit.radius(self._mixing + self.missed), limit.values)
-        elif limit is not None:
-            rounds = 1 + self._skipped
-            average, distance = clipped(average, own, limit.radius(rounds), limit.values)
-            if distance:  # What is left expires once this peer has reached its neighbors.
-                self._skipped = rounds * max(0.0, 1 - distance) if distance * rounds > 1 else 0.0
-            self.steps.note_average(distance)
-        return average if self._reach is None else self._reach.limit(average, round)
+        trained = self._trained = own if self._trained is None else self._trained
+        limited = partial(clipped, center=trained, radius=limit.radius(self._mixing + self.missed), values=limit.values)
+        mean, distance = limited(mean)
+        if distance <= 1:
+            return mean
+        near = {peer: vector for peer, vector in others.items() if limited(vector)[1] <= FAR}
+        return limited(average(own, near, weights).vector)[0]
 
     @cached_property
     def _mixing(self) -> float:

@@ -15,8 +15,6 @@ training round it keeps averaging until all members agree.
 The file is long because all its methods read and change one state: the round, its phase and its timers.
 """
 
-from dataclasses import replace
-
 import numpy as np
 
 from p2pfl.core.errors import (
@@ -75,7 +73,7 @@ from p2pfl.core.trace import (
 from p2pfl.core.wire import Bye, Hello, Message, Ping, Update
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.overlay.average import Average, average
+from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.bounds import Bounds
 from p2pfl.gossip.overlay.neighborhood import MAX_LIARS, Neighborhood, NeighborUpdate
 from p2pfl.gossip.overlay.plan import Plan
@@ -380,8 +378,7 @@ class PeerMachine:
         bounds.missed += not contributions and not self._is_settling
 
         def work() -> Average:
-            result = average(own, contributions, weights)
-            return replace(result, vector=bounds.adopted(result.vector, own, round))
+            return bounds.adopted(own, contributions, weights, round)
 
         return [CancelTimer("round"), Compute("average", work, size)]
 

@@ -3,6 +3,9 @@
 Each peer keeps a correction of its gradients. The corrections sum to 0 over all peers, or a tracker sums to the sum of
 the gradients, as long as the mixing matrices are doubly stochastic. If a single peer reset its correction, the others'
 sum would be wrong forever. So a missed round keeps it.
+
+A crash or a false update leaves an error in that sum. No peer can see it, and averaging the corrections would show that
+of an absent peer. With `decay`, all corrections shrink in each round, and so does the error. The price is a small bias.
 """
 
 from dataclasses import dataclass
@@ -10,9 +13,18 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pfl.learning.algorithms.algorithm import Algorithm, State
+from p2pfl.learning.algorithms.algorithm import Algorithm, State, fraction
 from p2pfl.learning.algorithms.engine import LocalWork, Request
 from p2pfl.learning.space import Space
+
+
+def faded(state: State, share: float) -> State:
+    """Return a state of gradient tracking or K-GT without a share of its correction."""
+    if not share:
+        return state
+    if "correction" in state:
+        return {**state, "correction": state["correction"] * (1 - share)}
+    return {**state, "y": torch.lerp(state["y"], state["gradient"], share)}
 
 
 @dataclass(frozen=True)
@@ -26,9 +38,11 @@ class GradientTracking(Algorithm):
     Attributes:
         step_first: whether x becomes W (x - lr y), as in DSGT, or W x - lr y, as in DIGing. The default is a guess: it
             allows larger learning rates.
+        decay: the share of its correction, y - last gradient, that a peer forgets in each round.
     """
 
     step_first: bool = True
+    decay: float = 0.0
 
     name = "gradient-tracking"
     source = "Pu and Nedić 2018, arXiv 1805.11454 (DSGT); Nedić, Olshevsky and Shi 2017, arXiv 1607.03218 (DIGing)"
@@ -37,6 +51,9 @@ class GradientTracking(Algorithm):
     vectors = 2
     plain = True
     repeats = True
+
+    def __post_init__(self) -> None:
+        fraction("decay", self.decay)
 
     def init(self, x: Tensor, space: Space) -> State:
         """Start with y = 0 and a last gradient of 0, so that the first y is the first gradient."""
@@ -59,7 +76,7 @@ class GradientTracking(Algorithm):
         x, y = reply.vectors
         if not self.step_first:
             x = torch.sub(x, state["y"], alpha=local.lr)
-        return {**state, "x": x, "y": y}
+        return faded({**state, "x": x, "y": y}, self.decay)
 
 
 @dataclass(frozen=True)
@@ -72,13 +89,21 @@ class KGradientTracking(Algorithm):
     arXiv 1910.06378), where c is the server's control variate minus the client's.
 
     Missed round: the local steps count, and c is unchanged.
+
+    Attributes:
+        decay: the share of c that a peer forgets in each round, also in a missed one.
     """
+
+    decay: float = 0.0
 
     name = "k-gt"
     source = "Liu, Lin, Koloskova and Stich 2023, arXiv 2301.01313, algorithm 1 with a communication step size of 1"
     needs = "doubly"
     vectors = 2
     plain = True
+
+    def __post_init__(self) -> None:
+        fraction("decay", self.decay)
 
     def init(self, x: Tensor, space: Space) -> State:
         """Start with c = 0. The paper's initial value would need an additional round."""
@@ -97,7 +122,7 @@ class KGradientTracking(Algorithm):
         """Take the mean of the models; correct c by the difference between the mean step and the peer's own."""
         del local, space
         x, step = reply.vectors
-        return {"x": x, "correction": (state["correction"] - state["step"]).add_(step)}
+        return faded({"x": x, "correction": (state["correction"] - state["step"]).add_(step)}, self.decay)
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,9 @@ from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.carried import Carried
 from p2pfl.gossip.group.common_cause import CommonCause
+from p2pfl.gossip.overlay.bounds import Bounds as OverlayBounds
 from p2pfl.gossip.overlay.machine import PeerMachine
+from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.simulation.faults import Lie, Schedule
@@ -37,8 +39,9 @@ def events(peer, kind):
     [{}, {"protection": 1}, {"masked": False}, {"topology": "complete"}],
     ids=str,
 )
-def test_a_late_lie_moves_the_model_by_four_steps(settings):
-    """By then, the bound for the whole run allows for far more."""
+def test_a_late_lie_moves_the_model_by_four_steps(settings, monkeypatch):
+    """By then, the bound for the whole run allows for far more. No average counts as far here."""
+    monkeypatch.setattr("p2pfl.gossip.step_limit.FAR", np.inf)
     for peer in run(Lie(8.5, 1, "clip"), rounds=10, clip_norm=4.0, **settings):
         models = np.stack([model for round, model in peer.adopted if round < 10])
         longest = np.linalg.norm(np.diff(models, axis=0), axis=1).max()
@@ -84,6 +87,21 @@ def bounds(limit, **settings):
 ZEROS, FAR = np.zeros(10, np.float32), np.full(10, 1000, np.float32)
 
 
+@pytest.mark.parametrize(("away", "moved"), [(3, 3), (15, 4), (17, 0.25), (1e6, 0.25)])
+def test_a_far_average_moves_the_model_by_a_quarter_of_a_step(away, moved):
+    adopted, _ = bounds(StepLimit(1.0, 10)).step(ZEROS + away / 10**0.5, Round(0), Carried(ZEROS))
+    assert np.linalg.norm(adopted) == pytest.approx(moved, rel=1e-3)
+
+
+@pytest.mark.parametrize(("round", "false"), [(0, 0.25 / 3), (4, 0)], ids=["training", "settling"])
+def test_beside_a_far_neighbor_the_honest_one_still_counts(round, false):
+    charter = charter_for(5, 2, rounds=4)
+    plan = replace(Plan.for_peer(charter, charter.roster()[0]), step_limit=StepLimit(1.0, 2))
+    sent = dict(zip(plan.weights, np.float32([[3, 0], [0, 1000]]), strict=True))
+    adopted = OverlayBounds(plan, ZEROS[:2]).adopted(ZEROS[:2], sent, plan.weights, Round(round))
+    assert adopted.vector == pytest.approx([1, false], rel=1e-3)
+
+
 def test_first_statistics_are_adopted_whole_or_not_at_all():
     limited, possible = bounds(StepLimit(0.01, 10, has_statistics=True)), np.ones(10, np.float32)
     assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is ZEROS
@@ -94,17 +112,17 @@ def test_first_statistics_are_adopted_whole_or_not_at_all():
 
 def test_losses_behind_the_model_are_adopted_as_they_are():
     adopted, distance = bounds(StepLimit(1.0, 4)).step(FAR, Round(1), Carried(ZEROS, released=Round(0)))
-    assert adopted == pytest.approx([2] * 4 + [1000] * 6, rel=1e-3)
+    assert adopted == pytest.approx([2 / 16] * 4 + [1000] * 6, rel=1e-3)
     assert distance == 500
 
 
 def test_missed_rounds_count_once_even_if_chunks_are_lost_afterwards():
     limited, before = bounds(StepLimit(1.0, 10)), Carried(ZEROS, released=Round(2))
     steps = [np.linalg.norm(limited.step(FAR, Round(round), before)[0]) for round in (7, 8)]
-    assert steps == pytest.approx([20, 4], rel=1e-3)
+    assert steps == pytest.approx([20 / 16, 4 / 16], rel=1e-3)
 
 
-@pytest.mark.parametrize("lies", [False, True])
+@pytest.mark.parametrize("lies", [0, 0.008, 1000])
 def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
     charter = charter_for(5, 10, rounds=4, settle_rounds=60)
     roster = charter.roster()
@@ -112,7 +130,7 @@ def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
     class Stubborn(PeerMachine):
         def _average(self):
             timer, compute = super()._average()
-            lie = Compute(compute.key, lambda: replace(compute.work(), vector=1000 * FAR), compute.size)
+            lie = Compute(compute.key, lambda: replace(compute.work(), vector=lies * FAR), compute.size)
             return [timer, lie if self._is_settling else compute]
 
     class Limited(OverlayPump):
@@ -126,7 +144,7 @@ def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
     gap = 1 - (1 + 2 * np.cos(2 * np.pi / 5)) / 3
     for node in list(pump.nodes.values())[1:]:
         assert np.linalg.norm(node.model - node.adopted[Round(3)]) <= 4 / gap
-        assert next(event for event in node.events if isinstance(event, PeerFinished)).agreed != lies
+        assert next(event for event in node.events if isinstance(event, PeerFinished)).agreed != bool(lies)
 
 
 def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly():
@@ -140,7 +158,7 @@ def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly(
 def test_a_part_moves_by_the_steps_of_a_cycle_and_what_is_behind_the_model_stays(draws_parts):
     limited = bounds(StepLimit(1.0, 8), parts=4, draws_parts=draws_parts, fixed=2)
     adopted, _ = limited.step(FAR[:4], Round(5), Carried(ZEROS, released=Round(4)))
-    assert np.linalg.norm(adopted[:2]) == pytest.approx(4 * 4, rel=1e-3)
+    assert np.linalg.norm(adopted[:2]) == pytest.approx(4 * 4 / 16, rel=1e-3)
     assert adopted[2:].tolist() == [1000, 1000]
 
 
@@ -148,4 +166,4 @@ def test_a_part_moves_by_the_steps_of_a_cycle_and_what_is_behind_the_model_stays
 def test_missed_rounds_count_until_every_part_had_its_turn(draws_parts, rounds):
     limited, before = bounds(StepLimit(1.0, 10), parts=2, draws_parts=draws_parts), Carried(ZEROS, released=Round(1))
     steps = [np.linalg.norm(limited.step(FAR[:5], Round(round), before)[0]) for round in range(11, 16)]
-    assert steps == pytest.approx([4 * 11] * rounds + [4 * 2] * (5 - rounds), rel=1e-3)
+    assert steps == pytest.approx([4 * 11 / 16] * rounds + [4 * 2 / 16] * (5 - rounds), rel=1e-3)
