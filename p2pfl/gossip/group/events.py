@@ -106,9 +106,8 @@ def waits(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Waitin
     return Waiting(session.terms.round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
 
 
-def given_up(plan: GroupPlan, session: Session, expected: frozenset[int]) -> RoundFailed:
+def given_up(waiting: Waiting) -> RoundFailed:
     """Return why this peer ends after it waited for members in vain."""
-    waiting = waits(plan, session, expected)
     missing = ", ".join(waiting.missing)
     return RoundFailed(
         f"round {waiting.round}: {missing} did not come back within {waiting.seconds:g} s, and a sum needs "

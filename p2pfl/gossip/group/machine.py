@@ -60,6 +60,7 @@ from p2pfl.core.trace import (
     LinkChanged,
     MemberChanged,
     State,
+    Waiting,
 )
 from p2pfl.crypto.scales import write_ranges
 from p2pfl.crypto.sum_header import Metrics
@@ -160,8 +161,10 @@ class GroupMachine(Inbox):
             case State.LEAVING:
                 return self._finish(None) if self._stop_asked or not self._ending.is_awaited(now) else []
         if self._ended is not None:
-            if not self._is_kept or not self._may_enter_next(now):
+            if not self._is_kept:
                 return []
+            if not self._may_enter_next(now):
+                return [] if now < self._pace.enter_at else self._wait(self._pace.waiting(self._round), now)
             effects = self._next_round(now)
             return effects + self._advance(now)
         return [] if self._session is None else self._advance_session(self._session, now)
@@ -341,13 +344,10 @@ class GroupMachine(Inbox):
             effects += session.advance(now, status.expected, status.lagging)
             for conviction in [*session.convictions.values()]:
                 effects += self._convict(conviction)
-        if session.is_short and not self._is_wait_noted:
-            self._is_wait_noted = True
-            waiting = events.waits(plan, session, status.expected)
-            self._gives_up_at = now + waiting.seconds if waiting.seconds else None
-            effects.append(Emit(waiting))
-        if session.is_short and self._gives_up_at is not None and now >= self._gives_up_at:
-            return effects + self._finish(events.given_up(plan, session, status.expected))
+        if session.is_short:
+            effects += self._wait(events.waits(plan, session, status.expected), now)
+            if self._state is State.FAILED:
+                return effects
         if is_new:
             changed = self._members.changed(self._round)
             effects += [Emit(MemberChanged(plan.names[who], standing)) for who, standing in changed.items()]
@@ -359,6 +359,14 @@ class GroupMachine(Inbox):
             if not self._median.is_over:
                 return effects
         return effects + self._end_session(session, session.outcome, now)
+
+    def _wait(self, waiting: Waiting, now: Seconds) -> list[Effect]:
+        """Say once that too few members are here, and end if that lasts for `deadlines.absent`."""
+        if not self._is_wait_noted:
+            self._is_wait_noted, self._gives_up_at = True, now + waiting.seconds if waiting.seconds else None
+            return [Emit(waiting)]
+        is_over = self._gives_up_at is not None and now >= self._gives_up_at
+        return self._finish(events.given_up(waiting)) if is_over else []
 
     def _take_median(self, session: Session, now: Seconds) -> list[Effect]:
         """Announce this group's average, and collect those of the other groups."""
@@ -416,7 +424,7 @@ class GroupMachine(Inbox):
         standing, seconds = self._members.standing(self._round), now - self._round_began
         ended = events.round_ended(self._plan, session, self._training, standing, seconds)
         self._ended = replace(ended, clipped=self._cut or ended.clipped, outcome=str(outcome))
-        self._is_kept = False
+        self._is_kept, self._is_wait_noted, self._gives_up_at = False, False, None
         self._pace.enter_at = now + self._plan.deadlines.round
         if self._cut and not self._is_cut_noted:
             self._is_cut_noted = True
@@ -551,8 +559,8 @@ class GroupMachine(Inbox):
             times.append(self._catch_up.wakes_at if self._median.round is None else self._median.wakes_at)
         if self._state is State.LEAVING:
             times.append(self._ending.changes_at(now))
-        if self._ended is not None and self._is_kept and now < self._pace.enter_at:
-            times.append(self._pace.enter_at)
+        if self._ended is not None and self._is_kept:
+            times += [at for at in (self._pace.enter_at, self._gives_up_at) if at is not None and now < at]
         if self._session is not None and self._ended is None:
             waits = (self._session.wakes_at, self._behind.leave_at, self._training.advert_at, self._presence.gone_at)
             more = (self._pace.skip_at, self._median.wakes_at if self._plan.has_median else None, self._gives_up_at)

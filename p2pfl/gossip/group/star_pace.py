@@ -4,6 +4,7 @@ In groups nothing of this is needed: there the sum itself keeps the members toge
 """
 
 from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.trace import Waiting
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
@@ -65,6 +66,12 @@ class StarPace:
                 self._members[place].note_round(round, took_part=False)
             awaited = self._awaited(round)
         return not awaited and (had_sum or self._presence.are_enough_here(round))
+
+    def waiting(self, round: Round) -> Waiting:
+        """Return the event that too few neighbors have come to a round for this peer to leave it."""
+        plan = self._plan
+        missing = tuple(plan.names[who] for who in plan.neighbors if not self._members.claiming((who,), round))
+        return Waiting(round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
 
     def _awaited(self, round: Round) -> list[int]:
         """Return the neighbors that keep step and have not entered this round yet."""
