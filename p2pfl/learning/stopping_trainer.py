@@ -139,8 +139,13 @@ class StoppingTrainer(Trainer):
         loss = self.evaluate(model)["loss"]
         if not left and self._object_to(model):
             model = self._own.best
-        trained = self._steps_from(model, vector, round, seconds)
-        if trained.steps:  # else the round changed the scaling of the inputs, and its loss compares with no other
+        if waits := self._may_be_over(round, losses):
+            trained = Trained(np.concatenate([model, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
+        else:
+            trained = self._steps_from(model, vector, round, seconds)
+        if (
+            trained.steps or waits
+        ):  # else the round rescaled the inputs, and its loss compares with no other
             sent, place = trained.vector, self.size + 2 * round
             sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
             sent[place + 1] += self._unit
@@ -187,9 +192,14 @@ class StoppingTrainer(Trainer):
     def _is_over(self, vector: Vector, round: int, losses: dict[int, float]) -> bool:
         if vector[-1] > LEAST * self._unit:  # another member has stopped
             return True
-        if not losses:
-            return False
-        since = max(losses) - min(losses, key=lambda each: (losses[each], each))
+        return bool(losses) and self._is_patience_over(round, losses, max(losses))
+
+    def _may_be_over(self, round: int, losses: dict[int, float]) -> bool:
+        """Return whether the others may have stopped because of an average that this member lacks."""
+        return bool(losses) and self._is_patience_over(round, losses, round - 1)
+
+    def _is_patience_over(self, round: int, losses: dict[int, float], latest: int) -> bool:
+        since = latest - min(losses, key=lambda each: (losses[each], each))
         return since >= (1 if round == self._stopping.rounds - 1 else self._stopping.patience)
 
     def _remember(self, round: int, model: Vector, losses: dict[int, float]) -> None:
@@ -201,12 +211,14 @@ class StoppingTrainer(Trainer):
     def _back(self, vector: Vector, losses: dict[int, float]) -> Trained:
         """Return the best average in place of a trained model; after that, vectors as they are."""
         best, sent, note = self._best, vector.copy(), ""
-        if not self._is_back:
-            self._is_back = True
+        if not self._is_back or vector[-1] <= LEAST * self._unit:  # again if that sum was lost
             sent[-1] += self._unit
-            note = "training has ended, because the held-out loss no longer falls"
             if len(best.model):
                 sent[: self.size] = best.model
+        if not self._is_back:
+            self._is_back = True
+            note = "training has ended, because the held-out loss no longer falls"
+            if len(best.model):
                 note += f"; the model after {best.rounds} rounds was the best, and stays"
         return Trained(sent, max(0.0, min(losses.values(), default=0.0)), 0.0, clipped=False, steps=0, note=note)
 

@@ -257,8 +257,8 @@ def overlay_summary(run: Run) -> OverlaySummary:
 def groups_summary(run: Run) -> GroupsSummary:
     """Describe the charter's groups, and how their rounds ended."""
     charter = run.charter
-    peers, size = len(charter.members), min(charter.averaging.group_size, len(charter.members))
-    count = len(GroupPlan.for_peer(charter, charter.roster()[0]).groups(Round(0)))
+    plan = GroupPlan.for_peer(charter, charter.roster()[0])
+    peers, size, count = len(charter.members), plan.group_size, len(plan.groups(Round(0)))
     contraction = (count - 1) / max(1, peers - 1)
     return GroupsSummary(size, count, contraction, records(run), _absences(run.peers))
 

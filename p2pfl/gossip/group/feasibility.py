@@ -13,7 +13,7 @@ from p2pfl.crypto.projections import PROJECTIONS
 from p2pfl.crypto.ring import Ring
 from p2pfl.gossip.group.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.group_median import MAX_GROUPS, MIN_GROUPS, tolerated
-from p2pfl.gossip.group.grouping import group_count, group_sizes, max_star_colluders
+from p2pfl.gossip.group.grouping import group_count, group_sizes, max_star_colluders, stops_together
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders
 
 MIN_MEASURED = 5
@@ -145,12 +145,17 @@ def _star_faults(averaging: AveragingTerms, graph: nx.Graph) -> list[str]:
 
 
 def privacy_faults(charter: Charter, graph: nx.Graph | None = None) -> list[str]:
-    """Return why the members cannot add the noise that the charter asks for.
+    """Return why the members cannot add the noise that the charter asks for, or cannot stop in one round.
 
     Args:
         charter: with at least two members.
         graph: the overlay; None in groups.
     """
+    if stops_together(charter) and len(charter.members) > MAX_GROUP:
+        return [
+            f"{len(charter.members)} members with training.patience: under masks all must be in one sum, which can "
+            f"have at most {MAX_GROUP}; remove patience"
+        ]
     noise, averaging = noise_of(charter), charter.averaging
     if noise is None:
         return []

@@ -11,6 +11,7 @@ from itertools import accumulate
 import networkx as nx
 
 from p2pfl.core.canonical import Value, canonical
+from p2pfl.core.charter import Charter
 from p2pfl.core.ids import Round
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.gossip.round.rules import min_masked, tolerates
@@ -109,6 +110,15 @@ def max_star_colluders(graph: nx.Graph) -> int | None:
         return all(node in centers or not centers.isdisjoint(graph[node]) for node in graph)
 
     return max(filter(covers, range(max(sizes.values()))), default=None)
+
+
+def stops_together(charter: Charter) -> bool:
+    """Return whether all members are in one group, and an update counts only in its own round.
+
+    With `training.patience`, members that have stopped contribute known models, which would not hide the update of a
+    member that has not. So under masks all must read the end, or a veto, in the same average.
+    """
+    return charter.training.patience is not None and charter.averaging.masks == "on"
 
 
 def group_sizes(members: int, averaging: AveragingTerms) -> tuple[int, int]:

@@ -280,8 +280,10 @@ class GroupMachine(Inbox):
         self._bounds.note_update(trained, start, self._carried)
         session = self._session
         if session is None or session.is_trained or session.outcome is not None:
-            self._carried = replace(self._carried, update=trained.vector - start)
+            self._carried = replace(self._carried, update=None if self._plan.stops_together else trained.vector - start)
             return []
+        if self._plan.stops_together and trained.round != self._round:  # Training may have ended since.
+            return self._training.begin(self._round, self._carried, now, self._stage)
         self._carried = replace(self._carried, update=None)
         vector = self._training.move(trained.vector, start, base)
         if self._round > 0:  # What is wrong before is nobody's lie, but an error in the charter.
@@ -412,6 +414,8 @@ class GroupMachine(Inbox):
             self._trained,
         )
         self._trained = None
+        if self._plan.stops_together:
+            self._carried = replace(self._carried, update=None)
         effects += self._left_out.note(session, is_far=distance > FAR)
         self._elimination.note(self._round, session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):

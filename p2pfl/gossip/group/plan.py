@@ -12,7 +12,15 @@ from p2pfl.core.terms import Deadlines
 from p2pfl.crypto.beacon import beacon_of
 from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.contribution import min_survivors, min_weight
-from p2pfl.gossip.group.grouping import cohort_size, cohorts, groups, groups_of_cohorts, max_star_colluders, stars
+from p2pfl.gossip.group.grouping import (
+    cohort_size,
+    cohorts,
+    groups,
+    groups_of_cohorts,
+    max_star_colluders,
+    stars,
+    stops_together,
+)
 from p2pfl.gossip.group.part import Part
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import Terms, max_colluders
@@ -55,6 +63,7 @@ class GroupPlan:
         are_measured: whether members prove that their updates are not longer than `max_step`.
         step_limit: how far an average may move this peer's model; None for no limit.
         is_audited: whether the charter asks to check sums.
+        stops_together: see `grouping.stops_together`.
     """
 
     me: int
@@ -85,6 +94,7 @@ class GroupPlan:
     are_measured: bool = False
     step_limit: StepLimit | None = None
     is_audited: bool = True
+    stops_together: bool = False
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":
@@ -107,7 +117,7 @@ class GroupPlan:
             roster=roster,
             names=tuple(names[peer] for peer in roster),
             beacon=beacon,
-            group_size=size,
+            group_size=len(roster) if stops_together(charter) else size,
             colluders=colluders,
             min_survivors=min_survivors(charter) if averaging.masks == "on" else min(colluders + 2, len(roster)),
             parameters=charter.model.parameters,
@@ -126,6 +136,7 @@ class GroupPlan:
             draws_parts=averaging.random_parts is not None,
             are_measured=averaging.defense == "norm-check",
             is_audited=averaging.audit == "full",
+            stops_together=stops_together(charter),
         )
 
     @property
