@@ -143,9 +143,7 @@ class StoppingTrainer(Trainer):
             trained = Trained(np.concatenate([model, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
         else:
             trained = self._steps_from(model, vector, round, seconds)
-        if (
-            trained.steps or waits
-        ):  # else the round rescaled the inputs, and its loss compares with no other
+        if trained.steps or waits:  # else the round rescaled the inputs, and its loss compares with no other
             sent, place = trained.vector, self.size + 2 * round
             sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
             sent[place + 1] += self._unit

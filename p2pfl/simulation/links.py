@@ -38,7 +38,7 @@ from p2pfl.simulation.invariants import InvariantViolated
 FIRST_PAUSE, LONGEST_PAUSE, PENALTY, GRACE = 0.1, 30.0, 60.0, 1.0
 MAX_BULK = 4
 FLUSH_TIMEOUT = 5.0
-"""These are copies of constants in `p2pfl.node.network.links`, which opens sockets and is not imported here. A test
+"""These are copies of constants in `p2pfl.node.network`, which opens sockets and is not imported here. A test
 compares them."""
 
 MAX_BACKLOG = 512

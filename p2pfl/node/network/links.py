@@ -8,48 +8,22 @@ never blocks a neighbor that sends.
 This peer keeps links to the members that the protocol seeks. Another member may also open a link, and keeps it as long
 as it wants. Address records are stored and passed on here; the protocol does not see them.
 
-The file is long because opening, writing, reading and closing all change the same state of a link, and a break on one
-lane must take down all of them.
+This file opens and closes links. `link_state.py` has their state, `link_writer.py` sends, `link_reader.py` receives.
 """
 
-import random
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import partial
-from typing import Protocol
+from collections.abc import Iterable
 
 import trio
 
-from p2pfl.core.errors import Malformed, RemoteError, StreamReset, TransportError
+from p2pfl.core.errors import StreamReset, TransportError
 from p2pfl.core.ids import PeerId, Seconds
-from p2pfl.core.machine import Block
-from p2pfl.core.wire import (
-    MAX_HEADER_BYTES,
-    MAX_MESSAGE_BYTES,
-    SPOKEN,
-    Chunk,
-    Hello,
-    Message,
-    Versions,
-    Whereabouts,
-    digest,
-    encode_header,
-    payload_length,
-)
-from p2pfl.node.network.budget import SKIPPED_BYTES, SLICE, Allowance, ReceiveCredit, receive_seconds, send_seconds
-from p2pfl.node.network.discovery import Directory
+from p2pfl.node.network.budget import send_seconds
 from p2pfl.node.network.framing import (
-    SMALL_PAYLOAD,
-    first_frame,
-    read_bulk_header,
-    read_message,
-    read_payload,
-    skip_payload,
-    whole_frame,
-    write_bulk,
     write_message,
 )
-from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane, Transport
+from p2pfl.node.network.link_reader import LinkReader
+from p2pfl.node.network.link_state import Link, is_banned
+from p2pfl.node.network.transport import LaneKind, OutgoingLane
 
 DIAL_TIMEOUT = Seconds(10.0)
 PATIENCE = Seconds(2.0)
@@ -63,107 +37,12 @@ PENALTY = Seconds(60.0)
 """How long a neighbor that broke the protocol is ignored."""
 GRACE = Seconds(1.0)
 """How long to wait before connections are closed, so that the last messages arrive. A guess: many round trips."""
-MAX_CONTROL, MAX_BULK = 256, 4
-"""Most messages queued for a neighbor that reads slowly. Beyond that the oldest are dropped, because newer messages
-replace them."""
-MAX_JOINED = 16
-"""Most messages without a payload in one write. They have a few hundred bytes each, and at most 40 KiB."""
-DEADLINE_STEP = Seconds(0.5)
-"""By how much the deadline for sending a message may be off. A guess: a hundredth of the time for it."""
-STALLED, FEW_BYTES = Seconds(0.25), 64 * 1024
-"""If fewer bytes leave this peer in this time, the receivers of waiting payloads read nothing. Guesses."""
 FLUSH_TIMEOUT, CLOSE_TIMEOUT = Seconds(5.0), Seconds(2.0)
 """How long a leaving peer waits for queued messages to be sent, and for lanes to close. Guesses."""
 
 
-class LinkEvents(Protocol):
-    """The receiver of link events."""
-
-    def link_up(self, peer: PeerId) -> None:
-        """Handle a link that is up now."""
-
-    def link_down(self, peer: PeerId, reason: str) -> None:
-        """Handle the loss of a link that was up."""
-
-    def message(self, peer: PeerId, message: Message) -> None:
-        """Handle a message without a payload."""
-
-    def offer(self, peer: PeerId, message: Message) -> bool:
-        """Return whether to receive the payload of `message`; otherwise it is skipped."""
-
-    def bulk(self, peer: PeerId, message: Message, payload: Block) -> None:
-        """Handle a message with its payload."""
-
-    def fault(self, peer: PeerId, error: RemoteError) -> None:
-        """Handle something invalid from a neighbor, whose link is closed."""
-
-
-class _Link:
-    """The state of the link to one neighbor."""
-
-    def __init__(self, peer: PeerId, sought: bool, version: int) -> None:
-        self.peer = peer
-        self.version = version
-        self.sought = sought
-        self.retry = trio.Event()
-        self.incoming: dict[LaneKind, trio.CancelScope] = {}
-        self.allowance = Allowance()
-        self.greeted = False
-        self.outgoing: trio.CancelScope | None = None
-        self.up = False
-        self.came_up = False
-        self.banned_until = Seconds(0.0)
-        self.queues: dict[LaneKind, deque[tuple[Message, memoryview | None, bytes]]] = {
-            LaneKind.CONTROL: deque(maxlen=MAX_CONTROL),
-            LaneKind.BULK: deque(maxlen=MAX_BULK),
-        }
-        self.idle = {kind: trio.lowlevel.ParkingLot() for kind in LaneKind}
-        """Where the writer of each lane waits for messages, so that a message wakes no other task."""
-        self.lanes: dict[LaneKind, OutgoingLane] = {}
-        self.writing = 0
-        self.sending = 0
-        """Bytes of the payload that is being written."""
-        self.changed = trio.Event()
-
-    @property
-    def unsent(self) -> int:
-        """Bytes of payloads that have not left yet."""
-        return self.sending + sum(len(payload or b"") for _, payload, _ in self.queues[LaneKind.BULK])
-
-    def notify(self) -> None:
-        """Wake all tasks that wait for a change of this link."""
-        self.changed.set()
-        self.changed = trio.Event()
-
-
-class Links:
+class Links(LinkReader):
     """All links of a peer."""
-
-    def __init__(
-        self,
-        transport: Transport,
-        directory: Directory,
-        hello: Callable[[], Hello],
-        events: LinkEvents,
-        sought: Collection[PeerId],
-        versions: Versions = SPOKEN,
-    ) -> None:
-        self._transport = transport
-        self._directory = directory
-        self._hello = hello
-        self._events = events
-        self._leaving = False
-        self._nursery: trio.Nursery | None = None
-        self._credit = ReceiveCredit()
-        self._payload_left = trio.Event()
-        self._versions = versions
-        self._tired: set[Allowance] = set()
-        """The allowances that will soon ask for a rest."""
-        self._held: dict[tuple[_Link, LaneKind], None] | None = None
-        """Between `hold` and `flush`, the lanes that got messages, in order."""
-        self._links = {peer: _Link(peer, peer in sought, versions.lowest) for peer in directory.members}
-        # Only to spread attempts in time; the protocol does not depend on it.
-        self._jitter = random.Random(transport.identity)  # noqa: S311
 
     async def maintain(self) -> None:
         """Open the links to sought members, and reopen them when they break, until cancelled."""
@@ -191,69 +70,6 @@ class Links:
         if self._directory.hint(peer, address) and (link := self._links.get(peer)) is not None and not link.up:
             self._retry_now(link)
 
-    @staticmethod
-    def _retry_now(link: _Link) -> None:
-        """Skip the pause before the next attempt."""
-        link.retry.set()
-        link.notify()
-
-    # Sending
-
-    def send(self, peer: PeerId, message: Message) -> None:
-        """Queue a message without a payload. It is dropped if the link is down."""
-        self._queue(peer, LaneKind.CONTROL, (message, None, b""))
-
-    def send_bulk(self, peers: Sequence[PeerId], message: Message, payload: memoryview) -> None:
-        """Queue a message with a payload, which must not change from now on. It is dropped if the link is down."""
-        trailer = b"" if isinstance(message, Chunk) else digest(payload)  # only old peers need that of a chunk
-        for peer in peers:
-            self._queue(peer, LaneKind.BULK, (message, payload, trailer))
-
-    def _queue(self, peer: PeerId, kind: LaneKind, item: tuple[Message, memoryview | None, bytes]) -> None:
-        link = self._links.get(peer)
-        if link is not None and link.up:
-            link.queues[kind].append(item)
-            if self._held is None:
-                link.idle[kind].unpark_all()
-            else:
-                self._held[link, kind] = None
-
-    def hold(self) -> None:
-        """Collect what is sent until `flush`, which must be called before any other task runs."""
-        self._held = {}
-
-    def flush(self) -> None:
-        """Write small messages at once, which takes half the time of waking their lane's task; leave it the others."""
-        held, self._held = self._held, None
-        frames: dict[tuple[int, int], tuple[Message, bytes]] = {}  # Most messages go to several neighbors.
-        for link, kind in held or ():
-            queue, version, parts = link.queues[kind], link.version, []
-            if not queue or not link.idle[kind]:
-                continue
-            lane = link.lanes[kind]
-            for message, payload, trailer in tuple(queue) if len(queue) <= MAX_JOINED else ():
-                if payload is None:
-                    if (key := (id(message), version)) not in frames:
-                        frames[key] = message, encode_header(message, version)
-                    parts.append(frames[key][1])
-                elif len(payload) <= SMALL_PAYLOAD and lane.write_now(whole_frame(message, payload, trailer, version)):
-                    queue.popleft()
-                else:
-                    break
-            if parts and lane.write_now(b"".join(parts)):
-                queue.clear()
-            if queue:
-                link.idle[kind].unpark_all()
-
-    async def make_room(self, size: int) -> None:
-        """Wait until payloads of at most `size` bytes wait to be sent, or until nothing more leaves this peer."""
-        while sum(link.unsent for link in self._links.values()) > size:
-            before = self._transport.bytes_out
-            with trio.move_on_after(STALLED) as waiting:
-                await self._payload_left.wait()
-            if waiting.cancelled_caught and self._transport.bytes_out - before < FEW_BYTES:
-                return
-
     async def leave(self) -> None:
         """Send all queued messages, close all lanes, and wait a little until the neighbors have closed theirs.
 
@@ -276,7 +92,7 @@ class Links:
     def ban(self, peer: PeerId, reason: str) -> None:
         """Close the link to a neighbor that broke the protocol, and ignore it for `PENALTY` seconds."""
         link = self._links.get(peer)
-        if link is None or _is_banned(link):
+        if link is None or is_banned(link):
             return
         link.banned_until = Seconds(trio.current_time() + PENALTY)
         self._take_down(link, reason)
@@ -298,7 +114,7 @@ class Links:
 
     # Outgoing lanes
 
-    async def _keep_up(self, link: _Link) -> None:
+    async def _keep_up(self, link: Link) -> None:
         pause = FIRST_PAUSE
         while True:
             await trio.sleep_until(link.banned_until)
@@ -317,7 +133,7 @@ class Links:
                 # A neighbor that restarts connects to us long before our next attempt.
                 await link.retry.wait()
 
-    async def _run_outgoing(self, link: _Link) -> None:
+    async def _run_outgoing(self, link: Link) -> None:
         """Connect, open the outgoing lanes, and write to them until the link is taken down."""
         if not self._transport.is_connected(link.peer):
             if not link.sought:
@@ -342,7 +158,7 @@ class Links:
             link.outgoing, link.lanes = None, {}
             await _end(lanes.values(), reset=taken_down and not self._leaving)
 
-    async def _open(self, link: _Link, lanes: dict[LaneKind, OutgoingLane]) -> None:
+    async def _open(self, link: Link, lanes: dict[LaneKind, OutgoingLane]) -> None:
         try:
             for kind in LaneKind:
                 lanes[kind] = await self._transport.open(link.peer, kind)
@@ -352,7 +168,7 @@ class Links:
             await self._transport.disconnect(link.peer)
             raise
 
-    async def _await_hello(self, link: _Link, lane: OutgoingLane) -> None:
+    async def _await_hello(self, link: Link, lane: OutgoingLane) -> None:
         """Wait for the neighbor's `Hello`, and make sure that the lanes still lead to it.
 
         They may lead to a program that has ended since, and only a write shows that. A link that came up on such lanes
@@ -369,206 +185,19 @@ class Links:
             if writing.cancelled_caught:
                 raise StreamReset(f"{link.peer} reads nothing")
 
-    async def _await_dial(self, link: _Link) -> None:
+    async def _await_dial(self, link: Link) -> None:
         if self._transport.identity < link.peer:
             return
         with trio.move_on_after(PATIENCE):
             while not self._transport.is_connected(link.peer):
                 await link.changed.wait()
 
-    async def _write(self, link: _Link, kind: LaneKind, lane: OutgoingLane) -> None:
-        queue = link.queues[kind]
-        try:
-            is_writing = False
-            while not is_writing:  # The deadline of the last message may pass while there is nothing to write.
-                with trio.CancelScope() as progress:
-                    while True:
-                        while not queue:
-                            await link.idle[kind].park()
-                        if progress.cancel_called:
-                            break
-                        is_writing = True
-                        await self._write_queued(link, queue, lane, progress)
-                        is_writing = False
-                        link.notify()
-            self._take_down(link, "reads nothing")
-        except StreamReset as error:
-            # Not raised: both writers of a broken connection fail, and the first failure cancels the other writer.
-            self._take_down(link, str(error))
-
-    async def _write_queued(
-        self,
-        link: _Link,
-        queue: deque[tuple[Message, memoryview | None, bytes]],
-        lane: OutgoingLane,
-        progress: trio.CancelScope,
-    ) -> None:
-        while queue:
-            message, payload, trailer = queue.popleft()
-            link.writing += 1
-            # A scope or a deadline for each message would add a quarter to the cost of a small one.
-            deadline = trio.current_time() + send_seconds(message)
-            if abs(deadline - progress.deadline) > DEADLINE_STEP:
-                progress.deadline = deadline
-            try:
-                if payload is None:
-                    # What the protocol says at once goes out in one record, with one system call.
-                    further = [queue.popleft()[0] for _ in range(min(len(queue), MAX_JOINED - 1))]
-                    await write_message(lane, message, *further, version=link.version)
-                else:
-                    link.sending = len(payload)
-                    await write_bulk(lane, message, payload, trailer, link.version)
-            finally:
-                link.writing -= 1
-                if payload is not None:
-                    link.sending = 0
-                    self._payload_left.set()
-                    self._payload_left = trio.Event()
-
-    # Incoming lanes
-
-    async def accept(self, kind: LaneKind, lane: IncomingLane) -> None:
-        """Read an incoming lane until it ends. This is the transport's `LaneHandler`."""
-        link = self._links.get(lane.peer)
-        if link is None or _is_banned(link):
-            await lane.reset()
-            return
-        reading = trio.CancelScope()
-        if kind in link.incoming:
-            link.incoming[kind].cancel()
-        link.incoming[kind] = reading
-        self._retry_now(link)
-        reason = "sent an announced payload too slowly"
-        with reading:
-            try:
-                await self._read(link, kind, lane, reading)
-                reason = "closed by the neighbor"
-            except RemoteError as error:
-                self._events.fault(link.peer, error)
-                reason = error.reason
-            except TransportError as error:
-                reason = str(error)
-        await lane.reset()
-        if link.incoming.get(kind) is not reading:
-            return  # the neighbor opened a newer lane of this kind
-        del link.incoming[kind]
-        link.notify()
-        if kind is LaneKind.CONTROL:
-            link.greeted = False
-        # If one lane is closed cleanly, the last messages on the other may still be on their way.
-        if reason != "closed by the neighbor" or not link.incoming:
-            self._take_down(link, reason)
-
-    async def _read(self, link: _Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> None:
-        if kind is LaneKind.CONTROL and not await self._read_hello(link, lane):
-            return
-        max_header = MAX_HEADER_BYTES if kind is LaneKind.BULK else MAX_MESSAGE_BYTES
-        take = partial(self._take, link, kind is LaneKind.BULK, max_header, reading)
-        while not _is_banned(link):
-            lane.divert(take)
-            found = await read_bulk_header(lane, max_header, link.allowance, self._versions)
-            if found is None:
-                break
-            message, is_hashed = found
-            is_bulk = payload_length(message) > 0
-            if is_bulk != (kind is LaneKind.BULK):
-                raise Malformed(f"sent a message of the wrong kind on its {kind} lane", link.peer)
-            if isinstance(message, Whereabouts):
-                self._learn(link, message)
-            elif not is_bulk:
-                self._events.message(link.peer, message)
-            elif self._events.offer(link.peer, message):
-                async with self._credit.take(payload_length(message)):
-                    reading.deadline = trio.current_time() + receive_seconds(message)
-                    payload = await read_payload(lane, message, is_hashed=is_hashed)
-                    reading.deadline = float("inf")
-                self._events.bulk(link.peer, message, payload)
-                del payload  # or it would stay in memory until the next one has arrived
-            elif not _is_banned(link):
-                await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
-
-    def _take(self, link: _Link, is_bulk: bool, max_header: int, reading: trio.CancelScope, data: memoryview) -> int:
-        """Pass on the ordinary messages at the start of `data`, and return their length; `_read` gets the rest."""
-        taken = 0
-        while taken < len(data) and not reading.cancel_called and not _is_banned(link):
-            found = first_frame(data[taken:], max_header, link.allowance, self._versions)
-            if found is None:
-                break
-            message, payload, length = found
-            if bool(payload) != is_bulk or isinstance(message, Whereabouts):
-                break
-            taken += length
-            if not is_bulk:
-                self._events.message(link.peer, message)
-            elif self._events.offer(link.peer, message):
-                self._events.bulk(link.peer, message, memoryview(bytearray(payload)))
-            else:
-                link.allowance.note(len(payload) / SKIPPED_BYTES)
-        if _is_banned(link):
-            reading.cancel()
-            return len(data)
-        if not link.allowance.has_room(SLICE / 2):
-            self._tired.add(link.allowance)
-        return taken
-
-    def rested(self) -> None:
-        """Note that a task runs that reads no lane, so that no lane has to pause for it."""
-        while self._tired:
-            self._tired.pop().rested(trio.current_time())
-
-    async def _read_hello(self, link: _Link, lane: IncomingLane) -> bool:
-        """Read the first message of a control lane; return False if the lane was closed before it."""
-        link.greeted = False
-        message = await read_message(lane, versions=self._versions)
-        if message is None:
-            return False
-        if not isinstance(message, Hello):
-            raise Malformed("did not send Hello as its first message", link.peer)
-        link.version = self._versions.common(message.versions)
-        self._events.message(link.peer, message)
-        if not _is_banned(link):
-            link.greeted = True
-            link.notify()
-        return True
-
-    def _learn(self, link: _Link, record: Whereabouts) -> None:
-        """Store an address record, and pass it on if it is new.
-
-        Raises:
-            RemoteError: the record is invalid.
-        """
-        news = self._directory.learn(record, link.peer, Seconds(trio.current_time()))
-        if news is None:
-            return
-        for other in self._links.values():
-            if other.up and (other is not link or news is not record):
-                self.send(other.peer, news)
-        moved = self._links.get(PeerId(news.member))
-        if moved is not None and not moved.up:
-            self._retry_now(moved)
-
-    # Up and down
-
-    def _mark_up(self, link: _Link) -> None:
+    def _mark_up(self, link: Link) -> None:
         if link.outgoing is not None and not link.outgoing.cancel_called:
             link.up = link.came_up = True
             for record in self._directory.records():
                 self.send(link.peer, record)
             self._events.link_up(link.peer)
-
-    def _take_down(self, link: _Link, reason: str) -> None:
-        for queue in link.queues.values():
-            queue.clear()
-        if link.outgoing is not None:
-            link.outgoing.cancel()
-        if link.up:
-            link.up = False
-            self._events.link_down(link.peer, reason)
-        link.notify()
-
-
-def _is_banned(link: _Link) -> bool:
-    return link.banned_until > 0 and link.banned_until > trio.current_time()
 
 
 async def _end(lanes: Iterable[OutgoingLane], reset: bool) -> None:
