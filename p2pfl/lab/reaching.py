@@ -48,6 +48,8 @@ class Reached:
         reply = self._exchange(round, request, space, spare)
         rows = space.rows(reply.vectors[0]).cpu().numpy()
         before, ages = self.kept or (sent, np.ones(len(rows), np.float32))
+        if round == 0 and self._graph is None:  # The members of a group measure from the same model.
+            before = np.repeat([reach.initial for reach in self._reaches], len(rows) // len(self._reaches), axis=0)
         limited, is_alone = rows.copy(), (rows == sent).all(axis=1)
         for part, reach in zip(seed_slices(len(rows), len(self._reaches)), self._reaches, strict=True):
             size = rows.shape[1]
