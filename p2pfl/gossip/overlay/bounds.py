@@ -34,6 +34,7 @@ class Bounds:
         # Steps are in every average from their own round on, so the bound counts one step for each round.
         self._reach = Reach(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
         self._trained: Vector | None = None
+        self._far: set[PeerId] = set()
         self._skipped = 0.0
         """The limits of skipped rounds that this peer has not used yet."""
 
@@ -75,14 +76,15 @@ class Bounds:
 
         A neighbor that always sends the same vector would draw all models to it, and no steps would undo that. So all
         these rounds have one limit together. Honest peers still agree if any model is within the limits of all. A far
-        neighbor cannot be reached, so it does not count.
+        neighbor cannot be reached, so it does not count from then on: on its way back it would use up the limit.
         """
         trained = self._trained = own if self._trained is None else self._trained
         limited = partial(clipped, center=trained, radius=limit.radius(self._mixing + self.missed), values=limit.values)
         mean, distance = limited(mean)
-        if distance <= 1:
+        if distance <= 1 and not self._far:
             return mean
-        near = {peer: vector for peer, vector in others.items() if limited(vector)[1] <= FAR}
+        self._far |= {peer for peer, vector in others.items() if limited(vector)[1] > FAR}
+        near = {peer: vector for peer, vector in others.items() if peer not in self._far}
         return limited(average(own, near, weights).vector)[0]
 
     @cached_property

@@ -84,6 +84,11 @@ def test_fixed_graphs_have_the_limit_too(tmp_path, settings):
 
 
 @pytest.mark.slow
+def test_a_far_neighbor_does_not_spoil_the_model_while_it_settles(tmp_path):
+    assert Demo(tmp_path / "run", 25, rounds=30, topology="ring", masks=False).metrics()["accuracy"] > 0.75
+
+
+@pytest.mark.slow
 def test_the_steps_that_an_algorithm_averages_are_limited_too(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pfl.demo.run._patience", lambda _: {"algorithm": "k-gt"})
     assert np.abs(Demo(tmp_path / "run", 0, peers=4, rounds=1).nodes[0].adopted[Round(0)]).max() < 1
