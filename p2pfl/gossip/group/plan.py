@@ -228,4 +228,5 @@ class GroupPlan:
             max_update=self.max_step if self.are_measured and self.all_member_rounds <= round < self.rounds else 0.0,
             after_training=self.protection > 1 and self.graph is None and round >= self.rounds,
             checks_all=self.checks_all,
+            may_stop=self.stops_together and self.all_member_rounds <= round < self.rounds,
         )

@@ -62,7 +62,7 @@ class Context:
         masks: how vectors are masked; None if they are summed in the clear.
         base: float32 [parameters], what this peer would sum the change from; None if whole models are summed anyway.
         named: float32 [parameters], the base that this peer's adverts name: `base`; or the last average that this peer
-            adopted, after training and where members prove the length of their updates.
+            adopted, after training, where members prove the length of their updates, and where they may stop.
         base_digest: the commitment to `named`, empty without one; None until it is computed.
         statements: all signed statements of the round.
         traffic: payloads under way.
@@ -90,7 +90,7 @@ class Context:
         self.terms = terms
         self.masks = masks
         self.base = None if masks is None or masks.change_clip is None else base
-        self.named = base if terms.after_training or terms.max_update else self.base
+        self.named = base if terms.after_training or terms.max_update or terms.may_stop else self.base
         self.base_digest: bytes | None = b"" if self.named is None else None
         self.statements = Statements()
         self.traffic = Traffic(now)

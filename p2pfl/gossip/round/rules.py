@@ -90,6 +90,7 @@ class Terms:
         lot: from which the order of leaders is drawn: the beacon. Empty with the protections of the first release,
             which take the charter's hash. There, the last member to join can try addresses until the order suits it.
         max_update: the largest L2 norm of a member's update, if the members prove that theirs is not longer; else 0.
+        may_stop: whether members read in their base if they still train; see `upload.Upload.begin`.
         after_training: whether members bring their bases together, which need no sum if they are equal. False with the
             protections of the first release, which sum in any case.
         checks_all: whether sums in the clear and those of a star's center are checked like masked sums in groups.
@@ -111,6 +112,7 @@ class Terms:
     after_training: bool = False
     max_update: float = 0.0
     checks_all: bool = False
+    may_stop: bool = False
 
     @property
     def takes_median(self) -> bool:

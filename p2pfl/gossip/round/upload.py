@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pfl.core.ledger import Uploading
 from p2pfl.core.machine import Compute, Effect, Payload, Persist, Vector
-from p2pfl.core.statements import Commitments, Headers
+from p2pfl.core.statements import Advert, Commitments, Headers
 from p2pfl.core.wire import Part
 from p2pfl.crypto.masked_vector import MaskedVector
 from p2pfl.crypto.sum_header import HEADER_BYTES, Metrics
@@ -80,6 +80,9 @@ class Upload:
     def begin(self, began: Began, holdings: Holdings, secrets: Secrets | None) -> list[Effect]:
         """Begin to upload, unless that happened before, or the others wait no longer.
 
+        Where members may stop training, those with another base may contribute known models, which hide nothing. So
+        unless enough for a sum have this peer's base, it uploads that base in place of its update.
+
         Args:
             began: the proof that all members are ready.
             holdings: of that session.
@@ -95,6 +98,11 @@ class Upload:
         base = context.base if enrolled.base else self._public_base
         chunks = len(enrolled.aggregators)
         common, longest = context.named, self.longest
+        if context.terms.may_stop and common is not None:
+            adverts = context.statements.of(Advert, enrolled.attempt)
+            alike = [who for who in enrolled.members if adverts[who].base == context.base_digest]
+            if len(alike) < context.terms.min_survivors:
+                vector, self._metrics = common.copy(), Metrics()
 
         def hide() -> MaskedVector:
             sent = shortened(vector, common, longest) if longest and common is not None else vector

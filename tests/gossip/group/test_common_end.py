@@ -92,6 +92,29 @@ def test_without_the_average_that_may_have_ended_training_a_member_makes_no_step
     assert vector[0] == pytest.approx(1 - 0.9**BEST)
 
 
+@pytest.mark.parametrize("stopped", [(0, 2, 3), (0, 1, 2)])
+def test_who_alone_has_missed_an_end_shows_no_update(stopped):
+    class Split(Stopping):
+        def step(self, place, round, vector):
+            if round == 3:
+                self.bases.append(float(vector[0]))
+            return vector + np.float32(round < 3 or place not in stopped) / 8
+
+        def feed(self, place, input):
+            machine = self.nodes[place].machine
+            if place not in stopped and machine.round == 2:  # It keeps its base, as after a void round.
+                machine._bounds.step = lambda _average, _round, before: (before.base, 0.0)
+            return super().feed(place, input)
+
+    pump = Split([0.5] * 4)
+    pump.bases = []
+    pump.start()
+    pump.run(until=lambda: pump.round_of(0) == 4)
+    assert len(set(pump.bases)) == 2
+    assert len(pump.nodes[0].rounds[3].heard) == 3
+    assert pump.nodes[0].adopted[3][0] == pytest.approx(np.mean(pump.bases), abs=1e-5)
+
+
 def test_more_members_than_fit_into_one_sum_are_refused():
     (fault,) = topology_faults(Stopping([0.5] * 65).charter)
     assert "remove patience" in fault
