@@ -31,6 +31,7 @@ class Agree:
         self.holdings = holdings
         self.enrolled = began.enrolled
         self.voted: tuple[int, ...] | None = None
+        self._alike = context.alike(began.enrolled)
         self._compared: set[int] = set()
         """Whose votes for other survivors were answered with what this peer has been told."""
 
@@ -52,12 +53,13 @@ class Agree:
         deadlines.set(Wait.CERTIFY, others + (min(len(members), 4) + 3) * deadlines.longest_stage)
         if context.terms.me not in self.enrolled.aggregators:
             return []
-        whole = set(members) - missing
-        spare = max(0, len(whole) - self.enrolled.min_survivors)
-        uploaders = tuple(sorted(whole.difference([who for who in context.paused if who in whole][:spare])))
+        uploaders = set(members) - missing
+        for who in context.paused:
+            if len(self._alike.hidden(uploaders - {who})) >= self.enrolled.min_survivors:
+                uploaders.discard(who)
         return [
             *self._show_signed(missing & context.suspects),
-            *context.state(Acknowledged(context.terms.round, self.enrolled.id, uploaders)),
+            *context.state(Acknowledged(context.terms.round, self.enrolled.id, tuple(sorted(uploaders)))),
         ]
 
     def _show_signed(self, liars: Collection[int]) -> list[Effect]:
@@ -113,7 +115,7 @@ class Agree:
     def _largest(self, lists: Mapping[int, set[int]]) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return whose acknowledgements count at best, and who then survives; see `largest`."""
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
-        return largest(lists, self.enrolled.members, self.enrolled.aggregators, here)
+        return largest(lists, self.enrolled.members, self.enrolled.aggregators, here, self._alike)
 
     def _is_justified(self, proposal: Proposal) -> bool:
         """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
@@ -121,7 +123,9 @@ class Agree:
         lists = acknowledged(self.context.statements, self.enrolled.id)
         if not set(proposal.live) <= set(lists) & set(aggregators) or len(proposal.live) < threshold(len(aggregators)):
             return False
-        return proposal.survivors == shared({who: lists[who] for who in proposal.live}, members, aggregators)
+        return proposal.survivors == shared(
+            {who: lists[who] for who in proposal.live}, members, aggregators, self._alike
+        )
 
     def vote(self) -> list[Effect]:
         """Vote for the first leader's justified proposal; the vote is on the disk before it is signed.

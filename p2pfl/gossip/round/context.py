@@ -9,6 +9,7 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Effect, Payload, Send, SendBulk, Vector, WorkKey
 from p2pfl.core.privacy import Noise
 from p2pfl.core.statements import (
+    Advert,
     Content,
     Enrollment,
     ReturnedShares,
@@ -25,7 +26,7 @@ from p2pfl.gossip.round.conviction import Conviction, convict
 from p2pfl.gossip.round.deadlines import REPEATS, Deadlines, Wait
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release import Keyring
-from p2pfl.gossip.round.rules import Certificate, Enrolled, Terms
+from p2pfl.gossip.round.rules import ANY_BASES, Alike, Certificate, Enrolled, Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import Statements, said_as
 from p2pfl.gossip.round.traffic import MIN_RATE, MIN_WORK, Traffic
@@ -143,6 +144,16 @@ class Context:
             self._sessions[enrollment] = Enrolled.of(self.terms, self.masks, enrollment)
         return self._sessions[enrollment]
 
+    def alike(self, enrolled: Enrolled) -> Alike:
+        """Return whose updates hide each other in a session that this peer has joined."""
+        if not self.terms.may_stop or self.terms.protection == 1:
+            return ANY_BASES
+        adverts, least = self.statements.of(Advert, enrolled.attempt), self.terms.min_survivors
+        by_base = dict[bytes, set[int]]()
+        for who in enrolled.members:
+            by_base.setdefault(adverts[who].base, set()).add(who)
+        return Alike(tuple(frozenset(each) for each in by_base.values() if len(each) >= least), least)
+
     # Who leads, who is there
 
     def rank(self, about: bytes | int, place: int) -> bytes:
@@ -205,6 +216,7 @@ class Context:
         session = certificate.enrolled.id
         remaining = tuple(who for who in certificate.survivors if who not in self.self_convicted)
         is_useful = certificate.enrolled.min_survivors <= len(remaining) < len(certificate.survivors)
+        is_useful = is_useful and self.alike(certificate.enrolled).hidden(remaining) == remaining
         if not is_useful or self.terms.me in self.statements.of(SecondVote, session):
             return []
         return self.state(SecondVote(self.terms.round, session, remaining))

@@ -250,6 +250,30 @@ class Enrolled:
         return (place, (place - 1) % len(self.aggregators))[: len(self.aggregators)]
 
 
+@dataclass(frozen=True, slots=True)
+class Alike:
+    """Who may have uploaded an update, where members may stop training; see `upload.Upload.begin`.
+
+    Only the updates of members with the same base hide each other: all others may have contributed known models.
+
+    Attributes:
+        sets: for each base that `least` members of a session or more have named, these members.
+        least: how many members of such a set a sum must have, unless it has none.
+    """
+
+    sets: tuple[frozenset[int], ...] = ()
+    least: int = 0
+
+    def hidden(self, members: Collection[int]) -> tuple[int, ...]:
+        """Return these members, ascending, without those whose update their sum would not hide."""
+        bare = (each for each in self.sets if len(each.intersection(members)) < self.least)
+        return tuple(sorted(set(members).difference(*bare)))
+
+
+ANY_BASES = Alike()
+"""For sessions in which each update hides each other one."""
+
+
 @dataclass(frozen=True)
 class Began:
     """All members of a session are ready and hold the same deals. Without this value no vector leaves a peer.

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pfl.core.statements import Acknowledged, Advert, Commitments, Ready
 from p2pfl.gossip.round.chunks import pair
-from p2pfl.gossip.round.rules import Enrolled, threshold
+from p2pfl.gossip.round.rules import ANY_BASES, Alike, Enrolled, threshold
 from p2pfl.gossip.round.statement_store import Statements
 
 
@@ -16,18 +16,25 @@ def acknowledged(statements: Statements, session: bytes) -> dict[int, set[int]]:
     return {who: set(each.uploaders) for who, each in statements.of(Acknowledged, session).items()}
 
 
-def shared(lists: Mapping[int, set[int]], members: Sequence[int], aggregators: Sequence[int]) -> tuple[int, ...]:
+def shared(
+    lists: Mapping[int, set[int]], members: Sequence[int], aggregators: Sequence[int], alike: Alike = ANY_BASES
+) -> tuple[int, ...]:
     """Return the survivors that follow from these acknowledgements: the members that all of them name.
 
     If the acknowledgements of two aggregators or more are missing, none of those aggregators survives: one may have
-    held the only copy of another one's chunk.
+    held the only copy of another one's chunk. Neither does a member whose update too few others would hide.
     """
     alone = len(lists) < len(aggregators) - 1
-    return tuple(who for who in members if all(who in each for each in lists.values()) and (who in lists or not alone))
+    named = [who for who in members if all(who in each for each in lists.values()) and (who in lists or not alone)]
+    return alike.hidden(named)
 
 
 def largest(
-    lists: Mapping[int, set[int]], members: Sequence[int], aggregators: Sequence[int], here: frozenset[int]
+    lists: Mapping[int, set[int]],
+    members: Sequence[int],
+    aggregators: Sequence[int],
+    here: frozenset[int],
+    alike: Alike = ANY_BASES,
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Choose whose acknowledgements count, at least T of the aggregators'.
 
@@ -42,7 +49,7 @@ def largest(
     """
 
     def value(live: Sequence[int]) -> tuple[bool, int, int, int, int]:
-        survivors = shared({who: lists[who] for who in live}, members, aggregators)
+        survivors = shared({who: lists[who] for who in live}, members, aggregators, alike)
         chunks = range(len(aggregators))
         kept = sum(is_summable(chunk, survivors, lists, aggregators, here) for chunk in chunks)
         lacking = sum(len(usual - lists[who]) for who in live)
@@ -59,7 +66,7 @@ def largest(
             break
         best = max(values)
         live = fewer[values.index(best)]
-    return tuple(live), shared({who: lists[who] for who in live}, members, aggregators)
+    return tuple(live), shared({who: lists[who] for who in live}, members, aggregators, alike)
 
 
 def is_summable(

@@ -81,7 +81,8 @@ class Upload:
         """Begin to upload, unless that happened before, or the others wait no longer.
 
         Where members may stop training, those with another base may contribute known models, which hide nothing. So
-        unless enough for a sum have this peer's base, it uploads that base in place of its update.
+        unless enough for a sum have this peer's base, it uploads that base in place of its update. Otherwise
+        enough of them have to be in the sum, too; see `Alike`.
 
         Args:
             began: the proof that all members are ready.

@@ -1,10 +1,17 @@
 """With `training.patience`, no masked sum has a new update beside models that everybody knows."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
+from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
+from p2pfl.gossip.round.session import Session
 from p2pfl.node.disk.charter_check import topology_faults
+from tests.gossip.group.test_group_machine import chain, says
+from tests.gossip.round.test_blame import LIAR, send_wrong_header
+from tests.gossip.round.test_one_liar import is_upload
 from tests.learning.test_stopping_trainer import PATIENCE, trainers
 from tests.pump import GroupPump
 
@@ -113,6 +120,56 @@ def test_who_alone_has_missed_an_end_shows_no_update(stopped):
     assert len(set(pump.bases)) == 2
     assert len(pump.nodes[0].rounds[3].heard) == 3
     assert pump.nodes[0].adopted[3][0] == pytest.approx(np.mean(pump.bases), abs=1e-5)
+
+
+class TwoBases(GroupPump):
+    """The first three members have one base, and the others another. These may have stopped, for all the three know."""
+
+    masked, protection = True, 4
+
+    def __init__(self, members):
+        super().__init__(members, group_size=members)
+        for place in range(3, members):
+            self.start_from(place, np.ones(10, np.float32))
+
+    def plan(self, place):
+        return replace(super().plan(place), stops_together=True)
+
+    def first_round(self):
+        """Return how the first round ends for the last member, and how many of the three are in its sum."""
+        node = self.nodes[len(self.nodes) - 1]
+        self.start()
+        self.run(until=lambda: bool(node.rounds))
+        return node.rounds[0].outcome, len(set(self.plan(0).names[:3]).intersection(node.rounds[0].heard))
+
+
+@pytest.mark.parametrize(("members", "expected"), [(4, ("void", 0)), (12, ("full", 0))])
+def test_a_death_uncovers_no_update(members, expected):
+    """Member 0 or 2 could compute the other's update from a sum with both. A large group can spare them."""
+    pump = TwoBases(members)
+
+    def dies(sender, receiver, message):
+        if sender == 1 and is_upload(message):
+            pump.kill(1)
+        return not pump.nodes[sender].alive
+
+    pump.drop = dies
+    assert pump.first_round() == expected
+
+
+@pytest.mark.parametrize(("members", "paused", "left"), [(4, 1, 3), (4, 3, 3), (12, 1, 0)])
+def test_a_pause_uncovers_no_update_and_costs_no_round(monkeypatch, members, paused, left):
+    pause = Session.pause
+    monkeypatch.setattr(Session, "pause", lambda session, _: pause(session, (paused,)))
+    assert TwoBases(members).first_round() == ("late" if paused == members - 1 else "full", left)
+
+
+def test_a_second_vote_uncovers_no_update(monkeypatch):
+    send_wrong_header(monkeypatch, 0, lambda index: True)
+    pump, votes = TwoBases(4), []
+    chain(pump, lambda sender, _, message: sender != LIAR and says(message, SecondVote) and votes.append(message))
+    assert pump.first_round()[0] == "void"
+    assert not votes
 
 
 def test_more_members_than_fit_into_one_sum_are_refused():
