@@ -114,7 +114,9 @@ class Lengths:
         effects += self._project_sums()
         holdings = self.holdings
         if self._kept is None and (are_final or len(holdings.verdicts) == len(holdings.chunks)):
-            self._kept = tuple(each for each in holdings.unchecked if each in holdings.verdicts)
+            # A result that is lost may be false, and its signer could have fitted it to cancel a long update.
+            judged = (each for each in holdings.unchecked if each in holdings.verdicts)
+            self._kept = tuple(each for each in judged if not holdings.is_lost(each))
         return effects if self._kept is None else [*effects, *self._judge(self._kept)]
 
     # The own projection
@@ -212,10 +214,12 @@ class Lengths:
     def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
         """Let the members' signatures decide, of which more than may collude must agree."""
         context, session = self.context, self.enrolled.id
-        results = results_digest(self.holdings.result_digests())
+        digests = self.holdings.result_digests()
+        # Zeros are what members sign for a chunk that they did not adopt. Its result may still come here.
+        results, kept = results_digest(digests), [chunk for chunk, each in enumerate(digests) if any(each)]
         adopted = [each.results == results for each in context.statements.of(Adopted, session).values()]
-        if sum(adopted) > context.terms.colluders:
-            self._pass(self.holdings.chunks)
+        if kept and sum(adopted) > context.terms.colluders:
+            self._pass(kept)
         elif are_final or len(self.holdings.verdicts) == len(self.holdings.chunks):
             context.set_for_transfer(Wait.LENGTHS, self.enrolled, 9 * context.deadlines.stage, 0.0)
             return self._fail() if context.deadlines.is_due(Wait.LENGTHS) else []

@@ -447,6 +447,8 @@ class Session(Progress):
         return effects
 
     def _are_measured(self, holdings: Holdings) -> bool:
+        if not holdings.is_member:  # It may hold other adverts than the members, so it waits for their word anyway.
+            return bool(self.terms.max_update)
         adverts = self._context.statements.of(Advert, holdings.enrolled.attempt)
         return are_measured(self._context, holdings.enrolled, {who: each.base for who, each in adverts.items()})
 

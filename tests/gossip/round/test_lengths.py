@@ -1,7 +1,9 @@
 """No member moves an average farther than its clipped update can, whatever it uploads, and who tries it is found."""
 
+import heapq
 import math
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -9,18 +11,25 @@ import pytest
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Effect, WorkKey
+from p2pfl.core.machine import Compute, Effect, Trained, Vector, WorkKey
 from p2pfl.core.statements import (
     Advert,
+    Challenge,
     Content,
     Enrollment,
     Mismatch,
     Products,
+    Ready,
     Result,
     Statement,
     encode_body,
 )
 from p2pfl.core.trace import MemberConvicted, RoundEnded
+from p2pfl.core.wire import Message
+from p2pfl.crypto.products import words_of
+from p2pfl.crypto.projections import Words, add_up, project
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.conviction import Lie as Found
 from p2pfl.gossip.round.conviction import convict
@@ -28,6 +37,8 @@ from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.longest_update import shortened
 from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.simulation.faults import Crash, Fault, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.enrolling import OfFew
@@ -36,6 +47,10 @@ from p2pfl.simulation.lies.updating import Overlong, learn_the_largest
 from p2pfl.simulation.simnet import Network, SimulatedKeyring
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import SECRET, Case, plans_of, standard_network
+from tests.gossip.group.test_group_machine import chain, die_at, says
+from tests.gossip.round.test_one_liar import is_upload
+from tests.gossip.round.test_two_faces import tell
+from tests.pump import GroupPump, Node
 
 LIAR = 1
 
@@ -171,6 +186,122 @@ def test_there_is_no_way_around_it(way: Way, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setitem(LIES, "short", way)
     network = run(Lie(0.0, LIAR, "short", (0, 2)), peers=5, rounds=9)
     assert outcomes(network, 0)[-2:] == ["full", "full"]
+
+
+class Long(GroupPump):
+    """Five members with C = 1 and tiny updates. In the rounds `long`, the liar uploads one of the length 18."""
+
+    masked, protection, size = True, 4, 500
+    liar, slow_by = LIAR, dict[int, float]()
+
+    def __init__(self, *long: int) -> None:
+        self.long = long
+        super().__init__(5, self.size, group_size=5, rounds=8)
+
+    def plan(self, place: int) -> GroupPlan:
+        return replace(super().plan(place), are_measured=True, max_step=1.0, step_limit=StepLimit(1.0, self.size))
+
+    def masks(self, place: int) -> MaskTerms:
+        return replace(super().masks(place), clip=64.0)
+
+    def step(self, place: int, round: Round, vector: Vector) -> Vector:
+        is_lie = place == self.liar and round in self.long
+        if is_lie:
+            self.nodes[place].machine.session._upload.longest = 0.0
+        return vector + np.float32((18 if is_lie else 0.01) / self.size**0.5)
+
+    def train(self, place: int, node: Node, trained: Trained) -> None:
+        seconds = self.train_seconds + self.slow_by.get(place, 0.0)
+        heapq.heappush(self.later, (self.now + seconds, next(self.numbers), place, node, trained))
+
+    def moved(self, round: int) -> float:
+        """Run a round to its end, and return how far it has moved an honest member's model at most."""
+
+        def honest() -> list[Node]:
+            return [node for who, node in self.nodes.items() if node.alive and who != self.liar]
+
+        self.run(until=lambda: all(round in node.adopted for node in honest()), limit=1000)
+        return max(float(np.linalg.norm(node.adopted[round] - node.adopted[round - 1])) for node in honest())
+
+
+def test_a_follower_with_other_adverts_adopts_no_sum_whose_lengths_failed() -> None:
+    """The lie of round 1 makes member 2 rest in round 2. It alone gets an advert with another base."""
+    pump, follower, adverts, told = Long(1, 2), 2, list[Advert](), list[Advert]()
+
+    def lie(sender: int, receiver: int, message: Message) -> bool:
+        if receiver == LIAR and says(message, Advert) and message.statement.content in told:
+            return True  # The liar's machine would take that for a restored disk.
+        if (sender, receiver, message.round) != (LIAR, follower, 2):
+            return False
+        if says(message, Ready) and not told:
+            told.append(replace(adverts[0], base=b"x" * 32))
+            tell(pump, follower, told[0])
+        is_own = says(message, Advert) and message.statement.signer == LIAR
+        adverts.extend([message.statement.content] if is_own else [])
+        return is_own
+
+    chain(pump, lie)
+    pump.start()
+    assert pump.moved(2) <= 3.5 / 4
+    assert told
+
+
+def test_a_follower_does_not_take_the_signatures_of_a_lost_round_for_consent() -> None:
+    """It misses their mismatches, and gets the results only after the members have signed that they adopted none."""
+    pump, follower, late = Long(1, 2), 2, list[tuple[int, Message]]()
+    chain(pump, lambda s, r, m: r == follower and m.round == 2 and says(m, Result) and not late.append((s, m)))
+    chain(pump, lambda s, r, m: r == follower and m.round == 2 and says(m, Mismatch))
+    pump.start()
+    pump.run(until=lambda: all(pump.round_of(who) == 3 for who in (0, 3, 4)))
+    pump.deliver()
+    pump.drop = lambda s, r, m: says(m, Mismatch)
+    for sender, message in late:
+        pump.transmit(sender, follower, message, None)
+    assert pump.round_of(follower) == 2
+    assert pump.moved(2) <= 3.5 / 4
+
+
+def solve(matrix: np.ndarray, wanted: Words) -> Words:
+    """Return x with matrix x = wanted modulo 2^32."""
+    rows, pivots = [[*map(int, row), int(each)] for row, each in zip(matrix, wanted, strict=True)], []
+    for place in range(len(rows)):
+        column = next(each for each, value in enumerate(rows[place][:-1]) if value % 2)
+        inverse = pow(rows[place][column], -1, 2**32)
+        pivot = [value * inverse % 2**32 for value in rows[place]]
+        rows = [[(a - row[column] * b) % 2**32 for a, b in zip(row, pivot, strict=True)] for row in rows]
+        rows[place] = pivot
+        pivots.append(column)
+    found = np.zeros(matrix.shape[1], np.uint32)
+    found[pivots] = [row[-1] for row in rows]
+    return found
+
+
+class Cancels(Long):
+    """The liar adds to the sum of its own chunk what cancels the projection of its long update."""
+
+    def carry_out(self, place: int, node: Node, effect: Effect) -> None:
+        key = effect.key if isinstance(effect, Compute) else None
+        if key and place == LIAR == key.chunk and key.step == Step.REDUCE and key.round in self.long:
+            lengths, masked = node.machine.session._lengths, node.machine.session._upload.masked
+            of = partial(project, lengths._masks.suite, lengths._layout)
+            update = (1, masked), (-1, lengths._base)
+            parts = [[(sign, partial(each.block_into, k, masks=())) for sign, each in update] for k in range(5)]
+            own = add_up([of(k, lengths._key, each) for k, each in enumerate(parts)])
+            result = effect.work()[0].copy()
+            units = np.eye(len(result) // 4, dtype="<u4")[4:68]
+            matrix = np.array([of(place, lengths._key, [(1, words_of(each.view(np.uint8)))]) for each in units]).T
+            result.view("<u4")[4:68] += solve(matrix, -own)
+            effect = replace(effect, work=lambda: (result, digest(result)))
+        super().carry_out(place, node, effect)
+
+
+def test_a_lost_chunk_hides_no_long_update() -> None:
+    """A survivor dies before the check, and the liar shows nobody its own upload of its chunk again."""
+    pump = Cancels(3)
+    die_at(pump, 4, Challenge, round=3)
+    chain(pump, lambda s, r, m: s == LIAR and not pump.nodes[4].alive and is_upload(m) and m.chunk == LIAR)
+    pump.start()
+    assert pump.moved(3) <= 3.5 / 5
 
 
 # Elimination
