@@ -131,6 +131,14 @@ def moved_back(round: Round) -> Note:
     )
 
 
+def unmeasured(round: Round) -> Note:
+    """Return a note that a round ran without the norm check."""
+    return Note(
+        f"round {round}: too few members had the same last average, so the lengths of the updates were not checked; "
+        "if this goes on, a member may name a false one: tell the other operators"
+    )
+
+
 def common_cause(round: Round, names: Sequence[str], sums: int) -> Note:
     """Return a note that this peer leaves out the member that was in all spoiled sums, or one of two."""
     were, whose = ("was", "its updates") if len(names) == 1 else ("were", "the update of one of them")

@@ -417,6 +417,7 @@ class GroupMachine(Inbox):
         if self._plan.stops_together:
             self._carried = replace(self._carried, update=None)
         effects += self._left_out.note(session, is_far=distance > FAR)
+        effects += [Emit(events.unmeasured(self._round))] if session.is_unmeasured else []
         self._elimination.note(self._round, session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._convict(convict((session.terms,), self._keyring, None, proof))

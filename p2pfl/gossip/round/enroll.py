@@ -125,6 +125,7 @@ class Enroll(EnrollRules):
             return []
         if self._gathered_at is None:
             self._gathered_at, self._gathered = deadlines.now, frozenset(adverts)
+            self._has_gathered_first |= self.attempt == 0
         aside = self._set_aside()
         if terms.me in aside:
             return self._stand_aside(len(adverts))

@@ -40,6 +40,8 @@ class EnrollState:
         self._gathered_at: float | None = None
         self._gathered: frozenset[int] = frozenset()
         """Whose adverts were here when this peer stopped waiting for more, at `_gathered_at`."""
+        self._has_gathered_first = False
+        """Whether this peer waited for the adverts of the first attempt, which is what gives members time to train."""
         self._outvoted: set[int] = set()
         """Who proposed to leave out members that others began with. It has joined that session of its own."""
         self._silent: set[int] = set()
@@ -154,6 +156,17 @@ class EnrollState:
         here = adverts.keys() - context.suspects
         choices = odd | resting, odd, resting
         return next((aside for aside in choices if context.terms.may_begin(here - aside)), frozenset())
+
+    def _may_yet_be_measured(self, members: Collection[int]) -> bool:
+        """Return whether these members have several bases, and adverts may still come that give enough a common one.
+
+        A session of such members runs without the norm check. So a leader could turn the check off, if it named another
+        base and proposed early, or first made an early attempt fail.
+        """
+        adverts = self.context.statements.of(Advert, self.attempt)
+        if not self.context.terms.max_update or len({adverts[who].base for who in members}) == 1:
+            return False
+        return not (self._expected <= adverts.keys() or (self._is_closed and self._has_gathered_first))
 
     def _is_left_out(self, who: int) -> bool:
         """Return whether a member has no part in this attempt, the last one, because it kept others from beginning."""

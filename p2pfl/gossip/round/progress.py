@@ -286,6 +286,11 @@ class Progress:
         return self._check.summary if is_checked and self._check is not None else ""
 
     @property
+    def is_unmeasured(self) -> bool:
+        """Whether this peer is in a session that sums without the norm check; known until the round is retired."""
+        return bool(self.terms.max_update) and self._reduce is not None and self._lengths is None
+
+    @property
     def mismatches(self) -> Mapping[int, Statement]:
         """Who has signed that a member lied about the length of its update."""
         return self._context.statements.signed(Mismatch, self.id)

@@ -24,7 +24,7 @@ from p2pfl.core.statements import (
     Statement,
     encode_body,
 )
-from p2pfl.core.trace import MemberConvicted, RoundEnded
+from p2pfl.core.trace import MemberConvicted, Note, RoundEnded
 from p2pfl.core.wire import Message
 from p2pfl.crypto.products import words_of
 from p2pfl.crypto.projections import Words, add_up, project
@@ -38,6 +38,7 @@ from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.longest_update import shortened
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.simulation.faults import Crash, Fault, Lie, Schedule
 from p2pfl.simulation.liars import LIES
@@ -302,6 +303,46 @@ def test_a_lost_chunk_hides_no_long_update() -> None:
     chain(pump, lambda s, r, m: s == LIAR and not pump.nodes[4].alive and is_upload(m) and m.chunk == LIAR)
     pump.start()
     assert pump.moved(3) <= 3.5 / 5
+
+
+@pytest.mark.parametrize(("attempt", "seconds"), [(0, 1.0), (1, 8.5)])
+def test_a_leader_cannot_turn_the_check_off(attempt: int, seconds: float) -> None:
+    """One member is dead, and one trains longer. The liar proposes the other two at once, and names another base.
+
+    It does that in the first attempt, or it leaves that one after the others have joined.
+    """
+    pump = Long(3)
+    pump.liar, slow, dead, *_ = sorted(range(5), key=partial(pump.plan(0).terms(Round(3)).leader_rank, 0))
+    pump.slow_by = {slow: seconds}
+
+    class Hasty(Session):
+        def advance(self, now: float, expected: frozenset[int], *more: Any) -> list[Effect]:
+            if self.terms.round != 3:
+                return super().advance(now, expected, *more)
+            if self._context.base_digest and (attempt == 0 or self._enroll.enrolled is not None):
+                self._context.base_digest = b"x" * 32
+            if self.attempt < attempt:
+                self._enroll._take_deals = lambda enrolled: None
+            else:
+                vars(self._enroll).pop("_take_deals", None)
+            return super().advance(now, expected - {slow}, *more)
+
+    pump.nodes[pump.liar].machine.session_type = Hasty
+    pump.start()
+    pump.kill(dead)
+    assert pump.moved(3) <= 3.5 / 3
+
+
+def test_a_round_without_a_common_base_is_noted_and_gives_all_one() -> None:
+    pump = Long()
+    for place in range(5):
+        pump.start_from(place, np.full(pump.size, place // 2 / 1000, np.float32))
+    pump.start()
+    pump.moved(1)
+    for node in pump.nodes.values():
+        assert [record.outcome for record in node.rounds[:1]] == ["full"]
+        [note] = [event.text for event in node.events if isinstance(event, Note)]
+        assert note.startswith("round 0: too few members had the same last average")
 
 
 # Elimination
