@@ -32,7 +32,7 @@ class OwnSteps:
     """
 
     def __init__(self, limit: StepLimit | None, initial: Vector) -> None:
-        self._planned, self._longest, self._is_of_statistics = limit, 0.0, False
+        self._planned, self._longest, self._is_provisional = limit, 0.0, False
         model = initial[: limit.values if limit is not None and limit.local_steps else 0]
         self._least = LEAST * rough_distance(model, np.broadcast_to(np.float32(0), model.shape))
         self._is_wary = False
@@ -49,10 +49,15 @@ class OwnSteps:
         return replace(planned, step=planned.step + step, local_steps=0)
 
     def resume(self, initial: Vector, checkpoint: Checkpoint) -> None:
-        """Estimate the updates before a restart, as if they had been a random walk from the initial model."""
+        """Estimate the updates before a restart, as if they had been a random walk from the initial model.
+
+        A liar can have led the model far away. So the estimate counts only until this peer has made steps, and the
+        peer goes on as after an average beyond C.
+        """
         if (planned := self._planned) is not None and planned.local_steps and checkpoint.round:
             way = rough_distance(checkpoint.base[: planned.values], initial[: planned.values])
             self._longest = max(way / math.sqrt(checkpoint.round), self._least) if way else 0.0
+            self._is_provisional = self._is_wary = True
 
     def note_average(self, distance: float) -> None:
         """Count an average that was so many limits away."""
@@ -65,5 +70,7 @@ class OwnSteps:
         length = rough_distance(trained.vector[: planned.values], base[: planned.values])
         length *= max(1.0, planned.local_steps / trained.steps) if trained.steps else 1.0  # The others may be faster.
         length = max(length, self._least) if length or trained.steps else 0.0
-        longest, self._is_of_statistics = 0.0 if self._is_of_statistics else self._longest, has_statistics
+        if not length and self._is_provisional:
+            return
+        longest, self._is_provisional = 0.0 if self._is_provisional else self._longest, has_statistics
         self._longest = max(longest, min(length, GROWTH * longest) if self._is_wary and longest else length)

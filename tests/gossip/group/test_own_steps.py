@@ -133,6 +133,13 @@ def test_a_peer_has_a_limit_right_after_a_restart():
     assert steps.limit.step == 4
 
 
+def test_a_model_that_was_led_far_away_does_not_widen_the_limit_after_a_restart():
+    steps = measuring()
+    steps.resume(ZERO, Checkpoint(Round(25), np.float32([200]), None))
+    assert limits(steps, 0, made=0) == [128], "without steps the estimate stays"
+    assert limits(steps, 1, 1000) == [2, 4]
+
+
 @pytest.mark.parametrize("scale", [0, 1e-25, 1, 1e25])
 def test_the_rough_distance_has_three_digits_at_any_scale(scale):
     left, right = (scale * np.random.default_rng(0).normal(size=(2, 150_000))).astype(np.float32)
