@@ -138,12 +138,14 @@ class CatchUp:
     def on_proven(self, place: int, released: Released, wanted: Round) -> list[Effect]:
         """Ask a member for the average that it has proved to hold.
 
-        Not if it is old, or if another member was asked for the same one and still has time to send it.
+        Not if it is old, or if another member was asked for the same one and still has time to send it. Neither if
+        members took the median in its round: a single group's average may be a liar's.
         """
         self._answered.add(place)
         others = [each.round for each in self._asked.values() if each is not None]
         newer = 0 if self._ask_again_at is None else 1
-        if released.round < max([wanted, *(number + newer for number in others)]):
+        is_old = released.round < max([wanted, *(number + newer for number in others)])
+        if is_old or self._plan.takes_median(released.round):
             return []
         self._asked[place] = released
         want = Want(self._plan.charter, released.round, released.session, Part.AVERAGE, 0)

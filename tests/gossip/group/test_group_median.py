@@ -8,7 +8,7 @@ import pytest
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Vector
 from p2pfl.core.trace import Note, PeerFinished
-from p2pfl.core.wire import Chunk, Message, Part, Proof, Want
+from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.gossip.group import group_median
 from p2pfl.gossip.group.group_median import GroupMedian
 from p2pfl.gossip.group.plan import GroupPlan
@@ -239,6 +239,19 @@ def test_a_member_that_returns_adopts_a_median_and_no_single_group_s_average() -
     assert caught >= 3
     # It kept the steps that it made before it was cut off.
     assert np.allclose(node.asked[-1].vector, pump.step(0, Round(0), pump.nodes[1].adopted[Round(caught)]))
+
+
+def test_a_member_that_returns_after_training_adopts_no_single_group_s_average() -> None:
+    """The others have no last average yet, so the newest that each can prove is its group's."""
+    pump = Medians(rounds=2)
+    pump.drop = lambda sender, receiver, message: isinstance(message, StatementMessage) and message.round in (2, 3)
+    pump.run_to(1)
+    pump.kill(0)
+    pump.run_to(3)
+    pump.restart(0, pump.nodes[0].resume())
+    pump.run()
+    assert not any("that round 1 released" in text for text in notes(pump.nodes[0]))
+    assert len({node.model.tobytes() for node in pump.nodes.values()}) == 1
 
 
 def test_honest_medians_are_within_reach() -> None:
