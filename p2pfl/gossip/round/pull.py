@@ -8,7 +8,7 @@ peer. Chunks and results are asked for one by one, and only if they are not unde
 from collections.abc import Iterable
 
 from p2pfl.core.machine import Effect, Send
-from p2pfl.core.statements import Advert, Commitments, Content, Enrollment, Result
+from p2pfl.core.statements import Advert, Commitments, Content, Enrollment, Ready, Result
 from p2pfl.core.wire import Have, Part, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
@@ -24,6 +24,8 @@ class Pull:
 
     def __init__(self, context: Context) -> None:
         self.context = context
+        self._lacked: dict[int, int] = {}
+        """By member, as bits, whose `Ready` it held at its last `Have` and this peer did not."""
 
     def advance(self, attempt: int, session: bytes, holdings: Holdings | None, *, began: bool) -> list[Effect]:
         """Tell the group what this peer holds, and ask for chunks that are missing, if it is time to.
@@ -38,8 +40,7 @@ class Pull:
         if not deadlines.is_due(Wait.REPEAT):
             return []
         deadlines.restart(Wait.REPEAT, deadlines.patience.seconds)
-        held = tuple(self._held(kind, attempt, session, holdings) for kind in terms.kinds)
-        have = Have(terms.charter, terms.round, attempt, session, held)
+        have = self._have(attempt, session, holdings)
         effects: list[Effect] = [Send(terms.roster[who], have) for who in terms.group if who != terms.me]
         if holdings is None:
             return effects
@@ -47,6 +48,11 @@ class Pull:
         for who, part, chunk in missing:
             effects.append(Send(context.terms.roster[who], Want(terms.charter, terms.round, session, part, chunk)))
         return effects
+
+    def _have(self, attempt: int, session: bytes, holdings: Holdings | None) -> Have:
+        terms = self.context.terms
+        held = tuple(self._held(kind, attempt, session, holdings) for kind in terms.kinds)
+        return Have(terms.charter, terms.round, attempt, session, held)
 
     def _held(self, kind: type[Content], attempt: int, session: bytes, holdings: Holdings | None) -> int:
         """Return whose statements of a kind are here, as bits: by place in the group, or by chunk for results."""
@@ -106,7 +112,23 @@ class Pull:
             signed = context.statements.signed(kind, attempt if is_of_attempt else session)
             missing = [each for who, each in signed.items() if not (is_same and held >> self._bit(kind, who) & 1)]
             effects += context.pass_on(missing, [sender])
-        return effects
+        return effects + self._ask_back(sender, have, attempt, session)
+
+    def _ask_back(self, sender: int, have: Have, attempt: int, session: bytes) -> list[Effect]:
+        """Ask a member at once that says for the second time that it holds a `Ready` that this peer waits for.
+
+        That member may have begun, and waits for uploads by its own measurements. If this peer asked only at its own
+        intervals, it would measure these as answer times. They would grow each round, until its uploads come too late.
+        """
+        terms, ready = self.context.terms, self.context.statements.of(Ready, session)
+        if terms.protection == 1 or have.session != session or terms.me not in ready:
+            return []
+        theirs = dict(zip(terms.kinds, have.held, strict=False)).get(Ready, 0)
+        lacking = theirs & ~self._held(Ready, attempt, session, None)
+        if lacking & self._lacked.pop(sender, 0):
+            return [Send(terms.roster[sender], self._have(attempt, session, None))]
+        self._lacked[sender] = lacking  # They may be on their way.
+        return []
 
     def may_answer_want(self, sender: int, want: Want, holdings: Holdings, now: float) -> bool:
         """Return whether to send a chunk again, which may still be under way."""

@@ -96,7 +96,7 @@ class Session(Progress):
         self._upload.take(vector, metrics)
         self.training_ends, self._seen = now, None
 
-    def take_statement(self, statement: Statement, now: float) -> bool:
+    def take_statement(self, statement: Statement, now: float) -> bool:  # noqa: PLR0912 - a case for each check
         """Take a statement of this round, and return whether it is new.
 
         Raises:
@@ -113,6 +113,8 @@ class Session(Progress):
             raise Malformed("sent an enrollment of members that are not in this round's group")
         if isinstance(content, Enrollment) and content.base and context.base is None:
             raise Malformed("sent an enrollment that averages changes, but the charter averages whole models")
+        if isinstance(content, Ready) and context.masks is None and content.deals != bytes(32):
+            return False  # There are no deals. Kept, it would take the place of the one with which others have begun.
         self.compare(statement)
         if isinstance(content, Result) and check is not None:
             if check.contradicts(content, signer):

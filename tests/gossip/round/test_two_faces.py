@@ -1,5 +1,6 @@
 """A member that tells one peer something else than the rest splits nobody off, and gets nobody blamed."""
 
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -13,12 +14,13 @@ from p2pfl.core.statements import (
     Enrollment,
     Mismatch,
     Products,
+    Ready,
     Recount,
     Result,
     SecondProducts,
     SecondRecount,
 )
-from p2pfl.core.wire import StatementMessage
+from p2pfl.core.wire import Message, StatementMessage
 from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.round.release import released_base, results_digest
@@ -26,6 +28,7 @@ from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_audit import added
 from tests.gossip.round.test_blame import LIAR, Protected
 from tests.gossip.round.test_false_sums import signed
+from tests.pump import GroupPump
 
 
 class Measured(Protected):
@@ -36,6 +39,28 @@ class Measured(Protected):
 def tell(pump: Protected, receiver: int, content: Content, signer: int = LIAR) -> list:
     message = StatementMessage(pump.charter.hash(), content.round, signed(signer, content))
     return pump.feed(receiver, Received(pump.roster[signer], message))
+
+
+def tell_apart(pump: GroupPump, told: Callable[[int, Content], Content | None]) -> None:
+    """Let the liar sign for each receiver what `told` makes of its statement, or send nothing."""
+
+    def drop(sender: int, receiver: int, message: Message) -> bool:
+        if not isinstance(message, StatementMessage) or not message.statement.signer == sender == LIAR:
+            return False
+        if (content := told(receiver, message.statement.content)) is not None:
+            changed = replace(message, statement=signed(LIAR, content))
+            pump.queue.append((receiver, Received(pump.roster[LIAR], changed)))
+        return True
+
+    chain(pump, drop)
+
+
+def letters(pump: GroupPump, rounds: int) -> dict[int, str]:
+    """Run so many rounds, and return the first letters of each honest member's outcomes."""
+    honest = {who: node for who, node in pump.nodes.items() if who != LIAR}
+    pump.start()
+    pump.run(until=lambda: all(node.machine.round >= rounds for node in honest.values()))
+    return {who: "".join(each.outcome[0] for each in node.rounds[:rounds]) for who, node in honest.items()}
 
 
 def until_challenged(pump: Protected) -> Challenge:
@@ -103,6 +128,21 @@ def test_nobody_passes_on_a_statement_that_would_cost_it_the_link() -> None:
     effects = tell(pump, 2, Enrollment(Round(0), 2, (LIAR, 60), ()))
     assert not any(isinstance(each, Send) and says(each.message, Enrollment) for each in effects)
     assert pump.nodes[2].banned == {pump.roster[LIAR]}
+
+
+@pytest.mark.parametrize("members", [4, 8], ids=["one group", "two groups"])
+@pytest.mark.parametrize(("masked", "is_other"), [(True, False), (False, False), (False, True)])
+def test_a_ready_for_one_member_alone_costs_no_round(members: int, masked: bool, is_other: bool) -> None:
+    """The others get none, or one with other deals."""
+    pump = type("Pump", (GroupPump,), {"masked": masked, "protection": 4})(members, 16, rounds=9, patience=60.0)
+
+    def told(receiver: int, said: Content) -> Content | None:
+        if not isinstance(said, Ready) or receiver == max(set(pump.plan(LIAR).terms(said.round).group) - {LIAR}):
+            return said
+        return replace(said, deals=b"x" * 32) if is_other else None
+
+    tell_apart(pump, told)
+    assert set(letters(pump, 8).values()) == {"f" * 8}
 
 
 def test_one_early_answer_with_an_old_average_does_not_end_the_last_catch_up() -> None:
