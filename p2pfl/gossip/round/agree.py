@@ -7,6 +7,7 @@ the order does. Each member checks a proposal against the signed acknowledgement
 
 from collections import Counter
 from collections.abc import Collection, Mapping
+from functools import partial
 
 from p2pfl.core.ledger import Voted
 from p2pfl.core.machine import Effect, Persist
@@ -83,8 +84,11 @@ class Agree:
         live, survivors = self._largest(lists)
         # What others voted for already has the best chance to be certified. A liar votes for its own proposal, too.
         voted = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
+        is_drawn = terms.protection > 1 and len(lists) == len(self.enrolled.aggregators)
         for proposal in proposals.values():
             votes, is_small = voted[proposal.survivors], len(proposal.survivors) < len(survivors)
+            # Of two sets that are equally large the lot chooses, and not whoever votes first.
+            is_small |= is_drawn and len(proposal.survivors) == len(survivors) and proposal.survivors != survivors
             if votes > (terms.colluders if is_small else 0) and self._is_justified(proposal):
                 return context.state(proposal)
         if len(survivors) < self.enrolled.min_survivors:
@@ -115,7 +119,9 @@ class Agree:
     def _largest(self, lists: Mapping[int, set[int]]) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return whose acknowledgements count at best, and who then survives; see `largest`."""
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
-        return largest(lists, self.enrolled.members, self.enrolled.aggregators, here, self._alike)
+        # Not drawn from the session's id, which the last member to advert can choose.
+        lot = partial(self.context.rank, b"acknowledged") if self.context.terms.protection > 1 else None
+        return largest(lists, self.enrolled.members, self.enrolled.aggregators, here, self._alike, lot=lot)
 
     def _is_justified(self, proposal: Proposal) -> bool:
         """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
@@ -132,7 +138,9 @@ class Agree:
 
         A leader that lies could leave out a member, such as its deputy, who would find out what it does to a sum. So
         for two stages, a proposal that leaves out somebody counts only if this peer would propose the same survivors or
-        fewer, and awaits no further acknowledgement. By then, the next leader has proposed, too.
+        fewer, and awaits no further acknowledgement. By then, the next leader has proposed, too. With
+        `averaging.protection`, these stages begin only when that leader has stopped waiting for acknowledgements: a
+        liar can delay one by withholding its upload.
         """
         context, terms, session = self.context, self.context.terms, self.enrolled.id
         if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
@@ -148,7 +156,9 @@ class Agree:
         best = self._largest(lists)[1]
         voted = max(justified, key=lambda survivors: (len(survivors), survivors == best))
         is_small = self._is_awaiting(lists) or (voted != best and len(voted) <= len(best))
-        is_over = context.deadlines.lasts(Wait.LARGER, True, 2 * context.deadlines.stage)
+        is_early = terms.protection > 1 and self._is_awaiting(lists)
+        is_early = is_early and not context.deadlines.is_due(Wait.PROPOSE_ANYWAY)
+        is_over = context.deadlines.lasts(Wait.LARGER, not is_early, 2 * context.deadlines.stage)
         if is_small and not is_over and len(voted) < len(self.enrolled.members):
             return []
         self.voted = voted

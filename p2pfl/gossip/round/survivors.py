@@ -3,7 +3,7 @@
 An acknowledgement lists whose chunks an aggregator holds. Everything here is a pure function of such lists.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from p2pfl.core.statements import Acknowledged, Advert, Commitments, Ready
 from p2pfl.gossip.round.chunks import pair
@@ -35,6 +35,8 @@ def largest(
     aggregators: Sequence[int],
     here: frozenset[int],
     alike: Alike = ANY_BASES,
+    *,
+    lot: Callable[[int], bytes] | None = None,
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Choose whose acknowledgements count, at least T of the aggregators'.
 
@@ -43,6 +45,9 @@ def largest(
     If two choices are equal, an aggregator does not count that lacks what most others have: it may be lying.
     Leaving out acknowledgements matters: else one aggregator that received little, or says so, would cost everybody the
     round. Its deputy sums its chunk.
+
+    If two members lack each other's uploads, nothing shows which one lies. Then the acknowledgement does not count that
+    comes first by `lot`, on which no member may have an influence. Without a lot it is the shorter one.
 
     Returns:
         Whose acknowledgements count, and who survives.
@@ -60,7 +65,8 @@ def largest(
     live = [who for who in aggregators if who in lists]
     best = value(live)
     while len(live) > threshold(len(aggregators)):
-        fewer = [[who for who in live if who != left] for left in sorted(live, key=lambda who: (len(lists[who]), who))]
+        order = sorted(live, key=lot) if lot else sorted(live, key=lambda who: (len(lists[who]), who))
+        fewer = [[who for who in live if who != left] for left in order]
         values = [value(each) for each in fewer]
         if max(values) <= best:
             break
