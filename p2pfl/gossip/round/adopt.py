@@ -65,6 +65,8 @@ class Adopt:
         holdings = self.holdings
         is_overdue = not holdings.has_result(chunk) and chunk in holdings.spare
         is_open = self.is_signed or is_overdue or chunk in holdings.refuted or chunk in self._check.doubts
+        # A false challenge for this peer alone would hold up its check until the others are rounds ahead.
+        is_open = is_open or self._check.lacks_challenges(chunk)
         verdict = holdings.verdicts.get(chunk, Verdict.LOST if is_open else None)
         return verdict is Verdict.LOST and chunk not in holdings.results and chunk not in holdings.decoding
 

@@ -214,6 +214,10 @@ class Check:
         """The chunks that are being checked."""
         return (self._pending or set()) - self.holdings.verdicts.keys() - self.doubts.keys()
 
+    def lacks_challenges(self, chunk: int) -> bool:
+        """Return whether a result is here to be checked, and its random words are not known."""
+        return chunk in self.pending and chunk not in self._signers
+
     def is_judged(self, run: int) -> bool:
         """Return whether a run of the check is over."""
         return self._run > run or (self._run == run and self._pending is not None and not self.pending)

@@ -50,7 +50,7 @@ from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import SECRET, Case, plans_of, standard_network
 from tests.gossip.group.test_group_machine import chain, die_at, says
 from tests.gossip.round.test_one_liar import is_upload
-from tests.gossip.round.test_two_faces import tell
+from tests.gossip.round.test_two_faces import letters, tell, tell_apart
 from tests.pump import GroupPump, Node
 
 LIAR = 1
@@ -195,9 +195,9 @@ class Long(GroupPump):
     masked, protection, size = True, 4, 500
     liar, slow_by = LIAR, dict[int, float]()
 
-    def __init__(self, *long: int) -> None:
+    def __init__(self, *long: int, patience: float = 10.0) -> None:
         self.long = long
-        super().__init__(5, self.size, group_size=5, rounds=8)
+        super().__init__(5, self.size, group_size=5, rounds=8, patience=patience)
 
     def plan(self, place: int) -> GroupPlan:
         return replace(super().plan(place), are_measured=True, max_step=1.0, step_limit=StepLimit(1.0, self.size))
@@ -343,6 +343,15 @@ def test_a_round_without_a_common_base_is_noted_and_gives_all_one() -> None:
         assert [record.outcome for record in node.rounds[:1]] == ["full"]
         [note] = [event.text for event in node.events if isinstance(event, Note)]
         assert note.startswith("round 0: too few members had the same last average")
+
+
+@pytest.mark.parametrize("patience", [2.0, 60.0])
+@pytest.mark.parametrize(("kind", "part"), [(Challenge, "digests"), (Products, "products")])
+def test_a_lie_in_the_check_keeps_no_member_with_another_base_out(kind: type, part: str, patience: float) -> None:
+    pump = Long(patience=patience)
+    pump.start_from(4, np.full(pump.size, 0.001, np.float32))
+    tell_apart(pump, lambda who, said: replace(said, **{part: ()}) if who == 4 and type(said) is kind else said)
+    assert letters(pump, 5)[4] == "lffff"
 
 
 # Elimination
