@@ -441,6 +441,8 @@ class Session(Progress):
                 effects += self._decode()
             if self._lengths is not None and self._lengths.is_open:
                 are_final = self._context.deadlines.is_over(Wait.RESULTS) or reduce.is_hopeless()
+                # Results without a verdict would count as lost.
+                are_final = are_final and not self._check.pending and not self._check.doubts
                 are_unmasked = masks is not None
                 effects += self._lengths.advance(masked, are_unmasked=are_unmasked, are_final=are_final)
                 effects += self._decode()

@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Compute, Effect, Trained, Vector, WorkKey
+from p2pfl.core.machine import Compute, Effect, Received, Trained, Vector, WorkKey
 from p2pfl.core.statements import (
     Advert,
     Challenge,
@@ -25,7 +25,7 @@ from p2pfl.core.statements import (
     encode_body,
 )
 from p2pfl.core.trace import MemberConvicted, Note, RoundEnded
-from p2pfl.core.wire import Message
+from p2pfl.core.wire import Chunk, Message, Part
 from p2pfl.crypto.products import words_of
 from p2pfl.crypto.projections import Words, add_up, project
 from p2pfl.gossip.group.plan import GroupPlan
@@ -36,6 +36,7 @@ from p2pfl.gossip.round.conviction import convict
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.longest_update import shortened
+from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
@@ -352,6 +353,32 @@ def test_a_lie_in_the_check_keeps_no_member_with_another_base_out(kind: type, pa
     pump.start_from(4, np.full(pump.size, 0.001, np.float32))
     tell_apart(pump, lambda who, said: replace(said, **{part: ()}) if who == 4 and type(said) is kind else said)
     assert letters(pump, 5)[4] == "lffff"
+
+
+class Silent(Long):
+    """The liar gets ready late, so that the others measure long stages. It ends a round when they do."""
+
+    def feed(self, place: int, input: Any) -> list[Effect]:
+        liar = self.nodes[LIAR].machine
+        if place == LIAR and liar.session is not None:
+            liar.session._context.deadlines.patience = Patience(7.5, 7.5)
+            if self.round_of(0) > liar.round and self.nodes[0].rounds[-1].outcome == "void":
+                liar.session.give_up()
+        return super().feed(place, input)
+
+    def transmit(self, sender: int, receiver: int, message: Message, payload: Vector | None) -> None:
+        if sender == LIAR and says(message, Ready):
+            late = receiver, self.nodes[receiver], Received(self.roster[LIAR], message)
+            heapq.heappush(self.later, (self.now + 7.5, next(self.numbers), *late))
+        else:
+            super().transmit(sender, receiver, message, payload)
+
+
+def test_results_whose_check_outlasts_their_deadline_are_not_lost() -> None:
+    """The liar sends no result and signs no challenge."""
+    pump = Silent(patience=60.0)
+    chain(pump, lambda s, r, m: s == LIAR and (says(m, Challenge) or (isinstance(m, Chunk) and m.part is Part.RESULT)))
+    assert set(letters(pump, 3).values()) == {"fff"}
 
 
 # Elimination
