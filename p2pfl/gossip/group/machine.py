@@ -418,7 +418,8 @@ class GroupMachine(Inbox):
             self._carried = replace(self._carried, update=None)
         effects += self._left_out.note(session, is_far=distance > FAR)
         effects += [Emit(events.unmeasured(self._round))] if session.is_unmeasured else []
-        self._elimination.note(self._round, session.mismatches)
+        # Members that found the lengths right know of no mismatch, and would let nobody rest.
+        self._elimination.note(self._round, {} if session.is_released else session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._convict(convict((session.terms,), self._keyring, None, proof))
         for who in session.terms.group:

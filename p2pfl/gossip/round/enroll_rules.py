@@ -62,7 +62,8 @@ class EnrollRules(EnrollState):
             return deadlines.now < since + deadlines.stage  # by then the adverts are here, if there are any
         if enrollment.base != self._common_base(enrollment.members):
             return False  # Its leader is no suspect for that: the others may never see it, and go on without this peer.
-        aside = self._unfit() if len(self._joined(enrollment)) > self._few else self._set_aside()
+        # Members can differ about who rests: not all have seen the same mismatches.
+        aside = self._unfit(frozenset()) if len(self._joined(enrollment)) > self._few else self._set_aside()
         if not aside.isdisjoint(enrollment.members) or self._may_yet_be_measured(enrollment.members):
             return False
         if self._is_left_out(leader) and leader != terms.me and len(self._joined(enrollment)) <= self._few:

@@ -96,7 +96,8 @@ class EnrollState:
         context, may_begin = self.context, self.context.terms.may_begin
         if context.aside is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
             return False
-        here, out = set(context.statements.signed(Advert, 0)), context.suspects | self._unfit() | {context.aside}
+        here = set(context.statements.signed(Advert, 0))
+        out = context.suspects | self._unfit(context.resting) | {context.aside}
         return not may_begin(here - out) and may_begin((here | context.linked) - out)
 
     def _leaves_many_behind(self, members: Collection[int]) -> bool:
@@ -134,7 +135,7 @@ class EnrollState:
 
     def _set_aside(self) -> frozenset[int]:
         """Return who has no part in the session, and does not lead."""
-        context, unfit = self.context, self._unfit()
+        context, unfit = self.context, self._unfit(self.context.resting)
         if context.aside is None:
             return unfit
         # Members that are about to advert count, or a liar could propose a session with itself before they do.
@@ -142,7 +143,7 @@ class EnrollState:
         aside = unfit | {context.aside}
         return aside if self._awaits_held_back or context.terms.may_begin(here - context.suspects - aside) else unfit
 
-    def _unfit(self) -> frozenset[int]:
+    def _unfit(self, resting: frozenset[int]) -> frozenset[int]:
         """Return who is here and must not be in the session: who rests, and who has another base than most members.
 
         Members prove the length of their updates from a base that all of them have. The others adopt the average, and
@@ -150,7 +151,7 @@ class EnrollState:
         propose a session with such members, so no honest one joins it.
         """
         context, adverts = self.context, self.context.statements.of(Advert, self.attempt)
-        resting, odd = context.resting & adverts.keys(), frozenset[int]()
+        resting, odd = resting & adverts.keys(), frozenset[int]()
         if context.terms.max_update:
             odd = _with_another_base({who: each.base for who, each in adverts.items()})
         here = adverts.keys() - context.suspects

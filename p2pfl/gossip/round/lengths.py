@@ -209,7 +209,9 @@ class Lengths:
         if length(left) <= len(silent) * self._longest:
             self._pass(kept)
             return []
-        return [*context.state(Mismatch(context.terms.round, session, self.enrolled.members)), *self._fail()]
+        # If somebody has told the others another projection, that convicts it.
+        shown = context.show((Projection,), session, self.enrolled.members)
+        return [*shown, *context.state(Mismatch(context.terms.round, session, self.enrolled.members)), *self._fail()]
 
     def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
         """Let the members' signatures decide, of which more than may collude must agree."""

@@ -445,6 +445,8 @@ class Session(Progress):
                 are_final = are_final and not self._check.pending and not self._check.doubts
                 are_unmasked = masks is not None
                 effects += self._lengths.advance(masked, are_unmasked=are_unmasked, are_final=are_final)
+                if self._adopt is not None and not self._lengths.is_open:
+                    self._adopt.settle()  # Others may have adopted already what this peer has just given up.
                 effects += self._decode()
             if self._check.is_over:
                 upload.masked = None

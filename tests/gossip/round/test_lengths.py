@@ -19,6 +19,7 @@ from p2pfl.core.statements import (
     Enrollment,
     Mismatch,
     Products,
+    Projection,
     Ready,
     Result,
     Statement,
@@ -382,6 +383,53 @@ def test_results_whose_check_outlasts_their_deadline_are_not_lost() -> None:
 
 
 # Elimination
+
+
+def test_a_false_projection_for_one_member_convicts_its_signer_and_lets_nobody_rest() -> None:
+    """The liar confirms that member's mismatch, for it alone."""
+    pump = Long()
+
+    def told(receiver: int, said: Content) -> Content:
+        if receiver != 0 or not isinstance(said, Projection) or said.round > 0:
+            return said
+        tell(pump, 0, Mismatch(said.round, said.session, tuple(range(5))))
+        return replace(said, projections=tuple(bytes(len(each)) for each in said.projections))
+
+    tell_apart(pump, told)
+    assert set(letters(pump, 6).values()) == {"f" * 6}
+    for who in (0, 2, 3, 4):
+        assert [each.member for each in pump.nodes[who].events if isinstance(each, MemberConvicted)] == ["m1"]
+
+
+def test_a_mismatch_in_a_round_that_has_an_average_lets_nobody_rest() -> None:
+    """The liar signs one projection, a false one. Member 4 gets it just after the others have stopped waiting."""
+    pump, held = Long(), list[Projection]()
+
+    def told(_: int, said: Content) -> Content | None:
+        if not isinstance(said, Projection) or said.round > 0:
+            return said
+        held.append(replace(said, projections=tuple(bytes(len(each)) for each in said.projections)))
+        return None
+
+    tell_apart(pump, told)
+    pump.nodes[4].machine._patience = Patience(1.25, 1.25)
+    pump.start()
+    pump.run(until=lambda: all(pump.round_of(who) > 0 for who in (0, 2, 3)))
+    session = pump.nodes[4].machine.session
+    tell(pump, 4, Mismatch(held[0].round, held[0].session, tuple(range(5))))
+    tell(pump, 4, held[0])
+    assert session.mismatches.keys() == {LIAR, 4}
+    pump.run(until=lambda: pump.round_of(4) > 0)
+    assert pump.nodes[4].rounds[0].outcome == "full"
+    assert not pump.nodes[4].machine._elimination.resting(Round(1))
+
+
+def test_a_member_that_alone_knows_of_a_mismatch_joins_the_others() -> None:
+    """They may have restarted. It misses only rounds in which it is the first leader."""
+    pump = Long()
+    pump.nodes[0].machine._elimination.note(Round(0), mismatches(0, tuple(range(5)), (0, LIAR)))
+    for round, letter in enumerate(letters(pump, 7)[0]):
+        assert letter == "f" or min(range(5), key=partial(pump.plan(0).terms(Round(round)).leader_rank, 0)) == 0
 
 
 def mismatches(round: int, members: tuple[int, ...], signers: tuple[int, ...]) -> dict[int, Statement]:
