@@ -41,7 +41,7 @@ def run_peer(
         told.put([str(address) for address in dht.get_visible_maddrs()])
     tensor = torch.full((options.bytes // 4,), float(number))
     averager = hivemind.DecentralizedAverager(
-        [tensor], dht, prefix="benchmark", target_group_size=options.peers, min_matchmaking_time=3.0, start=True
+        [tensor], dht, prefix="benchmark", target_group_size=options.peers, min_group_size=options.peers, start=True
     )
     seconds: list[float | None] = []
     for _ in range(options.steps):
@@ -52,6 +52,8 @@ def run_peer(
         seconds.append(time.perf_counter() - began if whole else None)
     with averager.get_tensors() as tensors:
         took.put((seconds, float(tensors[0][0])))
+    took.close()
+    took.join_thread()  # `put` only hands the value to a thread, which the kill would end
     together.wait(WAIT)
     os.kill(os.getpid(), signal.SIGKILL)  # its shutdown waits for processes that never end
 

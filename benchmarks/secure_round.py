@@ -248,7 +248,7 @@ def run_alone(command: Sequence[str], seconds: float) -> tuple[str, str]:
     """Run a command. Return its output, and the reason if it failed. All its child processes are ended."""
     # Files, because a child that outlives the command would keep a pipe open.
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
-        process = subprocess.Popen(command, stdout=output, stderr=errors, start_new_session=True)
+        process = subprocess.Popen(command, stdout=output, stderr=errors, process_group=0)
         try:
             process.wait(timeout=seconds)
         except subprocess.TimeoutExpired:
