@@ -22,9 +22,13 @@
 #ifdef __x86_64__
 #define LOOP __attribute__((target("avx2"), noinline)) static
 #define IS_SUPPORTED __builtin_cpu_supports("avx2")
+#define WIDE_LOOP __attribute__((target("avx512f"), noinline)) static
+#define IS_WIDE __builtin_cpu_supports("avx512f")
 #else
 #define LOOP static
 #define IS_SUPPORTED 1
+#define WIDE_LOOP static
+#define IS_WIDE 0
 #endif
 
 /* Buffers may begin at any address. */
@@ -38,9 +42,8 @@ enum {
     PARTS = 4,     /* what one pass adds */
     PRODUCTS = 16, /* as in products.py */
     STRIP = 8,     /* rows that are multiplied at a time, each in a register */
-    REGISTER = 32, /* bytes of a register */
     TILE = 64,     /* values that are decoded at a time */
-    PIECE = 4096,  /* bytes that are masked at a time */
+    PIECE = 2048,  /* bytes that are masked at a time */
     MASKS = 16,    /* as in loops.py */
     BLOCK = 16,    /* bytes of a cipher's block */
     CTR = 6,       /* GCRY_CIPHER_MODE_CTR of gcrypt.h */
@@ -69,6 +72,11 @@ static int has_words(const Py_buffer *words, int size) {
 /* A hint that never faults, so it may point beyond a buffer. */
 INLINE void prefetch(const void *words, Py_ssize_t index) {
     __builtin_prefetch((const void *)((uintptr_t)words + 4 * (uintptr_t)index));
+}
+
+/* The same, but not into the first-level cache, where it would displace what is still needed. */
+INLINE void prefetch_far(const void *words, Py_ssize_t index) {
+    __builtin_prefetch((const void *)((uintptr_t)words + 4 * (uintptr_t)index), 0, 2);
 }
 
 static PyObject *refuse(void) {
@@ -297,18 +305,19 @@ static PyObject *mask(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return fits ? Py_NewRef(Py_None) : refuse();
 }
 
-#define MULTIPLY_LOOP(name, Unaligned, Lane)                                                                      \
-    LOOP void name(Unaligned *restrict total, const uint8_t *left, const Unaligned *restrict words,               \
-                   Py_ssize_t count, Py_ssize_t width, Py_ssize_t stride) {                                       \
+#define MULTIPLY_LOOP(TARGET, name, Unaligned, Lane, REGISTER)                                                    \
+    TARGET void name(Unaligned *restrict total, const uint8_t *left, const Unaligned *restrict words,             \
+                     Py_ssize_t count, Py_ssize_t width, Py_ssize_t stride) {                                     \
         typedef Lane Lanes __attribute__((vector_size(REGISTER)));                                                \
         typedef Lanes Words __attribute__((aligned(1), may_alias));                                               \
         const Py_ssize_t size = sizeof(Lane), lanes = REGISTER / size, strip = STRIP * width;                     \
         for (; width % lanes == 0 && count >= strip; count -= strip, words += strip, left += STRIP * PRODUCTS) {  \
-            Lanes factors[STRIP * PRODUCTS], rows[STRIP];                                                         \
-            for (int i = 0; i < STRIP * PRODUCTS; i++) factors[i] = (Lanes){0} + (Lane)left[i];                   \
+            Lane factors[STRIP * PRODUCTS];                                                                       \
+            Lanes rows[STRIP];                                                                                    \
+            for (int i = 0; i < STRIP * PRODUCTS; i++) factors[i] = left[i];                                      \
             for (Py_ssize_t i = 0; i < width; i += lanes) {                                                       \
                 for (int line = 0; line < STRIP * REGISTER / 4; line += LINE)                                     \
-                    prefetch(words, (strip + i * STRIP) * size / 4 + line);                                       \
+                    prefetch_far(words, (strip + i * STRIP) * size / 4 + line);                                   \
                 for (int row = 0; row < STRIP; row++) rows[row] = *(const Words *)(words + row * width + i);      \
                 for (int product = 0; product < PRODUCTS; product++) {                                            \
                     Lanes sum = {0};                                                                              \
@@ -323,8 +332,9 @@ static PyObject *mask(PyObject *Py_UNUSED(module), PyObject *arguments) {
                     total[product * stride + i] += left[product] * words[first + i];                              \
     }
 
-MULTIPLY_LOOP(multiply_words, Word, uint32_t)
-MULTIPLY_LOOP(multiply_halves, Half, uint16_t)
+MULTIPLY_LOOP(LOOP, multiply_words, Word, uint32_t, 32)
+MULTIPLY_LOOP(LOOP, multiply_halves, Half, uint16_t, 32)
+MULTIPLY_LOOP(WIDE_LOOP, multiply_words_wide, Word, uint32_t, 64)
 
 static PyObject *multiply(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Py_buffer total, left, words;
@@ -337,7 +347,9 @@ static PyObject *multiply(PyObject *Py_UNUSED(module), PyObject *arguments) {
            left.len / PRODUCTS == (count + width - 1) / width;
     if (fits) {
         Py_BEGIN_ALLOW_THREADS
-        if (size == 4) multiply_words(total.buf, left.buf, words.buf, count, width, stride);
+        int is_wide = IS_WIDE && width % LINE == 0;
+        if (size == 4 && is_wide) multiply_words_wide(total.buf, left.buf, words.buf, count, width, stride);
+        if (size == 4 && !is_wide) multiply_words(total.buf, left.buf, words.buf, count, width, stride);
         if (size == 2) multiply_halves(total.buf, left.buf, words.buf, count, width, stride);
         Py_END_ALLOW_THREADS
     }

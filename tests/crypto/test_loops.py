@@ -20,7 +20,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE
 
 needs_loops = pytest.mark.skipif(loops.compiled() is None, reason="not built: python setup.py build_ext --inplace")
-COUNTS = [0, 1, 63, 1_283, 4_097, 500_003]
+COUNTS = [0, 1, 63, 1_283, 1_601, 4_097, 500_003]
 
 
 def both(work: Callable[[], Any]) -> tuple[Any, Any]:
