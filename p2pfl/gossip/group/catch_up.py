@@ -5,6 +5,8 @@ average only with its proof: enough members of one group signed who is in the su
 never takes over another peer's current model, because that would contain steps of this one peer alone.
 """
 
+import math
+
 import numpy as np
 
 from p2pfl.core.errors import Malformed
@@ -57,10 +59,12 @@ class FallingBehind:
 class CatchUp:
     """Asks other members for a released average, checks what they send, and says when to stop waiting.
 
-    First a member sends the proof of the newest average that it holds. If that is new to this peer, it asks the member
-    for the average itself.
+    First members send the proof of the newest average that they hold. If that is new to this peer, it asks one of them
+    after the other for the average itself. Each has a stage to offer it, and only then the time for a transfer. If no
+    average comes, all this is tried once more.
 
     Attributes:
+        wakes_at: when `go_on` has something to do, if no answer comes before.
         is_final: whether the others have left with their last average, so that this peer leaves after catching up.
     """
 
@@ -69,19 +73,16 @@ class CatchUp:
         self._asked: dict[int, Released | None] = {}
         """The members that were asked, and the average that each has proved to hold."""
         self._answered: set[int] = set()
-        self._ask_again_at: float | None = None
-        self._give_up_at = 0.0
-        self.is_final = False
+        self._due: dict[int, float] = {}
+        """The members that were asked for the average itself, and until when each has time."""
+        self._offered: set[int] = set()
+        self._may_ask_again = self.is_final = False
+        self._stage = self._proofs_due = self._give_up_at = self.wakes_at = 0.0
 
     @property
     def held(self) -> int:
         """How many members' answers are in memory."""
         return len(self._asked)
-
-    @property
-    def wakes_at(self) -> float:
-        """When `go_on` has something to do, if no answer comes before."""
-        return self._ask_again_at or self._give_up_at
 
     def is_asked(self, place: int) -> bool:
         """Return whether this member was asked for an average."""
@@ -96,32 +97,57 @@ class CatchUp:
             stage: how many seconds a stage of a round waits for an answer.
             is_final: see the class.
         """
-        wait = stage + 4 * self._plan.parameters / MIN_RATE
-        self._asked, self._ask_again_at, self._give_up_at = {}, now + wait, now + 2 * wait
-        self.is_final, self._answered = is_final, set()
-        return self._ask(wanted)
+        turns, transfer = self._plan.colluders + 3, 4 * self._plan.parameters / MIN_RATE
+        self._stage, self._give_up_at = stage, now + turns * stage + 2 * transfer
+        self.is_final, self._answered, self._due, self._may_ask_again = is_final, set(), {}, True
+        return self._ask(wanted, now)
 
-    def _ask(self, wanted: Round) -> list[Effect]:
+    def _ask(self, wanted: Round, now: Seconds) -> list[Effect]:
         """Ask the members that are furthest; those that proved an average and did not send it come last."""
         order = {
-            place: (self._asked.get(place) is not None, -known.claim, place)
-            for place, known in self._members.items()
-            if known.linked
+            place: (place in self._due, -known.claim, place) for place, known in self._members.items() if known.linked
         }
         asked = sorted(order, key=order.__getitem__)[: self._plan.colluders + 2]
-        self._asked = dict.fromkeys(asked) | {place: each for place, each in self._asked.items() if each is not None}
+        self._asked, self._due, self._offered = dict.fromkeys(asked), {}, set()
+        self._proofs_due = self.wakes_at = now + self._stage
         want = Want(self._plan.charter, wanted, NO_SESSION, Part.AVERAGE, 0)
         return [Send(self._plan.roster[place], want) for place in asked]
 
     def go_on(self, wanted: Round, now: Seconds) -> list[Effect]:
-        """Ask once more, if it is time: those that did not answer, or others in their place."""
-        if self._ask_again_at is None or now < self._ask_again_at:
-            return []
-        self._ask_again_at = None
-        return self._ask(wanted)
+        """Ask the next member for the average that it has proved; if none is left, ask for proofs once more."""
+        if self._may_ask_again and self._is_in_vain(wanted, now):
+            self._may_ask_again = False
+            return self._ask(wanted, now)
+        effects: list[Effect] = []
+        for place, released in self._next(wanted, now):
+            self._due[place] = now + self._stage
+            want = Want(self._plan.charter, released.round, released.session, Part.AVERAGE, 0)
+            effects.append(Send(self._plan.roster[place], want))
+        times = (self._proofs_due, self._give_up_at, *self._due.values())
+        self.wakes_at = min((at for at in times if at > now), default=now)
+        return effects
+
+    def _proved(self, wanted: Round) -> dict[int, Released]:
+        """Return the members that have proved an average which is still new to this peer."""
+        return {place: each for place, each in self._asked.items() if each is not None and each.round >= wanted}
+
+    def _next(self, wanted: Round, now: Seconds) -> list[tuple[int, Released]]:
+        """Return whom to ask for its average: not for an old one, or for one that another member has time to send."""
+        proved = self._proved(wanted)
+        coming = max((each.round for place, each in proved.items() if now < self._due.get(place, now)), default=-1)
+        left = [(place, each) for place, each in proved.items() if place not in self._due and each.round > coming]
+        # After a transfer has failed, all are asked at once. Otherwise each liar could take the time for one.
+        has_failed = any(now >= self._due[place] for place in self._offered)
+        return left if has_failed else sorted(left, key=lambda each: -each[1].round)[:1]
+
+    def _is_in_vain(self, wanted: Round, now: Seconds) -> bool:
+        """Return whether all who were asked have had their time."""
+        return now >= max([self._proofs_due, *(self._due.get(place, math.inf) for place in self._proved(wanted))])
 
     def is_over(self, wanted: Round, now: Seconds) -> bool:
         """Return whether the time is over, or this peer has taken over the newest average that was proved to it."""
+        if not self._may_ask_again and self._is_in_vain(wanted, now):
+            return True
         proven = max((released.round for released in self._asked.values() if released is not None), default=-1)
         # At the end no round makes up for an old average, which a liar could send before the others have answered.
         is_newest = not self.is_final or proven >= self._plan.rounds or len(self._answered) > self._plan.colluders
@@ -134,22 +160,17 @@ class CatchUp:
     def forget(self, place: int) -> None:
         """Expect nothing from this member any more."""
         self._asked.pop(place, None)
+        if place in self._due:
+            self._due[place] = -math.inf
 
-    def on_proven(self, place: int, released: Released, wanted: Round) -> list[Effect]:
-        """Ask a member for the average that it has proved to hold.
+    def on_proven(self, place: int, released: Released, wanted: Round) -> None:
+        """Note the average that a member has proved to hold, unless it is old or the member has had its turn.
 
-        Not if it is old, or if another member was asked for the same one and still has time to send it. Neither if
-        members took the median in its round: a single group's average may be a liar's.
+        Neither if members took the median in its round: a single group's average may be a liar's.
         """
         self._answered.add(place)
-        others = [each.round for each in self._asked.values() if each is not None]
-        newer = 0 if self._ask_again_at is None else 1
-        is_old = released.round < max([wanted, *(number + newer for number in others)])
-        if is_old or self._plan.takes_median(released.round):
-            return []
-        self._asked[place] = released
-        want = Want(self._plan.charter, released.round, released.session, Part.AVERAGE, 0)
-        return [Send(self._plan.roster[place], want)]
+        if released.round >= wanted and place not in self._due and not self._plan.takes_median(released.round):
+            self._asked[place] = released
 
     def refusal(self, place: int, chunk: Chunk) -> str | None:
         """Return why an offered average is refused; None to take it.
@@ -158,11 +179,17 @@ class CatchUp:
             Malformed: its length contradicts its proof.
         """
         released = self._asked.get(place)
-        if released is None or released.session != chunk.session:
+        if released is None or place not in self._due or released.session != chunk.session:
             return "this peer did not ask for an average"
         if chunk.length != released.format.length:
             raise Malformed("offered an average whose length contradicts its proof")
         return None
+
+    def accepted(self, place: int, chunk: Chunk, now: Seconds) -> None:
+        """Give an average that begins to come in the time that it takes; a second offer gains nothing."""
+        if place not in self._offered:
+            self._offered.add(place)
+            self._due[place] = now + self._stage + chunk.length / MIN_RATE
 
     def received(self, place: int, payload: Block) -> list[Effect]:
         """Have an average checked against its proof; `opened` takes the answer."""

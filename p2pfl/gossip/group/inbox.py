@@ -147,7 +147,9 @@ class Inbox(GroupState):
             return [RefuseBulk(refusal)]
         if message.part is Part.ANNOUNCED:
             self._median.accepted(place, message, now)
-        elif self._session is not None and message.part is not Part.AVERAGE:
+        elif message.part is Part.AVERAGE:
+            self._catch_up.accepted(place, message, now)
+        elif self._session is not None:
             self._session.accepted(place, message, now)
         return [AcceptBulk()]
 
@@ -197,7 +199,9 @@ class Inbox(GroupState):
         released = verified_release(terms, self._keyring, proof.statements, masks)
         if is_common:
             self._ending.note_proof(place, released)
-        return self._catch_up.on_proven(place, released, self._wanted) if is_asked else []
+        if is_asked:
+            self._catch_up.on_proven(place, released, self._wanted)
+        return []
 
     def _on_accusation(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
         """Check the proof that a member has lied, unless it is known."""

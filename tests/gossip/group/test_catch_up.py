@@ -7,10 +7,15 @@ import pytest
 
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Received, SendBulk, Started
+from p2pfl.core.trace import State, StateChanged
 from p2pfl.core.wire import Chunk, Message, Part, Proof, Want
+from p2pfl.gossip.group.catch_up import CatchUp
+from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.progress import NO_SESSION
+from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.traffic import MIN_RATE
 from tests.pump import GroupPump, Node
 
 
@@ -72,6 +77,79 @@ def test_catching_up_does_not_hang_on_one_message_or_one_peer(lost: type) -> Non
     assert gone
     assert any("caught up" in getattr(event, "text", "") for event in node.events)
     run_until_done(pump)
+
+
+def test_a_member_that_proves_the_last_average_and_keeps_it_costs_a_stage_however_large_the_model_is() -> None:
+    """400,000 parameters against `deadlines.round` = 10 s are like 2.4 million against the default of 60 s."""
+    pump = type("Protected", (GroupPump,), {"protection": 4})(4, 400_000, rounds=3)
+    pump.step = lambda place, round, vector: vector + np.float32(place + 1)
+    pump.drop = lambda sender, _, said: sender == 0 and isinstance(said, Chunk) and said.part is Part.AVERAGE
+    pump.start()
+    pump.run(until=lambda: pump.nodes[3].machine.round == 1)
+    pump.kill(3)
+    events = pump.nodes[1].events
+    pump.run(until=lambda: any(isinstance(each, StateChanged) and each.state is State.LEAVING for each in events))
+    pump.deliver()
+    pump.restart(3, pump.nodes[3].resume())
+    run_until_done(pump)
+
+
+class Offers:
+    """A peer that catches up in stages of a second. Three members have proved an average that takes 100 s to send."""
+
+    def __init__(self) -> None:
+        self.plan, members = GroupPump(4, int(25 * MIN_RATE), rounds=5).plan(0), Members(range(1, 4))
+        for _, known in members.items():
+            known.linked = True
+        self.released = released_base(self.plan.terms(Round(5)), bytes(32), (), ())
+        self.chunk = Chunk(self.plan.charter, Round(5), self.released.session, Part.AVERAGE, 0, int(100 * MIN_RATE))
+        self.catch_up = CatchUp(self.plan, members)
+        self.catch_up.begin(Round(2), 0.0, 1.0, is_final=True)
+        for place in (1, 2, 3):
+            self.catch_up.on_proven(place, self.released, Round(2))
+
+    def asked(self, now: float) -> list[int]:
+        """Return who is asked for the average itself at this time."""
+        assert not self.catch_up.is_over(Round(2), now)
+        sent = self.catch_up.go_on(Round(2), now)
+        return [self.plan.roster.index(each.peer) for each in sent if each.message.round == self.released.round]
+
+
+def test_each_member_has_a_stage_to_offer_its_average_and_gains_nothing_by_proving_it_again() -> None:
+    offers = Offers()
+    assert offers.asked(0.0) == [1]
+    assert offers.catch_up.refusal(2, offers.chunk), "it is not its turn"
+    offers.catch_up.on_proven(1, offers.released, Round(2))
+    assert [offers.asked(now) for now in (0.9, 1.0, 2.0, 3.0)] == [[], [2], [3], []]
+    assert offers.catch_up.is_over(Round(2), 4.0)
+
+
+def test_an_accepted_average_gets_the_time_for_one_transfer_and_then_all_others_are_asked() -> None:
+    offers = Offers()
+    assert offers.asked(0.0) == [1]
+    for now in (0.5, 100.0):
+        assert offers.catch_up.refusal(1, offers.chunk) is None
+        offers.catch_up.accepted(1, offers.chunk, now)
+        assert offers.asked(now + 1.0) == []
+    assert offers.catch_up.wakes_at == 101.5
+    assert offers.asked(101.5) == [2, 3]
+
+
+def test_a_newer_average_that_does_not_come_is_not_awaited_for_the_time_of_one_that_has_come() -> None:
+    offers = Offers()
+    catch_up, wanted = offers.catch_up, Round(6)
+    assert offers.asked(0.0) == [1]
+    catch_up.accepted(1, offers.chunk, 0.0)
+    catch_up.on_proven(2, replace(offers.released, round=wanted), wanted)
+    assert all(catch_up.go_on(wanted, now) for now in (0.5, 1.5))
+    assert catch_up.is_over(wanted, 2.5)
+
+
+def test_the_next_member_is_asked_at_once_if_a_link_falls() -> None:
+    offers = Offers()
+    assert offers.asked(0.0) == [1]
+    offers.catch_up.forget(1)
+    assert offers.asked(0.1) == [2]
 
 
 def test_asking_again_and_again_for_an_average_costs_nobody_a_copy_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
