@@ -66,6 +66,7 @@ class _Announced:
         asked: how often each was asked.
         owing: who was asked, and has not answered since. Else a liar could become the source again and again.
         without: who has no such average.
+        failed: who has proved it, and did not send it in time.
         source: who sends it, and has proved it.
         released: what the source has proved.
         due: when the source must have sent the next chunk.
@@ -83,6 +84,7 @@ class _Announced:
     asked: Counter[int] = field(default_factory=Counter)
     owing: set[int] = field(default_factory=set)
     without: set[int] = field(default_factory=set)
+    failed: set[int] = field(default_factory=set)
     source: int | None = None
     released: Released | None = None
     due: float = inf
@@ -255,6 +257,9 @@ class GroupMedian:
         """Look for another member that can send the rest."""
         if group.source is not None:
             self._failures[group.source] += 1
+            if group.source not in group.failed:  # It has used up the others' time, but must not renew its own.
+                group.failed.add(group.source)
+                group.late_until = inf
         group.source = group.released = None
         group.coming, group.opening, group.due = {}, {}, inf
         group.ask_at, group.until = now, now + REPEATS * self._stage

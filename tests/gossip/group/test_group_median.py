@@ -285,3 +285,28 @@ def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_
     assert is_asked_for_chunks(0.1)
     median.advance(1.2)
     assert not is_asked_for_chunks(1.3)
+
+
+@pytest.mark.parametrize("others_have_it", [True, False])
+def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time_back_once(
+    others_have_it: bool,
+) -> None:
+    pump = Medians()
+    pump.run_to(2)
+    plan, machine = pump.plan(0), pump.nodes[0].machine
+    median = GroupMedian(plan, machine._members, machine._keyring, None)
+    median.begin(Round(0), None, 0.0, 1.0, is_late=False)
+    group = next(each for each in median._groups if 0 not in each.members)
+    liar = group.members[0]
+    proof = Proof(plan.charter, Round(0), pump.nodes[liar].machine._past.get(Round(0)).proof())
+    for other in median._groups:
+        other.requested = 0 if other is group else plan.parameters
+    median.advance(0.0)
+    for now in np.arange(1.5, 8.0, 0.25):
+        median.on_proof(liar, proof)
+        for who in group.owing - {liar} if now > 2.5 else ():
+            median.on_proof(who, proof if others_have_it else replace(proof, statements=()))
+        if group.source not in (None, liar):
+            break
+        median.advance(now)
+    assert group.is_out != others_have_it
