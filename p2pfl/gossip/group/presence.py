@@ -158,14 +158,19 @@ class Presence:
         """Return whether so many others are in this round or a later one that this peer may pass it without a sum.
 
         In groups, that takes as many as a sum does. On an overlay a peer may have fewer neighbors than that; there half
-        of them are enough.
+        of them are enough, and those count that have left after this round: they will not come back.
         """
         neighbors, enough = self._plan.neighbors, self._plan.min_survivors - 1
         if self._plan.graph is not None:
             enough = min(enough, (len(neighbors) + 1) // 2)
+            ends = {who: self._members[who].left_after for who in neighbors}
+            neighbors = tuple(who for who, last in ends.items() if last is None or last < round)
+            enough -= len(ends) - len(neighbors)
         return self._members.claiming(neighbors, round) >= enough
 
     def are_enough_for_sum(self, terms: Terms, round: Round) -> bool:
         """Return whether enough members take part for a sum; for a leaf of a star, whether its center does."""
         here = self._members.expected(terms.group, round)
+        if terms.center == terms.me:  # A leaf that is past this round does not return to it.
+            here = frozenset(who for who in here if self._members[who].claim <= round)
         return terms.may_begin({terms.me, *here}) if terms.center in (None, terms.me) else terms.center in here

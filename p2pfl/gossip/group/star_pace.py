@@ -16,13 +16,17 @@ class StarPace:
 
     Attributes:
         skip_at: when this peer stops waiting for a star that lacks its center, or too many leaves; None if it is whole.
-        enter_at: until when this peer waits for its neighbors after a round.
+        enter_at: until when this peer waits for its neighbors: after a round, or in one whose star is not whole.
     """
 
     def __init__(self, plan: GroupPlan, members: Members, presence: Presence) -> None:
         self._plan, self._members, self._presence = plan, members, presence
         self.skip_at: float | None = None
         self.enter_at = 0.0
+        self._short_in: Round | None = None
+        """The last round whose star was not whole."""
+        self._missed: dict[int, tuple[Round, Round]] = {}
+        """For each neighbor, the last round that has waited for it in vain, and the round that it was in then."""
 
     def sits_out(self, session: Session, round: Round, now: Seconds, stage: float) -> bool:
         """Return whether this peer is in no star of this round, or in one that cannot sum.
@@ -41,7 +45,12 @@ class StarPace:
         if self._presence.are_enough_for_sum(terms, round):
             self.skip_at = None
             return False
-        self.skip_at = now + stage if self.skip_at is None else self.skip_at
+        if self._short_in != round:
+            self._short_in, self.enter_at = round, now + self._plan.deadlines.round
+        if self._waits(round, now):  # It would wait for them after the round, and they may make the star whole.
+            self.skip_at = self.enter_at
+            return False
+        self.skip_at = now + stage if self.skip_at is None else min(self.skip_at, now + stage)
         return now >= self.skip_at and self._presence.are_enough_here(round)
 
     def has_sat_out(self, session: Session) -> bool:
@@ -49,7 +58,7 @@ class StarPace:
         return self.skip_at is not None and not session.is_member
 
     def may_enter_next(self, round: Round, now: Seconds, *, had_sum: bool) -> bool:
-        """Return whether the next round may begin: once all neighbors that keep step have entered `round`.
+        """Return whether the next round may begin: once all neighbors that are awaited have entered `round`.
 
         So no peer runs ahead of its neighbors. Neighbors that have not come after `deadlines.round` count as late.
 
@@ -60,12 +69,7 @@ class StarPace:
         """
         if self._plan.graph is None or self._members.front(self._plan.colluders) >= round + 2:
             return True
-        awaited = self._awaited(round)
-        if awaited and now >= self.enter_at:
-            for place in awaited:
-                self._members[place].note_round(round, took_part=False)
-            awaited = self._awaited(round)
-        return not awaited and (had_sum or self._presence.are_enough_here(round))
+        return not self._waits(round, now) and (had_sum or self._presence.are_enough_here(round))
 
     def waiting(self, round: Round) -> Waiting:
         """Return the event that too few neighbors have come to a round for this peer to leave it."""
@@ -73,7 +77,23 @@ class StarPace:
         missing = tuple(plan.names[who] for who in plan.neighbors if not self._members.claiming((who,), round))
         return Waiting(round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
 
-    def _awaited(self, round: Round) -> list[int]:
-        """Return the neighbors that keep step and have not entered this round yet."""
-        expected = self._members.expected(self._plan.neighbors, round)
-        return [place for place in sorted(expected) if self._members[place].claim < round]
+    def _waits(self, round: Round, now: Seconds) -> bool:
+        """Return whether this peer still waits for neighbors to enter a round; at `enter_at`, note them as late."""
+        awaited = [who for who in self._members.present(self._plan.neighbors) if self._is_awaited(who, round)]
+        if now < self.enter_at:
+            return bool(awaited)
+        for who in awaited:
+            # This is no miss, after which stars would not wait for it: a star with a liar may hold it back.
+            self._members[who].in_step = False
+            self._missed[who] = round, self._members[who].claim
+        return False
+
+    def _is_awaited(self, place: int, round: Round) -> bool:
+        """Return whether a round waits for a neighbor that has a link.
+
+        A late neighbor is no faster than this peer, so it catches up only while this peer waits. One that has stayed in
+        its round since the last wait is awaited again when it is 2 rounds behind, then 4, 8 and so on.
+        """
+        claim = self._members[place].claim
+        missed, stayed_in = self._missed.get(place, (None, None))
+        return claim < round and missed != round and (claim != stayed_in or (round - claim).bit_count() == 1)
