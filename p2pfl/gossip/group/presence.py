@@ -13,7 +13,7 @@ from p2pfl.core.wire import Ping
 from p2pfl.gossip.group.answers import PAST_ROUNDS
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.rules import Terms, threshold
 
 HEARTBEAT = "heartbeat"
 """The key of the timer that calls `Presence.on_heartbeat`."""
@@ -134,12 +134,24 @@ class Presence:
             expected=expected,
             lagging=self._lagging(expected, round),
             may_skip=self.are_enough_here(round),
-            is_behind=is_behind or members.front(colluders) >= round + 2,
+            is_behind=is_behind or self._is_outrun(terms.group, round, here),
             is_forgotten=members.claiming(terms.group, Round(round + PAST_ROUNDS + 1)) > colluders,
             is_together=self._plan.graph is None and here > 0 and ahead <= colluders,
         )
         self._latest = looked_at, status
         return status, True
+
+    def _is_outrun(self, group: tuple[int, ...], round: Round, here: int) -> bool:
+        """Return whether the others are two rounds ahead, so that this peer's group should give up its round.
+
+        Where each cohort is a group of its own, no other group waits for this one, so a liar could delay it until it
+        is outrun in every round. There it goes on while T of its members are in the round: this peer and `here` others.
+        """
+        plan, front = self._plan, self._members.front(self._plan.colluders)
+        if front < round + 2:
+            return False
+        is_whole = group in plan.cohorts and 1 + here >= threshold(len(group))
+        return not is_whole or plan.has_median or set(plan.groups(front)) != set(plan.cohorts)
 
     def _lagging(self, expected: frozenset[int], round: Round) -> frozenset[int]:
         """Return who of these is in an earlier round together with its group of that round."""

@@ -1,0 +1,50 @@
+"""Cohorts that are groups of their own do not wait for each other, and the faster one takes no sum from the slower."""
+
+import pytest
+
+from p2pfl.core.statements import Ready
+from p2pfl.core.wire import StatementMessage
+from tests.pump import GroupPump
+
+LIAR, ROUNDS = 1, 25
+
+
+class Cohorts(GroupPump):
+    """Eight members in two cohorts."""
+
+    masked, protection = True, 4
+
+    def __init__(self, train_seconds):
+        super().__init__(8, 16, rounds=ROUNDS, patience=60.0)
+        self.train_seconds = train_seconds
+
+    def plan(self, place):
+        averaging = self.charter.averaging.model_copy(update={"regroup": "never"})
+        self.charter = self.charter.model_copy(update={"averaging": averaging})
+        return super().plan(place)
+
+
+@pytest.mark.parametrize("train_seconds", [1.0, 5.0])
+def test_a_member_that_never_gets_ready_costs_its_cohort_no_round_that_it_has_begun(train_seconds):
+    pump = Cohorts(train_seconds)
+    pump.drop = lambda sender, _, said: (
+        sender == LIAR and isinstance(said, StatementMessage) and isinstance(said.statement.content, Ready)
+    )
+    pump.start()
+    pump.run()
+    honest = {who: node for who, node in pump.nodes.items() if who != LIAR}
+    for who, node in honest.items():
+        assert {record.outcome for record in node.rounds} == {"full"}, who
+        assert {0, ROUNDS - 1} <= {record.round for record in node.rounds}
+    assert len({node.model.tobytes() for node in honest.values()}) == 1
+
+
+def test_a_cohort_gives_up_its_round_when_the_others_need_it_for_the_last_one():
+    pump = Cohorts(1.0)
+    pump.slow = set(pump.plan(0).cohorts[0])
+    pump.start()
+    fast = pump.nodes[pump.plan(0).cohorts[1][0]].machine
+    pump.run(until=lambda: fast.round == ROUNDS - 2)
+    assert {pump.round_of(who) for who in pump.slow} == {0}
+    pump.run(until=lambda: fast.round == ROUNDS or all(pump.round_of(who) > 0 for who in pump.slow))
+    assert fast.round == ROUNDS - 1
