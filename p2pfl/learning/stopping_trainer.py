@@ -8,6 +8,8 @@ sums and numbers are sums and numbers.
 
 Any member can falsify these losses. So each compares the end with its own held-out examples, and can veto it for all.
 It must not simply train on alone: among vectors that stay as they are, the average would show its update.
+For the same reason, whether a member trains follows from its average and the round alone. What it remembers must not
+count, because a liar can show an end or a veto to some members, and take it out of the next average.
 """
 
 import math
@@ -79,6 +81,7 @@ class StoppingTrainer(Trainer):
         self._own = OwnCurve(task, data.test.targets, stopping.patience)
         self._accepted = self._last.model  # so that the rounds after the end need not evaluate it again
         self._is_back = self._objects = self._is_vetoed = False
+        self._sent_veto = 0.0
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
@@ -106,11 +109,12 @@ class StoppingTrainer(Trainer):
         """
         objected, was_vetoed = self._objects, self._is_vetoed
         # Without an average, a member would read its own veto, which has reached nobody.
-        if abs(vector[VETO]) > LEAST * self._unit and (mixed or not objected):
-            self._is_vetoed = True
-        trained = (self._after_veto if self._is_vetoed else self._before_veto)(vector, round, seconds)
+        is_own = not mixed and not was_vetoed and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
+        has_veto = bool(abs(vector[VETO]) > LEAST * self._unit) and not is_own
+        self._is_vetoed |= has_veto
+        trained = (self._after_veto if has_veto else self._before_veto)(vector, round, seconds)
         if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
-            trained.vector[VETO] = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
+            trained.vector[VETO] = self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
         if self._is_vetoed != was_vetoed:
             return replace(trained, note=VETOED)
         return replace(trained, note=OBJECTS) if self._objects != objected else trained
@@ -125,9 +129,12 @@ class StoppingTrainer(Trainer):
         """Do what the members' losses say, and object if this member's own contradict them."""
         model, losses = vector[: self.size], self.losses(vector)
         left = self._stopping.rounds - 1 - round
+        is_over = self._is_over(vector, round, losses)
+        if self._is_back and not is_over:  # Members that have missed the end cannot read it here, and go on.
+            self._is_back, self._objects = False, True
         if not self._is_back:
             self._remember(round, model, losses)
-        if self._is_back or self._is_over(vector, round, losses):
+        if is_over:
             if left and not self._is_back:
                 self._objects |= round <= self._stopping.patience or self._own.still_falls(round)
             back = self._back(vector, losses)

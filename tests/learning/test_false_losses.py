@@ -1,5 +1,7 @@
 """A member that falsifies the held-out losses does not leave the others with a bad model."""
 
+from itertools import product
+
 import numpy as np
 import pytest
 import torch
@@ -118,6 +120,31 @@ def test_a_veto_that_was_not_averaged_is_repeated_without_steps():
     second = one.train(first.vector, 2, mixed=False)
     assert second.steps == 0
     assert second.vector[VETO] > 0
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("mixed", [False, True])
+def test_whether_a_member_trains_follows_from_its_average_and_not_from_its_past(mixed, restart):
+    def holding(*places):
+        vector = member(0).begin(np.zeros(1, np.float32))
+        vector[list(places)] = 1
+        return vector
+
+    averages = [(holding(), 1), (holding(-1), 0), (holding(VETO), 1), (holding(-1, VETO), 1), (holding(1, 2), 0)]
+    for (first, _), (second, _), (last, steps) in product(averages, repeat=3):
+        one = member(0)
+        one.train(first, 7)
+        one.train(second, 8)
+        if restart:
+            state, one = one.state(), member(0)
+            one.restore(state)
+        assert one.train(last, 9, mixed=mixed).steps == steps
+
+
+def test_an_end_that_was_canceled_is_vetoed():
+    slope, history = federate(lambda now: {-1: -8, 2 * now: -1, 2 * now + 1: 1} if now == 40 else {})
+    assert slope == pytest.approx(BEST, abs=0.03)
+    assert notes(history)[1:] == [OBJECTS, VETOED]
 
 
 def test_a_false_veto_costs_only_steps():

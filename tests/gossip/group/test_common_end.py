@@ -8,6 +8,8 @@ import pytest
 from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.upload import Upload
+from p2pfl.learning.stopping_trainer import VETO
 from p2pfl.node.disk.charter_check import topology_faults
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_blame import LIAR, send_wrong_header
@@ -120,6 +122,51 @@ def test_who_alone_has_missed_an_end_shows_no_update(stopped):
     assert len(set(pump.bases)) == 2
     assert len(pump.nodes[0].rounds[3].heard) == 3
     assert pump.nodes[0].adopted[3][0] == pytest.approx(np.mean(pump.bases), abs=1e-5)
+
+
+class Canceling(Stopping):
+    """Some members miss the average of round `END - 1`. In the next, member 0 cancels all values behind the model.
+
+    It can, because it knows what the others upload in that round. If it has vetoed the end before, it claims one now.
+    """
+
+    def __init__(self, missing, *, vetoes):
+        self.missing, self.vetoes, self.bases = missing, vetoes, {}
+        super().__init__([0.5] * 4)
+
+    def feed(self, place, input):
+        machine = self.nodes[place].machine
+        vars(machine._bounds).pop("step", None)
+        if place in self.missing and machine.round == END - 1:
+            machine._bounds.step = lambda _average, _round, before: (before.base, 0.0)
+        return super().feed(place, input)
+
+    def step(self, place, round, vector):
+        self.bases[round, place], sent = vector.copy(), super().step(place, round, vector)
+        if (place, round) == (0, END - 1):
+            sent[VETO] += self.vetoes
+        if (place, round) == (0, END):
+            others = [self.bases[END - 1, 0] if who in self.missing else vector for who in (1, 2, 3)]
+            sent[1:] = -sum(others)[1:]
+            sent[-1] += 1 if self.vetoes else -2
+        return sent
+
+
+@pytest.mark.parametrize(("missing", "vetoes"), [((3,), False), ((1, 2), True)], ids=["an end", "a veto"])
+def test_nobody_trains_alone_after_a_liar_has_canceled_what_only_some_have_read(monkeypatch, missing, vetoes):
+    begin = Upload.begin
+
+    def never_the_base(upload, *given):
+        if upload.context.terms.me == 0 and upload.context.terms.round == END and upload.vector is not None:
+            upload.context.named = upload.vector
+        return begin(upload, *given)
+
+    monkeypatch.setattr(Upload, "begin", never_the_base)
+    pump = Canceling(missing, vetoes=vetoes).finish()
+    assert len({pump.bases[END + 1, place].tobytes() for place in (1, 2, 3)}) == 1
+    assert pump.bases[END + 1, 1][1:-1] == pytest.approx(0, abs=1e-5)
+    made = [[pump.steps[round, place] for place in (1, 2, 3)] for round in range(END + 1, ROUNDS)]
+    assert made == [[not vetoes] * 3, [1] * 3, [1] * 3, [1] * 3, [0] * 3]
 
 
 class TwoBases(GroupPump):
