@@ -147,6 +147,7 @@ class StoppingTrainer(Trainer):
         if not left and self._object_to(model):
             model = self._own.best
         if waits := self._may_be_over(round, losses):
+            self._objects |= bool(left) and self._own.still_falls(round)  # A liar can cancel all further losses.
             trained = Trained(np.concatenate([model, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
         else:
             trained = self._steps_from(model, vector, round, seconds)

@@ -56,6 +56,7 @@ LIES = {
     "a loss of the future": lambda now: {100: 1, 101: 1} if now == 7 else {},
     "losses that rise slowly": lambda now: {2 * now: 0.06 * (now - 8)} if now > 8 else {},
     "losses that fall for ever": lambda now: {2 * now: 0.1 * (ROUNDS - now)},
+    "losses that never arrive": lambda now: {2 * now + 1: -MEMBERS} if now > 2 else {},
     "an early model until the last round": lambda now: keeping(1, now),
 }
 
