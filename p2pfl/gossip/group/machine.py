@@ -416,7 +416,7 @@ class GroupMachine(Inbox):
         self._trained = None
         if self._plan.stops_together:
             self._carried = replace(self._carried, update=None)
-        effects += self._left_out.note(session, is_far=distance > FAR)
+        effects += self._left_out.note(session, far=released if distance > FAR else None)
         effects += [Emit(events.unmeasured(self._round))] if session.is_unmeasured else []
         # Members that found the lengths right know of no mismatch, and would let nobody rest.
         self._elimination.note(self._round, {} if session.is_released else session.mismatches)

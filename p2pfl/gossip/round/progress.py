@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.ledger import SESSION_BYTES
 from p2pfl.core.machine import Bytes, Payload, Vector
-from p2pfl.core.statements import Acknowledged, Mismatch, Proposal, Statement
+from p2pfl.core.statements import Acknowledged, Advert, Mismatch, Proposal, Statement
 from p2pfl.crypto.sum_header import WEIGHT_ONE, Totals
 from p2pfl.gossip.round.adopt import Adopt
 from p2pfl.gossip.round.agree import Agree
@@ -159,6 +159,11 @@ class Progress:
     def took_part(self, who: int) -> bool:
         """Return whether a member adverted in an attempt that there was, or is in the session."""
         return self._enroll.took_part(who)
+
+    def is_base_of_enough(self, base: bytes) -> bool:
+        """Return whether enough members for a sum have named the base with this digest."""
+        adverts = self._context.statements.of(Advert, self.attempt).values()
+        return sum(each.base == base for each in adverts) >= self.terms.min_survivors
 
     @property
     def suspects(self) -> frozenset[int]:

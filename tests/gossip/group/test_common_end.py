@@ -9,6 +9,7 @@ from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.upload import Upload
+from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.learning.stopping_trainer import VETO
 from p2pfl.node.disk.charter_check import topology_faults
 from tests.gossip.group.test_group_machine import chain, says
@@ -217,6 +218,63 @@ def test_a_second_vote_uncovers_no_update(monkeypatch):
     chain(pump, lambda sender, _, message: sender != LIAR and says(message, SecondVote) and votes.append(message))
     assert pump.first_round()[0] == "void"
     assert not votes
+
+
+class OwnLimits(GroupPump):
+    """Members that never stop, with updates of these lengths and measured limits. One may add far values to its own."""
+
+    masked, protection, rounds, size = True, 4, 32, 64
+
+    def __init__(self, lengths, liar=None):
+        self.lengths, self.bases, self.updates, self.sums = lengths, {}, {}, {}
+        super().__init__(len(lengths), self.size, rounds=self.rounds)
+        pump = self
+
+        class Far(Session):
+            def trained(self, vector, *given):
+                self.own = vector + np.float32(30)
+                super().trained(self.own.copy(), *given)
+
+            def average(self):
+                if (found := super().average()) is not None and self.terms.round < pump.rounds:
+                    total = len(self.survivors) * found - (self.own if liar in self.survivors else 0)
+                    pump.sums[self.terms.round] = self.survivors, total
+                return found
+
+        if liar is not None:
+            self.nodes[liar].machine.session_type = Far
+        self.start()
+        self.run(until=lambda: all(self.round_of(place) >= self.rounds for place in self.nodes))
+
+    def plan(self, place):
+        return replace(super().plan(place), stops_together=True, step_limit=StepLimit(0.0, self.size, local_steps=2))
+
+    def masks(self, place):
+        return replace(super().masks(place), clip=64.0)
+
+    def step(self, place, round, vector):
+        update = np.random.default_rng([place, round]).normal(size=self.size).astype(np.float32)
+        update *= self.lengths[place] / np.linalg.norm(update)
+        self.bases[round, place], self.updates[round, place] = vector.copy(), update
+        return vector + update
+
+
+@pytest.mark.parametrize("lengths", [(0.9, 0.9, 0.45, 0.9), (0.9, 0.9, 0.45, 0.9, 0.2)])
+def test_a_liar_that_must_not_pause_and_keeps_the_bases_apart_stands_aside(lengths):
+    """Member 3 has the base of members 0 and 1. The others clip its far averages with other limits."""
+    pump, useful = OwnLimits(lengths, liar=3), []
+    for round, (survivors, total) in pump.sums.items():
+        honest = [who for who in survivors if who != 3]
+        rest = total - sum(pump.bases[round, who] for who in honest)
+        assert not any(np.allclose(rest, pump.updates[round, who], atol=1e-3) for who in honest)
+        if 3 not in survivors and np.allclose(rest, sum(pump.updates[round, who] for who in honest), atol=1e-3):
+            useful.append(round)
+    assert len(useful) >= 12, useful
+
+
+def test_averages_that_are_far_for_one_honest_member_only_are_no_standstill():
+    pump = OwnLimits((0.9, 0.9, 0.009, 0.9))
+    assert {len(each.heard) for node in pump.nodes.values() for each in node.rounds} == {3}
 
 
 def test_more_members_than_fit_into_one_sum_are_refused():
