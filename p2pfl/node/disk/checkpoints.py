@@ -118,9 +118,11 @@ class Checkpoints:
             if found.checkpoint is not None or contents.records:
                 resumed = resume(found.checkpoint or Checkpoint(Round(0), initial, None), contents.records)
                 resumed = replace(resumed, above=max(resumed.above, contents.newest - 1))
-            for temporary in folder.glob(".*.tmp"):  # left by a crash during a write
+            # Left by crashes during a write. One more than `keep` stays: the ledger may not refer to the newest yet.
+            surplus = [checkpoint_path(folder, number) for number in found.rounds[: -keep - 1]]
+            for left in [*folder.glob(".*.tmp"), *surplus]:
                 with suppress(OSError):
-                    temporary.unlink()
+                    left.unlink()
             ledger = Ledger(folder / LEDGER_FILE, owner, contents)
             return Opened(cls(lock, ledger, found, initial.size, keep), resumed, found.trainer, notes)
         except BaseException:

@@ -418,6 +418,18 @@ def test_kill_9_thirty_times(tmp_path: Path) -> None:
     assert stages == {0, 1, 2}
 
 
+def test_crashes_before_old_checkpoints_are_deleted_do_not_fill_the_disk(tmp_path: Path) -> None:
+    for number in range(8):
+        store = opened(tmp_path).checkpoints
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Path, "unlink", lambda *_, **__: None)
+            for record in records(number, number + 1):
+                persist(store, record)
+        store.close()
+    opened(tmp_path).checkpoints.close()
+    assert sorted(each.name for each in tmp_path.glob("*.checkpoint")) == [f"round-{n}.checkpoint" for n in range(5, 9)]
+
+
 def test_resuming_after_a_kill_takes_part_in_no_round_twice(tmp_path: Path) -> None:
     """The floor rises with every life, though none of them comes to a checkpoint."""
     seen: list[Resume | None] = []
