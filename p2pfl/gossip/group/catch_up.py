@@ -20,7 +20,7 @@ from p2pfl.gossip.round.deadlines import LONGEST_SUM
 from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.session import Session
-from p2pfl.gossip.round.traffic import MIN_RATE
+from p2pfl.gossip.round.traffic import MIN_RATE, usual_seconds
 
 
 class FallingBehind:
@@ -60,8 +60,8 @@ class CatchUp:
     """Asks other members for a released average, checks what they send, and says when to stop waiting.
 
     First members send the proof of the newest average that they hold. If that is new to this peer, it asks one of them
-    after the other for the average itself. Each has a stage to offer it, and only then the time for a transfer. If no
-    average comes, all this is tried once more.
+    after the other for the average itself. Each has a stage to offer it, and only then the time for a transfer. If
+    that takes longer than usual, a second one begins beside it. If no average comes, all this is tried once more.
 
     Attributes:
         wakes_at: when `go_on` has something to do, if no answer comes before.
@@ -75,7 +75,8 @@ class CatchUp:
         self._answered: set[int] = set()
         self._due: dict[int, float] = {}
         """The members that were asked for the average itself, and until when each has time."""
-        self._offered: set[int] = set()
+        self._offered: dict[int, float] = {}
+        """Those whose transfer has begun, and from when on it takes longer than usual."""
         self._may_ask_again = self.is_final = False
         self._stage = self._proofs_due = self._give_up_at = self.wakes_at = 0.0
 
@@ -108,7 +109,7 @@ class CatchUp:
             place: (place in self._due, -known.claim, place) for place, known in self._members.items() if known.linked
         }
         asked = sorted(order, key=order.__getitem__)[: self._plan.colluders + 2]
-        self._asked, self._due, self._offered = dict.fromkeys(asked), {}, set()
+        self._asked, self._due, self._offered = dict.fromkeys(asked), {}, {}
         self._proofs_due = self.wakes_at = now + self._stage
         want = Want(self._plan.charter, wanted, NO_SESSION, Part.AVERAGE, 0)
         return [Send(self._plan.roster[place], want) for place in asked]
@@ -123,7 +124,7 @@ class CatchUp:
             self._due[place] = now + self._stage
             want = Want(self._plan.charter, released.round, released.session, Part.AVERAGE, 0)
             effects.append(Send(self._plan.roster[place], want))
-        times = (self._proofs_due, self._give_up_at, *self._due.values())
+        times = (self._proofs_due, self._give_up_at, *self._due.values(), *self._offered.values())
         self.wakes_at = min((at for at in times if at > now), default=now)
         return effects
 
@@ -131,13 +132,19 @@ class CatchUp:
         """Return the members that have proved an average which is still new to this peer."""
         return {place: each for place, each in self._asked.items() if each is not None and each.round >= wanted}
 
+    def _slow(self, now: Seconds) -> set[int]:
+        """Return the members whose transfer takes longer than usual."""
+        return {place for place, at in self._offered.items() if now >= at}
+
     def _next(self, wanted: Round, now: Seconds) -> list[tuple[int, Released]]:
         """Return whom to ask for its average: not for an old one, or for one that another member has time to send."""
         proved = self._proved(wanted)
-        coming = max((each.round for place, each in proved.items() if now < self._due.get(place, now)), default=-1)
-        left = [(place, each) for place, each in proved.items() if place not in self._due and each.round > coming]
         # After a transfer has failed, all are asked at once. Otherwise each liar could take the time for one.
         has_failed = any(now >= self._due[place] for place in self._offered)
+        # Transfers share this peer's link, so until then a slow one gets only one other beside it.
+        in_time = proved.keys() - self._slow(now) if has_failed or len(self._offered) == 1 else proved.keys()
+        coming = max((proved[place].round for place in in_time if now < self._due.get(place, now)), default=-1)
+        left = [(place, each) for place, each in proved.items() if place not in self._due and each.round > coming]
         return left if has_failed else sorted(left, key=lambda each: -each[1].round)[:1]
 
     def _is_in_vain(self, wanted: Round, now: Seconds) -> bool:
@@ -148,7 +155,9 @@ class CatchUp:
         """Return whether the time is over, or this peer has taken over the newest average that was proved to it."""
         if not self._may_ask_again and self._is_in_vain(wanted, now):
             return True
-        proven = max((released.round for released in self._asked.values() if released is not None), default=-1)
+        # A liar could prove a newer average than the one that has come, and stall that.
+        slow = set() if self.is_final else self._slow(now)
+        proven = max((each.round for place, each in self._asked.items() if each and place not in slow), default=-1)
         # At the end no round makes up for an old average, which a liar could send before the others have answered.
         is_newest = not self.is_final or proven >= self._plan.rounds or len(self._answered) > self._plan.colluders
         return now >= self._give_up_at or (0 <= proven < wanted and is_newest)
@@ -188,7 +197,7 @@ class CatchUp:
     def accepted(self, place: int, chunk: Chunk, now: Seconds) -> None:
         """Give an average that begins to come in the time that it takes; a second offer gains nothing."""
         if place not in self._offered:
-            self._offered.add(place)
+            self._offered[place] = now + self._stage + usual_seconds(chunk.length)
             self._due[place] = now + self._stage + chunk.length / MIN_RATE
 
     def received(self, place: int, payload: Block) -> list[Effect]:

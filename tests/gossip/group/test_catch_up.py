@@ -127,12 +127,38 @@ def test_each_member_has_a_stage_to_offer_its_average_and_gains_nothing_by_provi
 def test_an_accepted_average_gets_the_time_for_one_transfer_and_then_all_others_are_asked() -> None:
     offers = Offers()
     assert offers.asked(0.0) == [1]
-    for now in (0.5, 100.0):
+    for now in (0.5, 10.0):
         assert offers.catch_up.refusal(1, offers.chunk) is None
         offers.catch_up.accepted(1, offers.chunk, now)
         assert offers.asked(now + 1.0) == []
+    assert offers.catch_up.wakes_at == 14.0
+    assert offers.asked(14.0) == [2], "a second transfer begins once the first takes longer than usual"
+    offers.catch_up.accepted(2, offers.chunk, 14.5)
+    assert offers.catch_up.refusal(1, offers.chunk) is None
+    offers.catch_up.accepted(1, offers.chunk, 100.0)
+    assert offers.asked(101.0) == [], "and no third one"
     assert offers.catch_up.wakes_at == 101.5
-    assert offers.asked(101.5) == [2, 3]
+    assert offers.asked(101.5) == [3]
+
+
+def test_all_others_are_asked_at_once_after_a_transfer_has_failed() -> None:
+    offers = Offers()
+    assert offers.asked(0.0) == [1]
+    offers.catch_up.accepted(1, offers.chunk, 0.5)
+    offers.catch_up.forget(1)
+    assert offers.asked(1.0) == [2, 3]
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+def test_a_newer_average_that_stalls_is_awaited_only_at_the_end(is_final: bool) -> None:
+    offers = Offers()
+    catch_up, wanted = offers.catch_up, Round(6)
+    catch_up.is_final = is_final
+    assert offers.asked(0.0) == [1]
+    catch_up.on_proven(2, replace(offers.released, round=wanted), wanted)
+    assert catch_up.go_on(wanted, 0.5)
+    catch_up.accepted(2, offers.chunk, 0.5)
+    assert [catch_up.is_over(wanted, now) for now in (13.9, 14.0)] == [False, not is_final]
 
 
 def test_a_newer_average_that_does_not_come_is_not_awaited_for_the_time_of_one_that_has_come() -> None:
