@@ -123,6 +123,15 @@ def stands_aside(round: Round, name: str, rounds: int) -> Note:
     )
 
 
+def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
+    """Return a note that a member is left out of the next sessions, because it kept several from beginning."""
+    whom = f"the star of {name}" if is_star else name
+    return Note(
+        f"round {round}: {whom} did not get ready for several sessions, so this peer goes on without it the next "
+        f"{rounds} times; that may be chance, but if it happens again, check the links and the program there"
+    )
+
+
 def moved_back(round: Round) -> Note:
     """Return a note that a round's average was out of bounds."""
     return Note(

@@ -5,17 +5,21 @@ from p2pfl.gossip.group import events
 from p2pfl.gossip.group.common_cause import CommonCause
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.standstill import Standstill
+from p2pfl.gossip.group.unready import Unready
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.pauses import Pauses
 from p2pfl.gossip.round.session import Session
 
 
 class LeftOut:
-    """The pauses after lost chunks (`Pauses`), spoiled sums (`CommonCause`) and failed rounds (`Standstill`)."""
+    """The pauses after lost chunks (`Pauses`), spoiled sums (`CommonCause`) and failed rounds (`Standstill`).
+
+    And those after failed attempts to enroll (`Unready`).
+    """
 
     def __init__(self, plan: GroupPlan) -> None:
         self._plan, self._lost, self._spoiled, self._standstill = plan, Pauses(), CommonCause(), Standstill()
-        self._has_failed = False
+        self._has_failed, self.unready = False, Unready()
         self._far = b""
         """The digest of the last average, if it was far and members may stop; else empty."""
 
@@ -24,6 +28,7 @@ class LeftOut:
         if self._has_failed:
             session.await_most()
         session.set_aside(self._standstill.aside(session.terms))
+        session.leave_out(self.unready.left_out(session.terms))
         session.pause(tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(session.terms)))))
 
     def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
@@ -39,6 +44,8 @@ class LeftOut:
         averaged, has_cause = () if is_lost else averaged, is_lost or bool(causes)
         if kept := self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause):
             notes.append(Emit(events.stands_aside(terms.round, plan.names[kept[0]], kept[1])))
+        for (who, is_star), rounds in self.unready.note(session):
+            notes.append(Emit(events.unready(terms.round, plan.names[who], rounds, is_star=is_star)))
         if session.survivors is None:
             causes = self._lost.turn_after_split(causes) - {plan.me}
         if session.acknowledged_for and session.survivors is None:

@@ -7,7 +7,7 @@ neighbors. The machine passes each input on to the part that it concerns:
     carried.py          what becomes of base and update when the sum has ended
     part.py             the same if the sum was of a part of the model
     bounds.py           averages and models that somebody's false update has led out of bounds
-    left_out.py         members that pause, because sums with them were lost or spoiled
+    left_out.py         members that pause, because sums with them were lost or spoiled, or did not begin
     training.py         the local steps
     presence.py         who is here, and who is waited for
     star_pace.py        on an overlay, when a round is passed without a sum, and when the next one begins
@@ -252,6 +252,7 @@ class GroupMachine(Inbox):
             self._elimination.exclude(conviction.who)
         session.rest(self._elimination.resting(self._round))
         self._left_out.apply(session)
+        self._pace.unready = self._left_out.unready.members
         effects += self._announced.end_round(Round(self._round - 1), None)
         effects += map(self._ping, self._members.linked())
         if self._round < plan.rounds:
@@ -342,7 +343,8 @@ class GroupMachine(Inbox):
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
         effects: list[Effect] = []
-        if len(terms.group) > 1 or plan.graph is None:
+        # Who adverts in a star that it passes would keep the others' session from beginning.
+        if (len(terms.group) > 1 or plan.graph is None) and not session.needs_unready:
             effects += session.advance(now, status.expected, status.lagging)
             for conviction in [*session.convictions.values()]:
                 effects += self._convict(conviction)

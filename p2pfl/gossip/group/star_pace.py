@@ -8,6 +8,7 @@ from p2pfl.core.trace import Waiting
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 
 
@@ -17,12 +18,15 @@ class StarPace:
     Attributes:
         skip_at: when this peer stops waiting for a star that lacks its center, or too many leaves; None if it is whole.
         enter_at: until when this peer waits for its neighbors: after a round, or in one whose star is not whole.
+        unready: neighbors that are not awaited, because they kept stars from beginning. A peer that they have delayed
+            could not catch up otherwise.
     """
 
     def __init__(self, plan: GroupPlan, members: Members, presence: Presence) -> None:
         self._plan, self._members, self._presence = plan, members, presence
         self.skip_at: float | None = None
         self.enter_at = 0.0
+        self.unready: frozenset[int] = frozenset()
         self._short_in: Round | None = None
         """The last round whose star was not whole."""
         self._missed: dict[int, tuple[Round, Round]] = {}
@@ -42,6 +46,9 @@ class StarPace:
             return False
         if terms.center is None:
             return True
+        if session.needs_unready or self._is_past(session.terms):
+            self.skip_at = now
+            return True
         if self._presence.are_enough_for_sum(terms, round):
             self.skip_at = None
             return False
@@ -52,6 +59,13 @@ class StarPace:
             return False
         self.skip_at = now + stage if self.skip_at is None else min(self.skip_at, now + stage)
         return now >= self.skip_at and self._presence.are_enough_here(round)
+
+    def _is_past(self, terms: Terms) -> bool:
+        """Return whether too many leaves of this peer's own star are in later rounds. A wait would keep it behind."""
+        if terms.protection < 4 or terms.center != terms.me:
+            return False
+        to_come = [who for who in terms.group if who == terms.me or self._members[who].claim <= terms.round]
+        return len(to_come) < len(terms.group) and not terms.may_begin(to_come)
 
     def has_sat_out(self, session: Session) -> bool:
         """Return whether a session that has ended lacked its center, or too many leaves."""
@@ -79,7 +93,8 @@ class StarPace:
 
     def _waits(self, round: Round, now: Seconds) -> bool:
         """Return whether this peer still waits for neighbors to enter a round; at `enter_at`, note them as late."""
-        awaited = [who for who in self._members.present(self._plan.neighbors) if self._is_awaited(who, round)]
+        present = self._members.present(self._plan.neighbors) - self.unready
+        awaited = [who for who in present if self._is_awaited(who, round)]
         if now < self.enter_at:
             return bool(awaited)
         for who in awaited:

@@ -73,6 +73,7 @@ class Context:
         convictions: those of them that are proven to have lied, in this round or before.
         resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
         aside: who stands aside after a standstill; see `p2pfl.gossip.group.standstill`.
+        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready`.
         follows_failure: whether the last round of this peer gave it no whole average.
         paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
         linked: the members of the group that have a link to this peer, and this peer.
@@ -101,6 +102,7 @@ class Context:
         self.convictions: dict[int, Conviction] = {}
         self.resting: frozenset[int] = frozenset()
         self.aside: int | None = None
+        self.unready: int | None = None
         self.follows_failure = False
         self.paused: tuple[int, ...] = ()
         self.linked = frozenset(terms.group)
@@ -133,6 +135,11 @@ class Context:
     def are_headers_signed(self) -> bool:
         """Whether members sign the masked headers of their chunks, so that a wrong one is found."""
         return self.masks is not None and self.terms.protection > 1
+
+    @property
+    def remembers_unready(self) -> bool:
+        """Whether members leave out one that has kept earlier sessions from beginning."""
+        return self.masks is not None and self.terms.protection > 3 and not self.terms.after_training
 
     def lacks_base(self, enrolled: Enrolled) -> bool:
         """Return whether a session sums changes from a base that this peer does not have, so it cannot use the sum."""

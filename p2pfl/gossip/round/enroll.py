@@ -138,7 +138,7 @@ class Enroll(EnrollRules):
         if not deadlines.is_due(Wait.LEAD) or terms.me in proposed or any(starmap(self._counts, proposed.items())):
             return []
         unreliable = self._outvoted | set(filter(self._is_left_out, adverts))
-        members = tuple(sorted(set(adverts) - context.suspects - unreliable - aside))
+        members = tuple(sorted(self._spare_unready(set(adverts) - context.suspects - unreliable - aside)))
         if terms.me not in members or not terms.may_begin(members) or self._leaves_many_behind(members):
             return []
         named = tuple(adverts[member].digest() for member in members)

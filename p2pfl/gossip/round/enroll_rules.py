@@ -46,7 +46,8 @@ class EnrollRules(EnrollState):
 
         An honest leader leaves out nobody whose advert has been here for a stage, because it has that, too. Before its
         patience is over, it may leave out a few members that have not adverted: those that did not take part in its
-        last round. Other members may not know that, so T of those that are here are enough.
+        last round. Other members may not know that, so T of those that are here are enough. With so many, it may also
+        leave out one member that has kept earlier sessions from beginning.
 
         Members can also differ about who is here. So an enrollment counts, too, once more members than may collude have
         joined it: one of these is honest, and has found nothing wrong.
@@ -68,6 +69,8 @@ class EnrollRules(EnrollState):
             return False
         if self._is_left_out(leader) and leader != terms.me and len(self._joined(enrollment)) <= self._few:
             return False
+        if leader == context.unready and self.attempt == 0 and self._joined(enrollment) <= {leader}:
+            return False  # Once a member has joined that remembers nothing, no other session could begin.
         is_leaf = terms.center not in (None, terms.me)  # it does not see the other leaves
         if leader == terms.me or is_leaf or len(self._joined(enrollment)) > self._few:
             return True
@@ -78,12 +81,14 @@ class EnrollRules(EnrollState):
             enrollment.members, context.suspects, self._outvoted, self._silent, self._set_aside()
         )
         here = self._expected.union(enrollment.members) - self._set_aside()
+        # The leader may remember what this peer has not seen. A first leader that adverts last has this choice anyway.
+        spared = int(context.remembers_unready and self.attempt == 0)
         if len(here - left_out) < threshold(len(here)):
-            since = max(since, self._closes_at(leader))
+            since, spared = max(since, self._closes_at(leader)), 0
         # A leader asks for adverts only once it has signed its own.
         asks_from = self._came_at[Advert.kind, leader]
         held = [max(asks_from, self._came_at[Advert.kind, who]) for who in left_out & adverts]
-        return deadlines.now >= since and all(at > since - deadlines.stage for at in held)
+        return deadlines.now >= since and sum(at <= since - deadlines.stage for at in held) <= spared
 
     def _has_turn(self, leader: int, enrollment: Enrollment) -> bool:
         """Return whether a member may lead by now: it is the first, or those before it have had a stage each.
@@ -138,9 +143,14 @@ class EnrollRules(EnrollState):
         # A late deal excuses the others: they may have given up before it came.
         overdue = self._overdue.get(session, set())
         unready = overdue if 0 < len(overdue) <= self._few else self._unready(session, members)
-        for silent in (members.difference(*joined.values()), members - dealers, unready):
-            if len(silent) <= self._few:
-                self._silent |= silent
+        causes = members.difference(*joined.values()), members - dealers, unready
+        silent = {who for each in causes if len(each) <= self._few for who in each}
+        self._silent |= silent
+        # A dishonest leader can lure a member into another session, or tell it late of this one.
+        ready = self.context.statements.of(Ready, session)
+        excused = {who for each in joined.values() for who in each - joined[first]}
+        excused |= {who for who in ready if ready[who] == ready.get(self.context.terms.me)}
+        self.failed_by.update(silent - excused)
 
     def _unready(self, session: bytes, members: set[int]) -> set[int]:
         """Return who did not get ready for a session with the same deals as most others; nobody if no others did."""

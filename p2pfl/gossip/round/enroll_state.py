@@ -21,6 +21,7 @@ class EnrollState:
         began: the proof that the session began; None before, and for a session that this peer only follows.
         secrets: this peer's secrets in this attempt; None without masks.
         training_ends: when this peer expects to have trained; None while that is too far away to say so.
+        failed_by: by member, how many attempts it has kept from beginning a session, as far as nothing excuses it.
     """
 
     def __init__(self, context: Context) -> None:
@@ -31,6 +32,7 @@ class EnrollState:
         self.began: Began | None = None
         self.secrets: Secrets | None = None
         self.training_ends: float | None = None
+        self.failed_by = Counter[int]()
         self._late: frozenset[int] = frozenset()
         """Who came late into this round with its group: their adverts are waited for longer."""
         self._expected: frozenset[int] = frozenset()
@@ -168,6 +170,13 @@ class EnrollState:
         if not self.context.terms.max_update or len({adverts[who].base for who in members}) == 1:
             return False
         return not (self._expected <= adverts.keys() or (self._is_closed and self._has_gathered_first))
+
+    def _spare_unready(self, members: set[int]) -> set[int]:
+        """Return whom to propose of these members: at first not one that failed earlier rounds, if T are left."""
+        context, rest = self.context, members - {self.context.unready}
+        here = self._expected.union(members) - self._set_aside()
+        are_enough = context.terms.may_begin(rest) and len(rest) >= threshold(len(here))
+        return rest if self.attempt == 0 and are_enough else members
 
     def _is_left_out(self, who: int) -> bool:
         """Return whether a member has no part in this attempt, the last one, because it kept others from beginning."""

@@ -183,6 +183,17 @@ class Progress:
         """The session's members, if this peer has said whose uploads it holds; else nobody."""
         return self.enrolled if self.terms.me in self._context.statements.of(Acknowledged, self.id) else ()
 
+    @property
+    def failed_attempts(self) -> Mapping[int, int] | None:
+        """By member, how many attempts to enroll it has made fail; None where nobody is left out for that."""
+        return self._enroll.failed_by if self._context.remembers_unready else None
+
+    @property
+    def needs_unready(self) -> bool:
+        """Whether this is a star that has no sum without the member that this peer leaves out."""
+        terms, unready = self.terms, self._context.unready
+        return terms.center is not None and unready is not None and not terms.may_begin(set(terms.group) - {unready})
+
     def causes_of_loss(self) -> set[int]:
         """Return the members of which one has cost the round a chunk, unless a bad link did."""
         return set() if self._holdings is None else causes_of_loss(self._context, self._holdings)

@@ -181,6 +181,10 @@ class Session(Progress):
         """Go on without this member if enough others are here; see `p2pfl.gossip.group.standstill`."""
         self._context.aside = member
 
+    def leave_out(self, member: int | None) -> None:
+        """Try first to begin a session without this member; see `p2pfl.gossip.group.unready`."""
+        self._context.unready = member if self._context.remembers_unready else None
+
     def await_most(self) -> None:
         """Wait longer for T of the members: the round before has failed, and a liar may hold them there."""
         self._context.follows_failure = True

@@ -4,6 +4,7 @@ import pytest
 
 from p2pfl.core.statements import Ready
 from p2pfl.core.wire import StatementMessage
+from p2pfl.simulation.lies.enrolling import NeverReady
 from tests.pump import GroupPump
 
 LIAR, ROUNDS = 1, 25
@@ -14,8 +15,8 @@ class Cohorts(GroupPump):
 
     masked, protection = True, 4
 
-    def __init__(self, train_seconds):
-        super().__init__(8, 16, rounds=ROUNDS, patience=60.0)
+    def __init__(self, train_seconds, rounds=ROUNDS):
+        super().__init__(8, 16, rounds=rounds, patience=60.0)
         self.train_seconds = train_seconds
 
     def plan(self, place):
@@ -37,6 +38,16 @@ def test_a_member_that_never_gets_ready_costs_its_cohort_no_round_that_it_has_be
         assert {record.outcome for record in node.rounds} == {"full"}, who
         assert {0, ROUNDS - 1} <= {record.round for record in node.rounds}
     assert len({node.model.tobytes() for node in honest.values()}) == 1
+
+
+def test_a_cohort_whose_member_never_gets_ready_has_sums_in_most_rounds():
+    """The other cohort never waits, and does 33 rounds while this one enrolls three times for its first sum."""
+    pump = Cohorts(1.0, rounds=100)
+    pump.nodes[LIAR].machine.session_type = NeverReady
+    pump.start()
+    pump.run()
+    for who in next(set(each) for each in pump.plan(0).cohorts if LIAR in each) - {LIAR}:
+        assert sum(record.outcome == "full" and record.round >= 33 for record in pump.nodes[who].rounds) > 67 / 2
 
 
 def test_a_cohort_gives_up_its_round_when_the_others_need_it_for_the_last_one():

@@ -1,5 +1,7 @@
 """A round without its star does not bring the members that live out of step."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pfl.core.ids import Round
@@ -9,6 +11,7 @@ from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.simulation.faults import Crash, Lie, Schedule, Slow
 from p2pfl.simulation.standard import Case, plans_of, standard_network
+from tests.gossip.group.test_unready import forget_as_liar
 
 
 @pytest.mark.parametrize(
@@ -46,6 +49,19 @@ def test_on_a_ring_the_stars_without_a_faulty_member_have_sums_and_all_finish(fa
         full = {each.round for each in events if isinstance(each, RoundEnded) and each.outcome == "full"}
         assert len(whole & full) >= share * len(whole) > 0, who
         assert isinstance(events[-1], PeerFinished)
+
+
+@pytest.mark.parametrize("lie", ["idle", "odd"])
+def test_on_a_ring_the_neighbors_of_a_member_that_never_gets_ready_have_sums_in_their_other_stars(monkeypatch, lie):
+    forget_as_liar(monkeypatch)
+    case = replace(ring(Lie(0.0, 1, lie, ())), rounds=80)
+    network, plan = standard_network(case), plans_of(case)[0][0]
+    network.run(2000)
+    stars = [(round, star) for round in range(10, case.rounds) for star in plan.groups(Round(round)) if 1 not in star]
+    for who in (0, *range(2, 8)):
+        ended = [event for _, event in network.peers[who].events if isinstance(event, RoundEnded)]
+        whole = {round for round, star in stars if who in star}
+        assert len(whole & {each.round for each in ended if each.outcome == "full"}) >= 0.75 * len(whole) > 0, who
 
 
 def on_the_ring():

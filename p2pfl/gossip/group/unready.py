@@ -1,0 +1,87 @@
+"""Remembers who has kept sessions from beginning, so that the next rounds do not fail in the same way.
+
+Silence cannot be proven, and a bad link looks the same. So nobody is accused, and the member still adopts the averages.
+Peers need not agree: a peer leaves the member out only where it leads, and joins a session with it if others do.
+
+A center can make any leaf look silent to the other leaves. So unless the center itself was not ready, a leaf remembers
+only the star that never began, and holds nothing against its members elsewhere.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.session import Session
+
+LONGEST = 32
+"""For how many rounds a member is left out at most. A guess, as is `MADE_UP`."""
+MADE_UP = 0.25
+"""How much of a failed attempt a member makes up for with each sum that it takes part in."""
+
+
+class Cause(NamedTuple):
+    """A member, or the star whose center it is."""
+
+    who: int
+    is_star: bool = False
+
+
+@dataclass
+class _Record:
+    failures: float = 0.0
+    left: int = 0
+    """For how many more rounds it is left out. Only those count in which this peer meets it: a group that was delayed
+    skips many."""
+
+
+class Unready:
+    """Whom one peer leaves out of the first attempt to enroll: for 4 rounds after 2 failures, doubled by each more."""
+
+    def __init__(self) -> None:
+        self._records: dict[Cause, _Record] = {}
+
+    @property
+    def members(self) -> frozenset[int]:
+        """The members that are left out wherever this peer meets them."""
+        return frozenset(cause.who for cause, record in self._records.items() if record.left and not cause.is_star)
+
+    def left_out(self, terms: Terms) -> int | None:
+        """Return who is left out in a round; of several members, the one that has failed most."""
+        failures = {cause.who: record.failures for cause, record in self._met(terms) if record.left}
+        return max(failures, key=failures.__getitem__, default=None)
+
+    def _met(self, terms: Terms) -> list[tuple[Cause, _Record]]:
+        records = self._records.items()
+        return [(of, each) for of, each in records if of.who in ((terms.center,) if of.is_star else terms.group)]
+
+    def note(self, session: Session) -> list[tuple[Cause, int]]:
+        """Count a round; return who is left out from now on, and for how many rounds."""
+        failed, found = _failures(session), list[tuple[Cause, int]]()
+        for cause, record in self._met(session.terms):
+            # A session without the member tolerates less, which a liar could use to spoil each of them.
+            is_missed = session.spent and not session.is_released and cause.who not in session.enrolled
+            record.left = 0 if is_missed else max(0, record.left - 1)
+            if session.is_released and cause.who in session.enrolled and cause not in failed:
+                record.failures = max(0.0, record.failures - MADE_UP)
+        for cause, attempts in failed.items():
+            record = self._records.setdefault(cause, _Record())
+            record.failures = min(record.failures + attempts, math.log2(LONGEST))
+            if record.failures > 1:
+                record.left = 2 ** math.ceil(record.failures)
+                found.append((cause, record.left))
+        return found
+
+
+def _failures(session: Session) -> dict[Cause, int]:
+    """Return how many attempts of a round have failed because of whom."""
+    terms, failed = session.terms, session.failed_attempts
+    if failed is None:
+        return {}
+    # An honest member that is out of step with its star may advert and then pass the round, which costs one attempt.
+    least = 1 if terms.center is None else 2
+    heard = set(terms.group) - {terms.me} if terms.center in (None, terms.me) else {terms.center}
+    found = {Cause(who): count for who, count in failed.items() if who in heard and count >= least}
+    if found or terms.center is None or terms.center == terms.me or session.spent or session.survivors:
+        return found
+    return {Cause(terms.center, is_star=True): session.attempt} if session.attempt >= least else {}
