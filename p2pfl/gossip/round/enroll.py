@@ -167,7 +167,7 @@ class Enroll(EnrollRules):
             self.given_up.append((self.enrolled, self.secrets))
         self.attempt, self.enrolled, self.is_member, self.began = attempt, None, False, None
         self.secrets, self._late, self._joined_at, self._came_at = None, frozenset(), None, {}
-        self._are_deals_shown, self._gathered_at = False, None
+        self._are_deals_shown, self._is_enrollment_shown, self._gathered_at = False, False, None
         self.context.deadlines.keep_only(Wait.SKIP)
 
     def _try_again(self) -> list[Effect]:
@@ -283,6 +283,19 @@ class Enroll(EnrollRules):
         self._are_deals_shown = True
         return context.show((Deal, Ready), enrolled.id, context.terms.group)
 
+    def _show_enrollment(self, enrolled: Enrolled) -> list[Effect]:
+        """Show the enrollment to members that have not joined in time, before the attempt counts against them.
+
+        Its leader may have signed another one for them. Then they would never ask for this one.
+        """
+        context = self.context
+        is_blamed = context.remembers_unready and context.terms.center is None
+        if self._is_enrollment_shown or not is_blamed or not context.deadlines.is_due(Wait.DEALS):
+            return []
+        self._is_enrollment_shown = True
+        absent = [who for who in enrolled.members if who not in context.statements.signed(Deal, enrolled.id)]
+        return context.pass_on(context.statements.signed(Enrollment, enrolled.attempt).values(), absent)
+
     def _is_hopeless(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> bool:
         """Return whether a member has complained about a deal, and so will never be ready."""
         about = [each for each in self.context.convictions.values() if each.is_about(enrolled.attempt)]
@@ -305,7 +318,7 @@ class Enroll(EnrollRules):
             if deals is not None:
                 effects += context.state(Ready(terms.round, enrolled.id, deals))
         ready = context.statements.of(Ready, enrolled.id)
-        effects += self._show_deals(enrolled, ready)
+        effects += self._show_deals(enrolled, ready) + self._show_enrollment(enrolled)
         self.began = self._find_began(enrolled)
         if self.began is not None:
             adverts = context.statements.of(Advert, self.attempt)

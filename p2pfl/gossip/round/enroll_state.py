@@ -50,7 +50,7 @@ class EnrollState:
         """Who did not get ready in an earlier attempt. Such members are left out of the last one."""
         self.given_up: list[tuple[Enrolled, Secrets | None]] = []
         """The sessions of earlier attempts that this peer had joined. Others may begin them all the same."""
-        self._are_deals_shown = False
+        self._are_deals_shown = self._is_enrollment_shown = False
         self._shown: set[tuple[int, int]] = set()
         """Attempt and signer of the adverts that this peer has passed on."""
         self._joined_at: float | None = None

@@ -1,11 +1,12 @@
 """A member that keeps sessions from beginning is left out for a while, and nobody has to agree on that."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.statements import Advert, Deal, Ready
+from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.core.trace import MemberConvicted, Note
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.unready import Unready
@@ -93,6 +94,21 @@ def test_a_leader_may_leave_out_a_member_whose_advert_has_long_been_here(monkeyp
     for peer in run(Case(1, "none", None, 4, 4, 6, masked=True, protection=4), "no turn"):
         assert outcomes(peer)[:6] == ["full"] * 6
     assert not failed[0]
+
+
+def test_a_leader_that_tells_one_member_another_enrollment_does_not_get_it_left_out(monkeypatch):
+    """Member 0 holds an enrollment without itself, so it does not ask for the one in which the others await it."""
+
+    def without_first(said):
+        is_named = isinstance(said, Enrollment) and 0 in said.members
+        return replace(said, members=said.members[1:], adverts=said.adverts[1:]) if is_named else said
+
+    forget_as_liar(monkeypatch)
+    monkeypatch.setitem(LIES, "two enrollments", Way("", lambda liar, sent: each_own(liar, sent, without_first)))
+    faults = Schedule((Lie(0.0, LIAR, "two enrollments", (0,)),))
+    network = standard_network(Case(1, "none", faults, 4, 4, 16, masked=True, protection=4))
+    network.run(1000)
+    assert outcomes(network.peers[0])[:16] == ["full"] * 16
 
 
 def test_a_center_that_makes_a_leaf_look_silent_loses_only_its_own_star(monkeypatch, failed):
