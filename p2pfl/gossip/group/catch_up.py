@@ -156,7 +156,7 @@ class CatchUp:
         if not self._may_ask_again and self._is_in_vain(wanted, now):
             return True
         # A liar could prove a newer average than the one that has come, and stall that.
-        slow = set() if self.is_final else self._slow(now)
+        slow = set() if self.is_final else self._slow(now) & self._proved(wanted).keys()
         proven = max((each.round for place, each in self._asked.items() if each and place not in slow), default=-1)
         # At the end no round makes up for an old average, which a liar could send before the others have answered.
         is_newest = not self.is_final or proven >= self._plan.rounds or len(self._answered) > self._plan.colluders

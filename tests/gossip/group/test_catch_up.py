@@ -171,6 +171,17 @@ def test_a_newer_average_that_does_not_come_is_not_awaited_for_the_time_of_one_t
     assert catch_up.is_over(wanted, 2.5)
 
 
+def test_an_average_that_has_come_slowly_ends_the_wait() -> None:
+    offers = Offers()
+    catch_up, wanted = offers.catch_up, Round(6)
+    catch_up.is_final = False
+    catch_up.forget(3)
+    for now, place in ((0.0, 1), (14.0, 2)):
+        assert offers.asked(now) == [place]
+        catch_up.accepted(place, offers.chunk, now)
+    assert catch_up.is_over(wanted, 50.0)
+
+
 def test_the_next_member_is_asked_at_once_if_a_link_falls() -> None:
     offers = Offers()
     assert offers.asked(0.0) == [1]
