@@ -36,6 +36,8 @@ class OwnSteps:
         model = initial[: limit.values if limit is not None and limit.local_steps else 0]
         self._least = LEAST * rough_distance(model, np.broadcast_to(np.float32(0), model.shape))
         self._is_wary = False
+        self._estimate = self._way_back = 0.0
+        """What `resume` found, and how much of that counts again while training has ended."""
 
     @property
     def limit(self) -> StepLimit | None:
@@ -45,19 +47,20 @@ class OwnSteps:
             return planned
         if not 0 < self._longest < math.inf:
             return None
-        step = 2.0 ** math.ceil(math.log2(2 * self._longest))
+        step = 2.0 ** math.ceil(math.log2(2 * max(self._longest, self._way_back)))
         return replace(planned, step=planned.step + step, local_steps=0)
 
     def resume(self, initial: Vector, checkpoint: Checkpoint) -> None:
         """Estimate the updates before a restart, as if they had been a random walk from the initial model.
 
         A liar can have led the model far away. So the estimate counts only until this peer has made steps, and the
-        peer goes on as after an average beyond C.
+        peer goes on as after an average beyond C. But the return to the best average at the end of training is as long
+        as many updates. It counts up to the estimate, until the next steps.
         """
         if (planned := self._planned) is not None and planned.local_steps and checkpoint.round:
             way = rough_distance(checkpoint.base[: planned.values], initial[: planned.values])
             self._longest = max(way / math.sqrt(checkpoint.round), self._least) if way else 0.0
-            self._is_provisional = self._is_wary = True
+            self._estimate, self._is_provisional, self._is_wary = self._longest, True, True
 
     def note_average(self, distance: float) -> None:
         """Count an average that was so many limits away."""
@@ -70,6 +73,7 @@ class OwnSteps:
         length = rough_distance(trained.vector[: planned.values], base[: planned.values])
         length *= max(1.0, planned.local_steps / trained.steps) if trained.steps else 1.0  # The others may be faster.
         length = max(length, self._least) if length or trained.steps else 0.0
+        self._way_back = 0.0 if trained.steps or has_statistics else max(self._way_back, min(length, self._estimate))
         if not length and self._is_provisional:
             return
         longest, self._is_provisional = 0.0 if self._is_provisional else self._longest, has_statistics

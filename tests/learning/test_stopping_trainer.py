@@ -45,11 +45,11 @@ class _Weight(nn.Module):
         return (inputs * self.weight).sum(1)
 
 
-def trainers(held, rounds=ROUNDS):
+def trainers(held, rounds=ROUNDS, patience=PATIENCE):
     task = Overfitting()
     settings = {"local_steps": 1, "batch_size": 8, "clip_norm": 0.0, "seed": 0}
     return [
-        StoppingTrainer(task, task.data({"held": each}), stopping=Stopping(PATIENCE, rounds), **settings)
+        StoppingTrainer(task, task.data({"held": each}), stopping=Stopping(patience, rounds), **settings)
         for each in held
     ]
 

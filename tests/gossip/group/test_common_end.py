@@ -27,13 +27,13 @@ class Stopping(GroupPump):
 
     masked, protection = True, 4
 
-    def __init__(self, held, lies_in=None):
-        self.trainers, self.lies_in = trainers(held, ROUNDS), lies_in
+    def __init__(self, held, lies_in=None, rounds=ROUNDS, patience=PATIENCE):
+        self.trainers, self.lies_in, self.patience = trainers(held, rounds, patience), lies_in, patience
         self.steps, self.sent = {}, {}
-        super().__init__(len(held), 2 * ROUNDS + 2, rounds=ROUNDS)
+        super().__init__(len(held), 2 * rounds + 2, rounds=rounds)
 
     def plan(self, place):
-        training = self.charter.training.model_copy(update={"patience": PATIENCE})
+        training = self.charter.training.model_copy(update={"patience": self.patience})
         self.charter = self.charter.model_copy(update={"training": training})
         return super().plan(place)
 
@@ -89,6 +89,23 @@ def test_steps_that_outlast_the_last_round_with_steps_are_not_in_the_end():
     pump.feed(0, pump.unfinished)
     pump.run()
     assert len({pump.sent[END, place] for place in range(4)}) == 1
+
+
+def test_a_member_that_has_restarted_does_not_clip_the_way_back_to_the_best_average():
+    class Measuring(Stopping):
+        def plan(self, place):
+            return replace(super().plan(place), step_limit=StepLimit(0.0, 1, local_steps=1))
+
+        def report(self, place):
+            return 0.5, self.steps[self.nodes[place].asked[-1].round, place]
+
+    pump = Measuring([0.5] * 4, rounds=44, patience=30)
+    pump.start()
+    pump.run(until=lambda: pump.round_of(0) == 30)
+    pump.kill(0)
+    pump.restart(0, pump.nodes[0].resume())
+    pump.run()
+    assert pump.nodes[1].model[0] == pytest.approx(1 - 0.9**BEST, abs=0.005)
 
 
 @pytest.mark.parametrize(("lost", "steps"), [(3, 1), (END - 2, 1), (END - 1, 0), (END, 0)])

@@ -140,6 +140,14 @@ def test_a_model_that_was_led_far_away_does_not_widen_the_limit_after_a_restart(
     assert limits(steps, 1, 1000) == [2, 4]
 
 
+def test_after_a_restart_the_way_back_to_the_best_average_counts_up_to_the_estimate_and_until_the_next_steps():
+    steps = measuring()
+    steps.resume(ZERO, Checkpoint(Round(25), np.float32([200]), None))
+    assert limits(steps, 1) == [2]
+    assert limits(steps, 30, 0, 1000, made=0) == [64, 64, 128]
+    assert limits(steps, 1) == [4]
+
+
 @pytest.mark.parametrize("scale", [0, 1e-25, 1, 1e25])
 def test_the_rough_distance_has_three_digits_at_any_scale(scale):
     left, right = (scale * np.random.default_rng(0).normal(size=(2, 150_000))).astype(np.float32)
