@@ -100,6 +100,8 @@ class Case:
         protected: whether the charter has `averaging.protection`, as new ones do.
         shaped: whether every peer has a network namespace of its own, with 1 Gbit/s in each direction.
         seconds: the time limit of the measurement.
+        sampled: whether a thread in each peer samples its memory. Where the cores are busy, its wake-ups make a round
+            about a tenth longer. Without it, `RoundCost.anonymous` is no peak.
     """
 
     parameters: int
@@ -112,6 +114,7 @@ class Case:
     protected: bool = True
     shaped: bool = False
     seconds: float = 600.0
+    sampled: bool = True
 
     @property
     def vector_bytes(self) -> int:
@@ -179,13 +182,14 @@ class RoundCost:
 class Memory:
     """Samples the memory of this process while it averages."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, sampled: bool) -> None:
         self.without = (0, 0)
         """The anonymous and resident bytes of a process without vectors, which are subtracted."""
         self.most = 0
         self._sampling = threading.Event()
         self._statm, self._page = os.open("/proc/self/statm", os.O_RDONLY), os.sysconf("SC_PAGESIZE")
-        threading.Thread(target=self._sample, daemon=True).start()
+        if sampled:
+            threading.Thread(target=self._sample, daemon=True).start()
 
     def now(self) -> tuple[int, int]:
         """Return anonymous and resident bytes."""
@@ -323,13 +327,14 @@ def _kind(key: Key) -> str:
     return key.step.partition("/")[0] if isinstance(key, WorkKey) else key
 
 
-def run_peer(path: str, awaited: int, cable: Connection | None) -> None:
+def run_peer(path: str, awaited: int, cable: Connection | None, sampled: bool) -> None:
     """Run one peer of a case, in this process.
 
     Args:
         path: the peer's folder.
         awaited: see `Watched`.
         cable: receives the peer's address after it has moved to a network namespace of its own; None: it does not move.
+        sampled: see `Case`.
     """
     if cable is not None:
         _enter_namespace(cable)
@@ -357,7 +362,7 @@ def run_peer(path: str, awaited: int, cable: Connection | None) -> None:
             return Watched(super().machine(initial, resume), self.plan.me, lambda: out.bytes_out, file, memory, awaited)  # type: ignore[union-attr]
 
     trainers.Trainer = ReadyTrainer  # type: ignore[misc]
-    memory = Memory()
+    memory = Memory(sampled=sampled)
     home = open_home(Path(path))
     home = replace(home, config=home.config.model_copy(update={"history_every": 0}))
     peer = MeasuredPeer.prepare(home)
@@ -420,7 +425,7 @@ def _run(federation: LocalFederation, case: Case) -> list[list[RoundCost]]:
         for number, home in enumerate(federation.homes):
             awaited = case.members - case.dropouts if number in victims else 0
             ours, theirs = context.Pipe() if case.shaped else (None, None)
-            processes.append(context.Process(target=run_peer, args=(str(home.path), awaited, theirs)))
+            processes.append(context.Process(target=run_peer, args=(str(home.path), awaited, theirs, case.sampled)))
             processes[-1].start()
             if ours is not None:
                 _plug(number, ours)

@@ -12,7 +12,8 @@ not counted. The columns:
 * `check`: the part of it for the check of the sums;
 * bytes: those written to sockets.
 
-The line of JSON also has the processor time of decoding and of the protocol machine.
+Rows of four peers on loopback run twice: once for the memory, and once for the time, because sampling the memory slows
+a round. The line of JSON also has the processor time of decoding and of the protocol machine.
 
 Rows `as 0.1` have the protections of the first release, without `averaging.protection`.
 
@@ -211,7 +212,12 @@ def measure(case: Case) -> Row:
         CaseFailed: it cannot run on this system, or it failed.
     """
     if not case.shaped:
-        return summed(case, run_case(case))
+        row = summed(case, run_case(case))
+        if case.members != FEW:
+            return row
+        # These times are compared with hivemind's, whose memory nobody samples.
+        timed = summed(case, run_case(replace(case, sampled=False)))
+        return replace(timed, anonymous=row.anonymous, resident=row.resident)
     missing = [tool for tool in ("unshare", "ip", "tc") if shutil.which(tool) is None]
     if missing:
         raise CaseFailed(f"there is no {' and no '.join(missing)}")
@@ -225,7 +231,7 @@ def measure_other(case: Case, source: Path) -> Row:
     Raises:
         CaseFailed: it failed.
     """
-    known = {key: value for key, value in asdict(case).items() if key != "protected"}
+    known = {key: value for key, value in asdict(case).items() if key not in ("protected", "sampled")}
     program = source / "benchmarks" / "measured_peers.py"
     # Without a safe path, its peers would import p2pfl from the current folder.
     paths = [f"PYTHONPATH={source}{os.pathsep}{program.parent}", "PYTHONSAFEPATH=1"]
