@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 from calibration import report
@@ -48,8 +49,14 @@ class Demo:
 
     @property
     def seconds(self) -> list[float]:
-        """Times from the start of a round to the start of the next, without the first rounds."""
+        """Times from the start of a round until the peer has the average, without the first rounds."""
         return [event.seconds for peer in self.rounds for _, event in peer[WARM_UP:]]
+
+    @property
+    def periods(self) -> list[float]:
+        """The same until the next round begins, which is after the checkpoint. `p2pfl demo` prints such a time."""
+        ends = [[entry.at for entry, _ in peer[WARM_UP - 1 :]] for peer in self.rounds]
+        return [later - earlier for peer in ends for earlier, later in pairwise(peer)]
 
     @property
     def sent(self) -> float:
@@ -144,8 +151,10 @@ def main() -> None:
     if beside < 0:
         sys.exit(f"peers sent less than {DEGREE} models in a round, so the demo is not what this program says")
     sent = statistics.median(demo.sent for demo in demos["masked"]) / parameters
+    period = statistics.median(statistics.median(demo.periods) for demo in demos["masked"])
     figures = {
         "masked_seconds": masked,
+        "masked_seconds_with_checkpoint": period,
         "masked_seconds_p95": statistics.median(statistics.quantiles(d.seconds, n=20)[-1] for d in demos["masked"]),
         "unmasked_seconds": unmasked,
         "training_seconds": local,
@@ -156,6 +165,7 @@ def main() -> None:
     print(f"{PEERS} peers, {parameters} parameters, {os.cpu_count()} cores, {options.repeats} runs of each, medians\n")
     rows = [
         (f"a masked round, groups of {GROUP}", f"{1e3 * masked:.0f} ms", f"{sent:.1f} bytes sent per parameter"),
+        ("  with its checkpoint", f"{1e3 * period:.0f} ms", "from one round to the next"),
         (
             f"a round with {DEGREE} neighbors",
             f"{1e3 * unmasked:.0f} ms",

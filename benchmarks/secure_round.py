@@ -287,9 +287,12 @@ def hivemind() -> tuple[list[float], str]:
 
 
 def demo_round() -> float:
-    """Return the median time of a masked round of the demo, from its start to the start of the next."""
+    """Print the median time of a masked round of the demo, without and with its checkpoint; return the first."""
     with tempfile.TemporaryDirectory(prefix="p2pfl-bench-") as folder:
-        return statistics.median(run_demo(Path(folder) / "run", masked=True).seconds)
+        demo = run_demo(Path(folder) / "run", masked=True)
+    seconds, period = statistics.median(demo.seconds), statistics.median(demo.periods)
+    print(f"\na masked round of `p2pfl demo`: {1e3 * seconds:.0f} ms, and {1e3 * period:.0f} ms with its checkpoint")
+    return seconds
 
 
 def target(value: float, limit: float, *, least: bool = False) -> dict[str, Any]:
@@ -443,10 +446,7 @@ def run(options: argparse.Namespace, millions: Sequence[float]) -> None:
     rows, failed = measure_all(wanted, options.seconds)
     compared = {} if options.against is None else compare(rows, options.against.resolve())
     steps: list[float] = []
-    demo = None
-    if is_wanted("demo"):
-        demo = demo_round()
-        print(f"\na masked round of `p2pfl demo`: {1e3 * demo:.0f} ms, the median, start to start")
+    demo = demo_round() if is_wanted("demo") else None
     if is_wanted("hivemind"):
         steps, reason = hivemind()
         if steps:

@@ -108,7 +108,7 @@ class RoundEnded:
     Attributes:
         heard: the other members whose vectors are in the average.
         absent: the members that could have been in the average but are not, each with the reason.
-        seconds: from the start of this round to the start of the next.
+        seconds: from the start of this round to its outcome. In groups, the next round begins after the checkpoint.
         loss: the mean loss of this peer's local steps; None in rounds without local steps.
         spread: without groups, the largest squared distance between a neighbor's vector and this peer's, before
             averaging.
