@@ -1,7 +1,8 @@
 """Remembers who has kept sessions from beginning, so that the next rounds do not fail in the same way.
 
 Silence cannot be proven, and a bad link looks the same. So nobody is accused, and the member still adopts the averages.
-Peers need not agree: a peer leaves the member out only where it leads, and joins a session with it if others do.
+Peers need not agree. In a group, the member is left out if the leader and as many others as may collude remember it;
+else all join a session with it.
 
 A center can make any leaf look silent to the other leaves. So unless the center itself was not ready, a leaf remembers
 only the star that never began, and holds nothing against its members elsewhere.

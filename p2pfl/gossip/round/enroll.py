@@ -109,6 +109,8 @@ class Enroll(EnrollRules):
             self._late = self._late & expected if deadlines.is_due(Wait.LATE) else lagging
         if self.enrolled is not None or self._follow_attempts():
             return []
+        if self._is_strict and self.attempt > 0:  # Who has come to this round keeps step, whatever it missed before.
+            expected |= context.linked.intersection(context.statements.signed(Advert, 0)) - {terms.me}
         self._expected = expected
         self._note_arrivals()
         adverts = context.statements.signed(Advert, self.attempt)
@@ -127,27 +129,36 @@ class Enroll(EnrollRules):
             self._gathered_at, self._gathered = deadlines.now, frozenset(adverts)
             self._has_gathered_first |= self.attempt == 0
         aside = self._set_aside()
+        self._await_leaders(len(adverts))
         if terms.me in aside:
-            return self._stand_aside(len(adverts))
+            return self._stand_aside()
         place = sorted(adverts.keys() - aside, key=lambda who: context.rank(self.attempt, who)).index(terms.me)
         deadlines.set(Wait.LEAD, place * deadlines.stage)
-        deadlines.set(Wait.ENROLLMENT, (len(adverts) + 1) * deadlines.stage)
         if deadlines.is_due(Wait.ENROLLMENT):
             return self._try_again()
         proposed = context.statements.of(Enrollment, self.attempt)
         if not deadlines.is_due(Wait.LEAD) or terms.me in proposed or any(starmap(self._counts, proposed.items())):
             return []
-        unreliable = self._outvoted | set(filter(self._is_left_out, adverts))
-        members = tuple(sorted(self._spare_unready(set(adverts) - context.suspects - unreliable - aside)))
+        members = tuple(sorted(self._to_propose(adverts)))
         if terms.me not in members or not terms.may_begin(members) or self._leaves_many_behind(members):
             return []
         named = tuple(adverts[member].digest() for member in members)
         return context.state(Enrollment(terms.round, self.attempt, members, named, self._common_base(members)))
 
-    def _stand_aside(self, leaders: int) -> list[Effect]:
+    def _await_leaders(self, leaders: int) -> None:
+        """Set the time by which each of so many leaders has had its turn."""
+        terms, deadlines = self.context.terms, self.context.deadlines
+        seconds = (leaders + 1) * deadlines.stage
+        if self._is_strict and leaders > self._leaders:
+            # Others may wait for a member that this peer does not expect. Their turns begin when that wait ends.
+            wait = 2 * deadlines.stage if self.attempt else terms.patience + LONGEST_SUM * deadlines.stage
+            deadlines.restart(Wait.ENROLLMENT, seconds + (wait if self._unheard else 0.0))
+        self._leaders = leaders
+        deadlines.set(Wait.ENROLLMENT, seconds)
+
+    def _stand_aside(self) -> list[Effect]:
         """Give up the attempt if the others find no session: some of them may think that they stand aside, too."""
         deadlines, proposed = self.context.deadlines, self.context.statements.of(Enrollment, self.attempt).values()
-        deadlines.set(Wait.ENROLLMENT, (leaders + 1) * deadlines.stage)
         is_joined = any(len(self._joined(each)) > self._few for each in proposed)
         return self._try_again() if deadlines.is_due(Wait.ENROLLMENT) and not is_joined else []
 
@@ -167,7 +178,7 @@ class Enroll(EnrollRules):
             self.given_up.append((self.enrolled, self.secrets))
         self.attempt, self.enrolled, self.is_member, self.began = attempt, None, False, None
         self.secrets, self._late, self._joined_at, self._came_at = None, frozenset(), None, {}
-        self._are_deals_shown, self._is_enrollment_shown, self._gathered_at = False, False, None
+        self._are_deals_shown, self._is_enrollment_shown, self._gathered_at, self._leaders = False, False, None, 0
         self.context.deadlines.keep_only(Wait.SKIP)
 
     def _try_again(self) -> list[Effect]:
@@ -224,7 +235,7 @@ class Enroll(EnrollRules):
         self._note_arrivals()
         for leader, enrollment in context.by_rank(Enrollment, self.attempt):
             is_mine = context.terms.me in enrollment.members and self._is_known(enrollment)
-            if is_mine and self._counts(leader, enrollment):
+            if is_mine and self._counts(leader, enrollment) and not self._may_be_refused(enrollment):
                 return self._join(context.enrolled(enrollment))
         return []
 

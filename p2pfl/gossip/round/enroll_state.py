@@ -42,10 +42,12 @@ class EnrollState:
         self._gathered_at: float | None = None
         self._gathered: frozenset[int] = frozenset()
         """Whose adverts were here when this peer stopped waiting for more, at `_gathered_at`."""
+        self._leaders = 0
+        """How many adverts were here when this peer last began to wait for an enrollment."""
         self._has_gathered_first = False
         """Whether this peer waited for the adverts of the first attempt, which is what gives members time to train."""
         self._outvoted: set[int] = set()
-        """Who proposed to leave out members that others began with. It has joined that session of its own."""
+        """Who proposed to leave out members that others began with, and did not join their session."""
         self._silent: set[int] = set()
         """Who did not get ready in an earlier attempt. Such members are left out of the last one."""
         self.given_up: list[tuple[Enrolled, Secrets | None]] = []
@@ -64,6 +66,11 @@ class EnrollState:
         """How many members may all be liars; of more than these, one is honest."""
         return max(1, self.context.terms.colluders)
 
+    @property
+    def _is_strict(self) -> bool:
+        """Whether members refuse an enrollment that leaves out anybody whom they would have proposed."""
+        return self.context.terms.protection > 3 and self.context.terms.center is None
+
     def took_part(self, who: int) -> bool:
         """Return whether a member adverted in an attempt that there was, or is in the session."""
         adverts = (self.context.statements.signed(Advert, attempt) for attempt in range(self.attempt + 1))
@@ -74,6 +81,12 @@ class EnrollState:
     @property
     def _has_adverted(self) -> bool:
         return self.context.terms.me in self.context.statements.signed(Advert, self.attempt)
+
+    @property
+    def _unheard(self) -> set[int]:
+        """The members of the group whose advert is not here, and would count."""
+        adverts = self.context.statements.signed(Advert, self.attempt)
+        return set(self.context.terms.group).difference(adverts, self.context.suspects)
 
     @property
     def is_short(self) -> bool:
@@ -108,8 +121,8 @@ class EnrollState:
         Members give those up at different times. A liar could hold most of them there, and go on with the few whose
         updates it wants to learn.
         """
-        context, terms = self.context, self.context.terms
-        if terms.protection < 4 or context.masks is None or terms.center is not None:
+        context = self.context
+        if not self._is_strict or context.masks is None:
             return False
         if self.attempt > 0:
             came = context.linked.intersection(context.statements.signed(Advert, 0))
@@ -171,10 +184,11 @@ class EnrollState:
             return False
         return not (self._expected <= adverts.keys() or (self._is_closed and self._has_gathered_first))
 
-    def _spare_unready(self, members: set[int]) -> set[int]:
+    def _to_propose(self, came: Collection[int]) -> set[int]:
         """Return whom to propose of these members: at first not one that failed earlier rounds, if T are left."""
-        context, rest = self.context, members - {self.context.unready}
-        here = self._expected.union(members) - self._set_aside()
+        context, aside = self.context, self._set_aside()
+        members = {who for who in came if not self._is_left_out(who)} - context.suspects - aside - self._outvoted
+        rest, here = members - {context.unready}, self._expected.union(members) - aside
         are_enough = context.terms.may_begin(rest) and len(rest) >= threshold(len(here))
         return rest if self.attempt == 0 and are_enough else members
 

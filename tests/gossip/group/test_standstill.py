@@ -61,6 +61,9 @@ class JoinsAny(Enroll):
     def _counts(self, *_):
         return True
 
+    def _may_be_refused(self, _):
+        return False
+
 
 class HoldsBack(Session):
     """Leaves each session that has begun, and cuts its link to one member. That gives up long before the other one."""
@@ -86,6 +89,11 @@ class HoldsBack(Session):
 
 def test_a_liar_that_holds_a_member_back_stands_aside_all_the_same(monkeypatch):
     monkeypatch.setattr(links, "LONGEST_PAUSE", 0.2)  # The liar dials again when it likes.
+    # The standstill begins with a session of three, so in round 0 the others take the fourth member for absent.
+    misses_nobody = Enroll._misses_nobody
+    monkeypatch.setattr(
+        Enroll, "_misses_nobody", lambda self, *given: self.context.terms.round == 0 or misses_nobody(self, *given)
+    )
     monkeypatch.setitem(LIES, "hold", Way("", session=HoldsBack))
     faults = Schedule((Lie(0.0, 1, "hold", ()),))
     network = standard_network(Case(1, "none", faults, 4, 4, 10, masked=True, protection=4))

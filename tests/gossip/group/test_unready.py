@@ -82,14 +82,14 @@ def test_peers_that_remember_differently_lose_no_round(monkeypatch, members, rem
         assert outcomes(peer)[:8] == ["full"] * 8
 
 
-def test_a_leader_may_leave_out_a_member_whose_advert_has_long_been_here(monkeypatch, failed):
-    """The liar lets its turn as the first leader pass. Only the second one remembers it."""
+def test_a_leader_may_leave_out_a_member_that_another_one_remembers_too(monkeypatch, failed):
+    """The liar lets its turn as the first leader pass. The second one remembers it, and so does one other member."""
 
     def keep_turn(liar, sent):
         return each_own(liar, sent, lambda said: said if isinstance(said, Advert) else None)
 
     monkeypatch.setattr(Terms, "leader_rank", lambda _, __, place: bytes([place != LIAR, place]))
-    monkeypatch.setattr(Unready, "left_out", lambda _, terms: LIAR if terms.me == 0 else None)
+    monkeypatch.setattr(Unready, "left_out", lambda _, terms: LIAR if terms.me in (0, 3) else None)
     monkeypatch.setitem(LIES, "no turn", Way("", keep_turn, LIES["idle"].session))
     for peer in run(Case(1, "none", None, 4, 4, 6, masked=True, protection=4), "no turn"):
         assert outcomes(peer)[:6] == ["full"] * 6
