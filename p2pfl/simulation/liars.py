@@ -113,6 +113,7 @@ LIES: dict[str, Way] = {
     "twice": Way("sends some members a second advert", enrolling.advertise_twice),
     "flood": Way("sends some members deals of invented sessions", enrolling.flood),
     "few": Way("proposes a session of as few as may sum, before all have adverted", session=enrolling.OfFew),
+    "omit": Way("adverts last, and proposes a session without a quarter of the members", session=enrolling.Omitting),
     "rush": Way("proposes a session out of turn to one member, in every attempt", session=enrolling.OutOfTurn),
     "shares": Way(
         "deals shares that lie on no polynomial, and reveals nothing itself",

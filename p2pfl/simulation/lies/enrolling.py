@@ -61,14 +61,21 @@ def reveal_nothing(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 class _ProposesFew(Enroll):
-    """Proposes a session of itself and the first others that advert, as few as a sum may have."""
+    """Proposes a session of itself and the first others that advert, as few as a sum may have, and joins it."""
+
+    def _chosen(self, adverted: list[int]) -> list[int]:
+        """Return which of the others to propose, given in the order of their adverts."""
+        return adverted[: self.context.terms.min_survivors - 1]
+
+    def _may_be_refused(self, enrollment: Enrollment) -> bool:
+        del enrollment
+        return False
 
     def propose(self, expected: frozenset[int], lagging: frozenset[int]) -> list[Effect]:
         """See `Enroll.propose`."""
         context, terms = self.context, self.context.terms
         adverts = context.statements.signed(Advert, self.attempt)
-        first = [who for who in adverts if who != terms.me][: terms.min_survivors - 1]
-        members = tuple(sorted([terms.me, *first]))
+        members = tuple(sorted([terms.me, *self._chosen([who for who in adverts if who != terms.me])]))
         has_proposed = terms.me in context.statements.of(Enrollment, self.attempt)
         is_early = self.enrolled is None and terms.me in adverts and not has_proposed
         if not is_early or not terms.may_begin(members):
@@ -76,6 +83,18 @@ class _ProposesFew(Enroll):
         named = tuple(adverts[member].digest() for member in members)
         proposed = Enrollment(terms.round, self.attempt, members, named, self._common_base(members))
         return [*context.state(proposed), *super().propose(expected, lagging)]
+
+
+class _Omits(_ProposesFew):
+    """Adverts last, so that it can claim to lack any advert, and proposes all but the first quarter of the others."""
+
+    def advertise(self) -> list[Effect]:
+        """See `Enroll.advertise`."""
+        adverts = self.context.statements.signed(Advert, self.attempt)
+        return super().advertise() if adverts and self._expected <= adverts.keys() else []
+
+    def _chosen(self, adverted: list[int]) -> list[int]:
+        return sorted(adverted)[(len(adverted) + 1) // 4 :]
 
 
 class _NeverReady(Enroll):
@@ -116,6 +135,14 @@ class OfFew(Session):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._enroll = _ProposesFew(self._context)
+
+
+class Omitting(Session):
+    """A session without the members that the peer has chosen, if it gets away with that."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._enroll = _Omits(self._context)
 
 
 class _OnNoPolynomial(Secrets):

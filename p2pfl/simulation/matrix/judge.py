@@ -254,7 +254,7 @@ class Judge:
             if not reason.startswith(stage):
                 raise InvariantViolated(f"{self._name(place)}: {reason}, though it was lost in {stage}")
         wrong = set(self._places(record.absent)) & set(self.spared)
-        # A liar can leave out a quarter of the members, if it proposes before the others have adverted.
+        # A liar can leave out a quarter of the members, if it proposes the survivors early.
         left_out = self.plan.members // 4 if self.plan.lie in LEAVING_OUT else 0
         # Beside a missing acknowledgement, one of two members that contradict each other is left out.
         left_out += bool(self.victims) and self.plan.lie in DISPUTING

@@ -29,7 +29,8 @@ LIARS_OUTCOMES = {
     "adverts": {"full"},
     "twice": {"full"},
     "flood": {"full"},
-    "few": {"full", "late"},
+    "few": {"full"},
+    "omit": {"full"},
     "rush": {"full"},
     "shares": {"full"},
     "share": {"full"},
@@ -78,7 +79,7 @@ HINDERING = frozenset({"deny", "obstruct", "frame", "accuse", "mute"})
 NEED_PROTECTION = frozenset(
     {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
     | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
-    | {"overflow"}
+    | {"overflow", "few", "omit"}
 )
 """Lies that cost more under charters without `averaging.protection`."""
 

@@ -1,0 +1,249 @@
+"""With `protection = 4`, a leader cannot leave out a member that is here, and a refused honest leader loses nothing."""
+
+from collections import Counter
+
+import pytest
+
+from p2pfl.core.statements import Advert, Deal, Enrollment
+from p2pfl.gossip.group.unready import Unready
+from p2pfl.gossip.round.enroll import Enroll
+from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.session import Session
+from p2pfl.simulation.lies.enrolling import _Omits, _ProposesFew
+from tests.gossip.group.test_group_machine import chain, says
+from tests.pump import GroupPump
+
+LIAR, VICTIM, ROUNDS = 0, 3, 3
+masked_or_plain = pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
+
+
+class Group(GroupPump):
+    """All members in one group. Those in `seconds` train for longer than the rest."""
+
+    protection = 4
+
+    def __init__(self, members, masked, seconds=None, rounds=ROUNDS, **charter):
+        self.masked, self.seconds = masked, seconds or {}
+        super().__init__(members, 2 * members, group_size=members, rounds=rounds, **charter)
+
+    def train(self, place, node, trained):
+        self.train_seconds = self.seconds.get(place, 1.0)
+        super().train(place, node, trained)
+
+    def let(self, place, stage):
+        """Let a member enroll with another stage than the honest one."""
+
+        class Deviating(Session):
+            def __init__(self, *given):
+                super().__init__(*given)
+                self._enroll = stage(self._context)
+
+        self.nodes[place].machine.session_type = Deviating
+
+    def records(self, *others):
+        """Run, and return the records of the training rounds of all members but these."""
+        rounds = self.charter.training.rounds
+        nodes = [node for place, node in self.nodes.items() if place not in others]
+        self.run(until=lambda: all(len(node.rounds) >= rounds for node in nodes), limit=2000)
+        return [record for node in nodes for record in node.rounds[:rounds]]
+
+
+def outcomes(records):
+    return {record.outcome for record in records}
+
+
+@pytest.fixture(autouse=True)
+def _leaders_by_place(monkeypatch):
+    """Member 0 is the first leader of every attempt, member 1 the second, and so on."""
+    rank = Terms.leader_rank
+
+    def by_place(terms, about, place):
+        return bytes([place]) if isinstance(about, int) else rank(terms, about, place)
+
+    monkeypatch.setattr(Terms, "leader_rank", by_place)
+
+
+@pytest.fixture
+def blamed(monkeypatch):
+    """By member, how often the honest ones have counted a failed attempt against it."""
+    found, note = Counter(), Unready.note
+
+    def noting(self, session):
+        found.update((session.failed_attempts or {}) if session.terms.me != LIAR else {})
+        return note(self, session)
+
+    monkeypatch.setattr(Unready, "note", noting)
+    return found
+
+
+def leaving_out(victims, kind, attempt=0, joins=True):
+    """Return a liar that proposes all but the victims in an attempt, and makes the attempts before it fail."""
+
+    class Lying(kind):
+        def _chosen(self, adverted):
+            rest = [who for who in adverted if who not in victims]
+            is_complete = len(rest) + len(victims) + 1 == len(self.context.terms.group)
+            return rest if is_complete and self.attempt >= attempt else []
+
+        def _may_be_refused(self, enrollment):
+            return not joins and Enroll._may_be_refused(self, enrollment)
+
+        def _take_deals(self, enrolled):
+            return super()._take_deals(enrolled) if enrolled.attempt >= attempt else None
+
+    return Lying
+
+
+# A leader that lies
+
+CHOICES = [(4, 1, (VICTIM,)), (5, 1, (VICTIM,)), (8, 1, (1,)), (8, 1, (VICTIM, 7)), (8, 2, (VICTIM, 7))]
+
+
+@masked_or_plain
+@pytest.mark.parametrize(("members", "colluders", "victims"), CHOICES)
+@pytest.mark.parametrize(
+    ("kind", "attempt", "joins"),
+    [(_Omits, 0, True), (_Omits, 1, True), (_ProposesFew, 0, True), (_ProposesFew, 0, False), (_ProposesFew, 1, False)],
+)
+def test_a_leader_leaves_out_nobody(blamed, members, colluders, victims, masked, kind, attempt, joins):
+    """It adverts last, or proposes while its victims still train."""
+    pump = Group(members, masked, dict.fromkeys(victims, 7.0), rounds=2, colluders=colluders)
+    pump.let(LIAR, leaving_out(victims, kind, attempt, joins))
+    pump.start()
+    records = pump.records(LIAR)
+    assert outcomes(records) == {"full"}
+    assert records[0].attempt >= attempt
+    assert set(blamed) <= {LIAR}
+
+
+@pytest.mark.parametrize("members", [4, 5, 8])
+def test_a_leader_cannot_claim_that_a_member_never_gets_ready(monkeypatch, members):
+    monkeypatch.setattr(Unready, "left_out", lambda _, terms: VICTIM if terms.me == LIAR else None)
+    pump = Group(members, masked=True)
+    pump.start()
+    records = pump.records()
+    assert outcomes(records) == {"full"}
+    assert {record.attempt for record in records} == {0}
+
+
+@masked_or_plain
+@pytest.mark.parametrize("members", [4, 8])
+def test_a_member_that_missed_a_round_is_not_kept_out_of_the_next_ones(members, masked):
+    """Nobody waits for it at first. But its advert shows that it is back, even if it comes too late for a session."""
+    pump = Group(members, masked, {VICTIM: 0.5}, rounds=6)
+    pump.let(LIAR, leaving_out((VICTIM,), _ProposesFew, joins=False))
+    chain(pump, lambda _, __, said: says(said, Advert) and said.round == 0 and said.statement.signer == VICTIM)
+    pump.start()
+    pump.records(LIAR)
+    assert [record.outcome for record in pump.nodes[VICTIM].rounds[:6]] == ["late"] + ["full"] * 5
+
+
+# An honest leader that is refused
+
+
+def overlooking(member):
+    """Return an honest stage that does not expect a member, as if that had missed the last round that they shared."""
+
+    class Overlooking(Enroll):
+        def propose(self, expected, lagging):
+            return super().propose(expected - {member}, lagging)
+
+    return Overlooking
+
+
+@masked_or_plain
+@pytest.mark.parametrize(("members", "colluders"), [(4, 1), (5, 1), (8, 2)])
+@pytest.mark.parametrize("leader", [0, 1])
+def test_a_refused_leader_waits_with_the_others_and_joins_them(members, colluders, masked, leader):
+    """The member's training takes much longer than all leaders' turns together."""
+    pump = Group(members, masked, {VICTIM: 50.0}, patience=60.0, colluders=colluders)
+    pump.let(leader, overlooking(VICTIM))
+    proposed = set()
+
+    def note(sender, _, said):
+        if says(said, Enrollment) and sender == leader and VICTIM not in said.statement.content.members:
+            proposed.add(said.round)
+        return False
+
+    chain(pump, note)
+    pump.start()
+    records = pump.records()
+    assert proposed
+    assert outcomes(records) == {"full"}
+    assert {record.attempt for record in records} == {0}
+
+
+@masked_or_plain
+def test_a_refused_leader_is_not_outvoted_if_the_attempt_fails(masked):
+    class NotReadyAtFirst(Enroll):
+        def _take_deals(self, enrolled):
+            return super()._take_deals(enrolled) if enrolled.attempt else None
+
+    pump = Group(5, masked, {VICTIM: 5.0}, rounds=1)
+    pump.let(0, overlooking(VICTIM))
+    pump.let(4, NotReadyAtFirst)
+    pump.start()
+    assert {(record.outcome, record.attempt) for record in pump.records(4)} == {("full", 1)}
+
+
+@masked_or_plain
+@pytest.mark.parametrize(("members", "colluders"), [(4, 1), (5, 1), (8, 1), (8, 2)])
+@pytest.mark.parametrize("told", [(1,), (2,), (2, 4, 5, 6, 7)])
+def test_an_advert_that_comes_with_the_enrollment_costs_no_round(members, colluders, masked, told):
+    """In each attempt, a liar shows its advert to some members just before they get a proposal without it."""
+
+    class Lurking(Enroll):
+        def advertise(self):
+            return [each for each in super().advertise() if not hasattr(each, "message")]
+
+    pump, shown = Group(members, masked, rounds=2, colluders=colluders), set()
+    pump.let(VICTIM, Lurking)
+
+    def lurk(sender, receiver, said):
+        session = pump.nodes[VICTIM].machine.session
+        if says(said, Enrollment) and receiver in told and session is not None and session.terms.round == said.round:
+            adverts = session._context.statements.signed(Advert, said.statement.content.attempt)
+            if VICTIM in adverts and (adverts[VICTIM].body, receiver) not in shown:
+                shown.add((adverts[VICTIM].body, receiver))
+                (send,) = session._context.pass_on([adverts[VICTIM]], [receiver])
+                pump.transmit(VICTIM, receiver, send.message, None)
+        is_hidden = sender == VICTIM and says(said, Advert) and (said.statement.body, receiver) not in shown
+        return is_hidden or (sender == VICTIM and says(said, Enrollment))
+
+    chain(pump, lurk)
+    pump.start()
+    assert outcomes(pump.records(VICTIM)) == {"full"}
+    assert shown
+
+
+def test_a_leader_of_three_is_not_blamed_for_waiting_for_a_liar(blamed):
+    """The liar shows its deal only to the third member, so the leader never joins."""
+    pump, liar = Group(4, masked=True, rounds=1), 2
+    first = set()
+
+    def hide(_, receiver, said):
+        if says(said, Deal) and not first:
+            first.add(said.statement.content.session)
+        is_first = says(said, Deal) and said.statement.content.session in first
+        return is_first and said.statement.signer == liar and receiver == 0
+
+    chain(pump, hide)
+    pump.start()
+    pump.kill(VICTIM)
+    assert {(record.outcome, record.attempt) for record in pump.records(VICTIM)} == {("full", 1)}
+    assert not blamed
+
+
+# What it costs
+
+
+@masked_or_plain
+@pytest.mark.parametrize(("members", "colluders"), [(4, 1), (8, 2)])
+@pytest.mark.parametrize("dead", [(), (VICTIM,)])
+def test_nobody_waits_for_a_member_without_a_link(members, colluders, masked, dead):
+    pump = Group(members, masked, colluders=colluders)
+    pump.start()
+    for place in dead:
+        pump.kill(place)
+    assert outcomes(pump.records(*dead)) == {"full"}
+    assert pump.now == ROUNDS * 1.0, "the time for training"
