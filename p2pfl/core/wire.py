@@ -179,7 +179,8 @@ class Part(IntEnum):
     `ANNOUNCED` is what groups announce to each other if the charter has `averaging.defense`. Peers that do not know it
     cannot read such a charter. The same holds for `SUMMANDS` and `averaging.protection = 4`: all survivors' uploads of
     a chunk in the clear, one after the other, by which a member shows what the chunk's result has to be. The center of
-    a star shows one masked upload at a time, and `chunk` is its sender's number in the session.
+    a star shows one masked upload at a time, and `chunk` is its sender's number in the session. `FORWARDED`
+    belongs to that protection, too: an upload that a third member fetches; see `p2pfl.gossip.round.forward`.
     """
 
     UPLOAD = 0
@@ -187,6 +188,7 @@ class Part(IntEnum):
     AVERAGE = 2
     ANNOUNCED = 3
     SUMMANDS = 4
+    FORWARDED = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +197,7 @@ class Want:
 
     `round` is the session's round. With `AVERAGE`, it is the earliest round whose average the sender can use. With
     `ANNOUNCED` and 32 zeros as the session, the request is for the proof of the average of exactly this round.
+    `uploader` is a place in the roster with `FORWARDED`; with other parts it is None, and not encoded.
     """
 
     kind: ClassVar[int] = 6
@@ -203,11 +206,15 @@ class Want:
     session: bytes
     part: Part
     chunk: int
+    uploader: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """A chunk of a vector, or its result. `p2pfl.gossip.round.chunks` describes the payload of `length` bytes."""
+    """A chunk of a vector, or its result. `p2pfl.gossip.round.chunks` describes the payload of `length` bytes.
+
+    `uploader` is as in a `Want`.
+    """
 
     kind: ClassVar[int] = 7
     charter: bytes
@@ -216,6 +223,7 @@ class Chunk:
     part: Part
     chunk: int
     length: int
+    uploader: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +260,18 @@ class Whereabouts:
     signature: bytes
 
 
-Message = Hello | Ping | Update | Bye | StatementMessage | Have | Want | Chunk | Proof | Whereabouts
+@dataclass(frozen=True, slots=True)
+class Withheld:
+    """The answer to a `Want` with `FORWARDED` if the sender does not get the uploads of this place in the roster."""
+
+    kind: ClassVar[int] = 10
+    charter: bytes
+    round: Round
+    session: bytes
+    uploader: int
+
+
+Message = Hello | Ping | Update | Bye | StatementMessage | Have | Want | Chunk | Proof | Whereabouts | Withheld
 
 
 def payload_length(message: Message) -> int:
@@ -297,10 +316,12 @@ def _fields(message: Message) -> list[object]:
             return [message.length, message.spread, message.complete, message.weight]
         case Have():
             return [message.attempt, message.session, message.held]
-        case Want():
-            return [message.session, int(message.part), message.chunk]
-        case Chunk():
-            return [message.session, int(message.part), message.chunk, message.length]
+        case Want() | Chunk():
+            length = [message.length] if isinstance(message, Chunk) else []
+            uploader = [] if message.uploader is None else [message.uploader]
+            return [message.session, int(message.part), message.chunk, *length, *uploader]
+        case Withheld():
+            return [message.session, message.uploader]
         case Proof():
             return [[_packed(statement) for statement in message.statements]]
         case Whereabouts():
@@ -400,15 +421,18 @@ def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> 
                 needed = f"{counts[0]}, {counts[1]} or {counts[2]} masks, one for each kind of statement"
                 raise Malformed(f"a Have needs {needed}, got {len(masks)}")
             return Have(charter, round, integer("attempt", attempt, MAX_ATTEMPTS - 1), _session(session), masks)
-        case Want.kind, [session, part, chunk]:
-            return Want(charter, round, _session(session), _part(part), integer("chunk", chunk, MAX_GROUP - 1))
-        case Chunk.kind, [session, part, chunk, length]:
+        case Want.kind, [session, part, chunk, *more]:
+            number = integer("chunk", chunk, MAX_GROUP - 1)
+            return Want(charter, round, _session(session), _part(part), number, _uploader(_part(part), more))
+        case Withheld.kind, [session, uploader]:
+            return Withheld(charter, round, _session(session), place("uploader", uploader))
+        case Chunk.kind, [session, part, chunk, length, *more]:
             number = integer("chunk", chunk, MAX_GROUP - 1)
             # An empty payload would make this a message without one, which belongs on another lane.
             length = integer("length", length, MAX_PAYLOAD_BYTES)
             if length == 0:
                 raise Malformed("the chunk is empty")
-            return Chunk(charter, round, _session(session), _part(part), number, length)
+            return Chunk(charter, round, _session(session), _part(part), number, length, _uploader(_part(part), more))
         case Proof.kind, [list(statements)]:
             return Proof(charter, round, tuple(map(_statement, statements)))
         case Whereabouts.kind, [member, sequence, list(addresses), signature]:
@@ -432,6 +456,12 @@ def _session(value: object) -> bytes:
 
 def _part(value: object) -> Part:
     return Part(integer("part", value, max(Part)))
+
+
+def _uploader(part: Part, fields: list[object]) -> int | None:
+    if len(fields) != (part is Part.FORWARDED):
+        raise Malformed(f"only a forwarded chunk names its uploader, once; got {len(fields)} for part {part.name}")
+    return place("uploader", fields[0]) if fields else None
 
 
 def _charter(value: object) -> bytes:

@@ -63,6 +63,7 @@ from p2pfl.core.wire import (
     Versions,
     Want,
     Whereabouts,
+    Withheld,
     decode_header,
     encode_header,
 )
@@ -111,6 +112,11 @@ def frames(version: int) -> Mapping[str, Message]:
     statements = {type(content).__name__: statement(3, content) for content in CONTENTS}
     told = {f"StatementMessage-{name}": StatementMessage(CHARTER, ROUND, each) for name, each in statements.items()}
     where = ("/ip4/192.0.2.1/tcp/4001", "/dns4/peer.example.org/tcp/4001")
+    forwarding = {
+        "Want-forwarded": Want(CHARTER, ROUND, SESSION, Part.FORWARDED, 63, 200),
+        "Chunk-forwarded": Chunk(CHARTER, ROUND, SESSION, Part.FORWARDED, 7, 100_000, 0),
+        "Withheld": Withheld(CHARTER, ROUND, SESSION, 200),
+    }
     return {
         "Hello": Hello(CHARTER, ROUND, Versions(version, version)),
         "Hello-of-several-versions": Hello(CHARTER, ROUND, Versions(version, version + 3)),
@@ -125,6 +131,7 @@ def frames(version: int) -> Mapping[str, Message]:
         "Proof": Proof(CHARTER, ROUND, tuple(statements[name] for name in ("Enrollment", "Vote", "Result"))),
         "Whereabouts": Whereabouts(CHARTER, Round(0), "12D3KooWant", 2**40, where, SIGNATURE),
         **told,
+        **(forwarding if version > 4 else {}),  # Peers that speak only version 4 cannot read a charter that has it.
     }
 
 
