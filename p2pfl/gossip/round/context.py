@@ -43,6 +43,7 @@ class Step(StrEnum):
     CUT = "cut"
     AGAIN = "again"
     UPLOAD = "upload"
+    FORWARD = "forward"
     VOTED = "voted"
     REDUCE = "reduce"
     RESULT = "result"
