@@ -21,6 +21,8 @@ from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
 
 HEADER = 4
 """The number of values before the parameters in a chunk without masks. The first one is the weight."""
+_COPIES = Part.AVERAGE, Part.SUMMANDS, Part.FORWARDED
+"""Parts that repeat what was sent before."""
 Words = NDArray[np.int64]
 _Upload = Vector | tuple[int, Words] | None
 """An unmasked chunk; or under masks its weight and words; None if a liar hides what it sends."""
@@ -162,7 +164,7 @@ class AveragesComputed(Check):
                 self._of(got.round, got.session).received.add((step.peer.place, got.chunk, bytes(payload)))
         for effect in step.effects:
             if isinstance(effect, SendBulk):
-                if isinstance(effect.message, Chunk) and effect.message.part not in (Part.AVERAGE, Part.SUMMANDS):
+                if isinstance(effect.message, Chunk) and effect.message.part not in _COPIES:
                     self._see_chunk(step.peer, effect.message, effect.payload)
             elif isinstance(effect, Send):
                 if isinstance(effect.message, StatementMessage):

@@ -47,8 +47,8 @@ from p2pfl.gossip.group import state as group_state
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.members import MESSAGE_RATE
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.pull import ANSWER_PAUSE
 from p2pfl.gossip.round.statement_store import MAX_SESSIONS
+from p2pfl.gossip.round.traffic import ANSWER_PAUSE
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.libp2p import frames, tcp
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport

@@ -19,7 +19,7 @@ from p2pfl.core.machine import (
     RefuseBulk,
 )
 from p2pfl.core.statements import MAX_GROUP, MAX_KEPT_BYTES, Adopted, Statement
-from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want
+from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want, Withheld
 from p2pfl.crypto.sum_header import HEADER_BYTES
 from p2pfl.gossip.group.answers import ROUNDS_AHEAD
 from p2pfl.gossip.group.members import MESSAGE_BURST
@@ -72,6 +72,8 @@ class Inbox(GroupState):
                 case Want():
                     session = self._session_of(message.round)
                     return [] if session is None else session.answer_want(place, message, now)
+                case Withheld() if self._session is not None and message.round == self._round:
+                    self._session.take_withheld(place, message)
                 case Proof():
                     return self._on_proof(place, message, now)
         except RemoteError as error:

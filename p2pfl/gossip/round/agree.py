@@ -6,7 +6,7 @@ the order does. Each member checks a proposal against the signed acknowledgement
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 
 from p2pfl.core.ledger import Voted
@@ -17,6 +17,7 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.rules import Began, threshold
 from p2pfl.gossip.round.survivors import acknowledged, largest, shared
+from p2pfl.gossip.round.traffic import forwarding_seconds
 
 
 class Agree:
@@ -41,7 +42,7 @@ class Agree:
         context, deadlines, members = self.context, self.context.deadlines, self.enrolled.members
         if self.holdings.is_closed:
             return []
-        missing, is_over = set[int](), deadlines.is_over(Wait.COLLECT)
+        missing, is_over = set[int](), deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
         for chunk, who in self.holdings.wanted():
             if not self.holdings.is_whole(chunk, who):
                 if not is_over:
@@ -51,6 +52,9 @@ class Agree:
         # Wait until all others can have acknowledged, whatever they measured: whoever gives up early is a vote less.
         others = deadlines.latest(Wait.COLLECT)
         deadlines.set(Wait.PROPOSE_ANYWAY, others + 2 * deadlines.longest_stage)
+        if context.terms.forwards:
+            self.holdings.withholders |= missing - {context.terms.me}
+            others += forwarding_seconds(self.enrolled.format.size(0))
         deadlines.set(Wait.CERTIFY, others + (min(len(members), 4) + 3) * deadlines.longest_stage)
         if context.terms.me not in self.enrolled.aggregators:
             return []
@@ -79,7 +83,7 @@ class Agree:
             return []
         proposals = context.statements.of(Proposal, session)
         lists = acknowledged(context.statements, session)
-        if terms.me in proposals or not self._is_my_turn(lists):
+        if terms.me in proposals or not (self._is_my_turn(lists) or self._must_object(lists)):
             return []
         live, survivors = self._largest(lists)
         # What others voted for already has the best chance to be certified. A liar votes for its own proposal, too.
@@ -89,6 +93,7 @@ class Agree:
             votes, is_small = voted[proposal.survivors], len(proposal.survivors) < len(survivors)
             # Of two sets that are equally large the lot chooses, and not whoever votes first.
             is_small |= is_drawn and len(proposal.survivors) == len(survivors) and proposal.survivors != survivors
+            is_small |= self._is_unfair(proposal.survivors, survivors)
             if votes > (terms.colluders if is_small else 0) and self._is_justified(proposal):
                 return context.state(proposal)
         if len(survivors) < self.enrolled.min_survivors:
@@ -112,6 +117,21 @@ class Agree:
         is_my_turn = context.deadlines.lasts(Wait.PROPOSE, are_enough and not is_awaited, seconds)
         return is_my_turn or (are_enough and context.deadlines.is_due(Wait.PROPOSE_ANYWAY))
 
+    def _must_object(self, lists: Mapping[int, set[int]]) -> bool:
+        """Return whether this peer would now have to vote for an unfair proposal, because no leader has made another.
+
+        A liar can lead, and members measure different stages. So the next leader may come too late.
+        """
+        if self.voted is not None or not self.context.deadlines.is_due(Wait.LARGER):
+            return False
+        best = self._largest(lists)[1]
+        return self._is_unfair(self._choice(self._justified(), best), best)
+
+    def _is_unfair(self, survivors: tuple[int, ...], best: tuple[int, ...]) -> bool:
+        """Return whether survivors lack a member of the best ones that is here, without being more than these."""
+        is_left_out = any(self.context.is_here(who) for who in best if who not in survivors)
+        return self.context.terms.forwards and is_left_out and len(survivors) <= len(best)
+
     def _is_awaiting(self, lists: Mapping[int, set[int]]) -> bool:
         """Return whether an aggregator that is here has not acknowledged yet."""
         return any(self.context.is_here(who) for who in self.enrolled.aggregators if who not in lists)
@@ -121,7 +141,21 @@ class Agree:
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
         # Not drawn from the session's id, which the last member to advert can choose.
         lot = partial(self.context.rank, b"acknowledged") if self.context.terms.protection > 1 else None
-        return largest(lists, self.enrolled.members, self.enrolled.aggregators, here, self._alike, lot=lot)
+        members, aggregators = self.enrolled.members, self.enrolled.aggregators
+        return largest(lists, members, aggregators, here, self._alike, lot=lot, withholders=self.holdings.withholders)
+
+    def _justified(self) -> list[tuple[int, ...]]:
+        """Return the survivors of the proposals that this peer could vote for, those of the first leader first."""
+        return [
+            proposal.survivors
+            for _, proposal in self.context.by_rank(Proposal, self.enrolled.id)
+            if len(proposal.survivors) >= self.enrolled.min_survivors and self._is_justified(proposal)
+        ]
+
+    @staticmethod
+    def _choice(justified: Sequence[tuple[int, ...]], best: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the most survivors that were proposed, and of equally many those that this peer would propose."""
+        return max(justified, key=lambda survivors: (len(survivors), survivors == best), default=best)
 
     def _is_justified(self, proposal: Proposal) -> bool:
         """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
@@ -145,16 +179,12 @@ class Agree:
         context, terms, session = self.context, self.context.terms, self.enrolled.id
         if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
             return []
-        justified = [
-            proposal.survivors
-            for _, proposal in context.by_rank(Proposal, session)
-            if len(proposal.survivors) >= self.enrolled.min_survivors and self._is_justified(proposal)
-        ]
+        justified = self._justified()
         if not justified:
             return []
         lists = acknowledged(context.statements, session)
         best = self._largest(lists)[1]
-        voted = max(justified, key=lambda survivors: (len(survivors), survivors == best))
+        voted = self._choice(justified, best)
         is_small = self._is_awaiting(lists) or (voted != best and len(voted) <= len(best))
         is_early = terms.protection > 1 and self._is_awaiting(lists)
         is_early = is_early and not context.deadlines.is_due(Wait.PROPOSE_ANYWAY)

@@ -42,6 +42,7 @@ class Wait(StrEnum):
     SKIP = "The members of other groups go on without this group's sum, and so may this peer."
     # Upload and agree
     COLLECT = "The slowest member should have trained and uploaded."
+    FORWARD = "Even the slowest third member should have forwarded an upload, or said that it does not get it."
     PROPOSE = "Leaders before this peer in the order get a stage each to propose the survivors."
     LARGER = "A proposal leaves out members that others need not have left out; one with them should be here by now."
     PROPOSE_ANYWAY = "Some acknowledgements will never come, and even the slowest peer would have given them up."
@@ -124,6 +125,10 @@ class Deadlines:
         self._due[wait, 0] = self.now + seconds
         if (wait, 0) in self._latest:
             self._latest[wait, 0] = self.now + seconds
+
+    def put_off(self, wait: Wait, until: float) -> None:
+        """Let a wait end no earlier than at this time."""
+        self._due[wait, 0] = max(until, self._due.get((wait, 0), until))
 
     def cancel(self, *waits: Wait) -> None:
         """Forget these deadlines."""

@@ -54,6 +54,8 @@ class Holdings:
             and `answered` have the uploader's number in the session in place of the chunk.
         are_held_back: whether results stay in `unchecked` after their check, because the lengths of the updates in them
             are not known yet; see `p2pfl.gossip.round.lengths`.
+        withholders: members that did not give this peer an upload in time, for itself or to forward it.
+        is_asking: whether third members may still forward an upload that this peer lacks for its acknowledgement.
         is_closed: whether this peer has acknowledged its uploads, so that only those of survivors are still needed.
         is_deputy: whether this peer also sums its aggregator's chunk, and so needs all uploads of that chunk.
     """
@@ -81,6 +83,8 @@ class Holdings:
         self.answered: set[tuple[int, int]] = set()
         self.shown: dict[int, tuple[Payload, bytes]] = {}
         self.are_held_back = False
+        self.withholders: set[int] = set()
+        self.is_asking = False
         self.is_closed = False
         self.is_deputy = False
         self._copies = Counter[tuple[int, int]]()
@@ -167,19 +171,38 @@ class Holdings:
     def is_whole(self, chunk: int, uploader: int) -> bool:
         """Return whether an upload is here and is what its uploader committed to."""
         held = self.uploads.get((chunk, uploader))
+        is_right = None if held is None else self.is_committed(chunk, uploader, *held)
+        if is_right is False:
+            self.context.suspects.add(uploader)
+        return bool(is_right)
+
+    def is_committed(self, chunk: int, uploader: int, payload: Payload, commitment: bytes) -> bool | None:
+        """Return whether a payload is what an uploader has signed for a chunk; None if it has not signed that."""
         roots = self.context.statements.of(Commitments, self.enrolled.id).get(uploader)
-        if held is None or roots is None or len(roots.digests) != len(self.chunks):
-            return False
-        is_right = roots.digests[chunk] == held[1]
+        if roots is None or len(roots.digests) != len(self.chunks):
+            return None
+        is_right = roots.digests[chunk] == commitment
         if self.context.are_headers_signed:
             headers = self.context.statements.of(Headers, self.enrolled.id).get(uploader)
             if headers is None:
-                return False
-            header = held[0].data.cast("B")[:HEADER_BYTES]
+                return None
+            header = payload.data.cast("B")[:HEADER_BYTES]
             is_right = is_right and headers.headers[chunk : chunk + 1] == (header.tobytes(),)
-        if not is_right:
-            self.context.suspects.add(uploader)
         return is_right
+
+    def has_signed(self, uploader: int) -> bool:
+        """Return whether the statements are here with which a member's uploads are compared."""
+        kinds = (Commitments, Headers) if self.context.are_headers_signed else (Commitments,)
+        return all(uploader in self.context.statements.signed(kind, self.enrolled.id) for kind in kinds)
+
+    def lacking(self) -> list[tuple[int, int]]:
+        """Return every (chunk, uploader) that this peer still needs from others for its acknowledgement, or to sum."""
+        before = () if self.is_closed else self.enrolled.members
+        uploaders = set(before if self.certificate is None else self.certificate.survivors) - {self.context.terms.me}
+        chunks = [chunk for chunk in self.enrolled.own_chunks if not self.is_summed(chunk)]
+        return [
+            each for each in self.wanted() if each[0] in chunks and each[1] in uploaders and not self.is_whole(*each)
+        ]
 
     def summands(self, chunk: int) -> bytes | None:
         """Return the `summands` that a `Result` of this chunk must have; None while statements for it are missing."""
@@ -222,7 +245,7 @@ class Holdings:
 
     # What comes in
 
-    def refusal(self, sender: int, chunk: Chunk) -> str | None:
+    def refusal(self, sender: int, chunk: Chunk) -> str | None:  # noqa: PLR0912 - a case for each reason
         """Return why a chunk or result that a member offers is refused; None to accept it.
 
         Raises:
@@ -242,6 +265,8 @@ class Holdings:
         if chunk.length != size:
             kind = TooLarge if chunk.length > size else Malformed
             raise kind(f"offered a chunk of {chunk.length} bytes instead of {size}")
+        if chunk.part is Part.FORWARDED:
+            return "this peer did not ask for it"  # Only `Forward` asks for these.
         if chunk.part is Part.RESULT:
             if self.is_result_coming(number) or self.has_result(number):
                 return "it has already arrived"
@@ -282,12 +307,14 @@ class Holdings:
             key = context.key(Step.SUMMANDS, number, sender)
             return [Compute(key, lambda: tuple((row, sane_digest(row, least)) for row in rows), data.nbytes)]
         self._hashing.add((Part.UPLOAD, number, sender))
-        is_masked, min_weight = context.masks is not None, context.terms.min_weight
+        key = context.key(Step.UPLOAD, number, sender)
+        return [Compute(key, lambda: (data, self.commitment_to(data)), data.nbytes)]
 
-        def hashed() -> tuple[Payload, bytes | None]:
-            return data, digest(data) if is_masked else sane_digest(np.asarray(data, np.float32), min_weight)
-
-        return [Compute(context.key(Step.UPLOAD, number, sender), hashed, data.nbytes)]
+    def commitment_to(self, upload: Payload) -> bytes | None:
+        """Hash an upload; None if it is in the clear and out of range. It reads nothing that changes in a round."""
+        if self.context.masks is not None:
+            return digest(upload)
+        return sane_digest(np.asarray(upload, np.float32), self.context.terms.min_weight)
 
     def take_upload(self, chunk: int, uploader: int, payload: Payload, commitment: bytes | None) -> None:
         """Keep an upload that was hashed; without a commitment it must not enter a sum, and its uploader is suspect."""

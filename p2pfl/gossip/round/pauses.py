@@ -37,7 +37,10 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
         # Votes are split if members differ on an upload: its sender withheld it, or an aggregator denies it.
         voted = [set(each.survivors) for each in context.statements.of(Vote, enrolled.id).values()]
         disputed = {who for each in voted for other in voted for who in each - other if who in enrolled.members}
-        return {each for who, held in lists.items() for lacking in disputed - held for each in (who, lacking)}
+        pairs = [(who, lacking) for who, held in lists.items() for lacking in disputed - held]
+        return {lacking for _, lacking in pairs} | {
+            who for who, lacking in pairs if lacking not in holdings.withholders
+        }
     summed = {(chunk, each.signer) for chunk, each in context.statements.signed(Result, enrolled.id).items()}
     summed |= {(chunk, each.signer) for chunk, each in holdings.refuted.items()}
     for chunk in lost:

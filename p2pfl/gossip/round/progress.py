@@ -19,6 +19,7 @@ from p2pfl.gossip.round.common_base import CommonBase
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.enroll import Enroll
+from p2pfl.gossip.round.forward import Forward
 from p2pfl.gossip.round.headers import HeaderCheck
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.lengths import Lengths
@@ -71,6 +72,7 @@ class Progress:
         self._upload = Upload(self._context, weight, None if self._context.noise is None else base)
         self._pull = Pull(self._context)
         self._holdings: Holdings | None = None
+        self._forward: Forward | None = None
         self._agree: Agree | None = None
         self._unmask: Unmask | None = None
         self._headers: HeaderCheck | None = None

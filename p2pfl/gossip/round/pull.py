@@ -13,10 +13,7 @@ from p2pfl.core.wire import Have, Part, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.traffic import usual_seconds
-
-ANSWER_PAUSE = 0.05
-"""Seconds in which a member gets one answer to the same request. A guess: shorter than any honest member's interval."""
+from p2pfl.gossip.round.traffic import ANSWER_PAUSE, usual_seconds
 
 
 class Pull:

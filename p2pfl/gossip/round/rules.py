@@ -120,6 +120,11 @@ class Terms:
         return self.after_training and self.checks_all
 
     @property
+    def forwards(self) -> bool:
+        """Whether members fetch uploads for each other; see `p2pfl.gossip.round.forward`."""
+        return self.protection > 3 and self.center is None
+
+    @property
     def kinds(self) -> tuple[type[Content], ...]:
         """The kinds of statements that members sign."""
         return _kinds(self.protection, are_measured=bool(self.max_update))

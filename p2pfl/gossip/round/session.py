@@ -2,6 +2,7 @@
 
     enroll   members advert, a leader proposes who begins, and all say that they are ready: `Began`
     upload   each member sends chunk i of its vector to the i-th member, and signs commitments to all chunks
+    forward  third members fetch an upload that an aggregator lacks, or see that it is withheld
     agree    aggregators acknowledge what they hold, a leader proposes survivors, and members vote: `Certificate`
     unmask   survivors reveal what takes the masks off this sum, and off no other
     headers  members make sure that no survivor's upload spoils the sum, or go on without it
@@ -27,7 +28,7 @@ import numpy as np
 from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Block, Effect, Payload, Vector, WorkKey
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Enrollment, Ready, Result, SecondVote, Statement, Vote
-from p2pfl.core.wire import Chunk, Have, Part, Want
+from p2pfl.core.wire import Chunk, Have, Part, Want, Withheld
 from p2pfl.crypto.masked_vector import MaskedVector
 from p2pfl.crypto.sum_header import Metrics
 from p2pfl.gossip.round.adopt import Adopt
@@ -36,6 +37,7 @@ from p2pfl.gossip.round.check import Check
 from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.conviction import Conviction, signed_once
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.forward import Forward, say_withheld
 from p2pfl.gossip.round.headers import HeaderCheck
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.lengths import Lengths, are_measured
@@ -201,7 +203,8 @@ class Session(Progress):
             TooLarge: it is longer than such a chunk can be.
             Malformed: it has another wrong length, or the sender may not send it.
         """
-        return "it belongs to another session" if self._holdings is None else self._holdings.refusal(sender, chunk)
+        refusal = "it belongs to another session" if self._holdings is None else self._holdings.refusal(sender, chunk)
+        return None if refusal and self._forward is not None and self._forward.awaits(sender, chunk) else refusal
 
     def accepted(self, sender: int, chunk: Chunk, now: float) -> None:
         """Note that an accepted chunk is coming in."""
@@ -213,9 +216,17 @@ class Session(Progress):
         """Take an accepted chunk that arrived."""
         self._context.traffic.coming.pop(sender, None)
         self._context.traffic.is_fed = True
-        if self._holdings is None or self.wants_chunk(sender, chunk) is not None:
-            return []  # it is not wanted any more
-        return self._holdings.receive(sender, chunk, payload)
+        if self._holdings is not None and self._holdings.refusal(sender, chunk) is None:
+            return self._holdings.receive(sender, chunk, payload)
+        if self._forward is not None and self._forward.awaits(sender, chunk):
+            return self._forward.receive(sender, chunk, payload)
+        return []  # it is not wanted any more
+
+    def take_withheld(self, sender: int, withheld: Withheld) -> None:
+        """Take a member's word that it cannot forward an upload."""
+        if self._forward is not None and withheld.session == self.id:
+            self._forward.take_withheld(sender, withheld.uploader)
+            self._seen = None
 
     def link_down(self, who: int) -> None:
         """Forget what was under way from and to a member."""
@@ -242,6 +253,8 @@ class Session(Progress):
                 return self._upload.masked_again(holdings, chunk, *result)
             case Step.UPLOAD:
                 holdings.take_upload(chunk, key.peer or 0, *result)
+            case Step.FORWARD if self._forward is not None:
+                return self._forward.hashed(key.peer or 0, chunk, *result)
             case Step.SUMMANDS:
                 holdings.take_summands(chunk, result)
             case Step.SHOWN:
@@ -274,6 +287,8 @@ class Session(Progress):
         """Send a chunk or result again to a member that may have it, unless it may still be under way."""
         holdings, chunk = self._holdings, want.chunk
         is_member = sender in self.terms.group
+        if want.uploader is not None:
+            return self._fetch_for(sender, want, want.uploader, now) if is_member and self.terms.forwards else []
         if holdings is None or want.session != self.id or not is_member:
             return []
         if want.part is Part.SUMMANDS:
@@ -290,12 +305,20 @@ class Session(Progress):
             may_answer = self._pull.may_answer_want(sender, want, holdings, now)
             return self._context.send_chunk(sender, self.id, Part.RESULT, chunk, result) if may_answer else []
         is_compared = self._context.is_recounted and holdings.certificate is not None
-        holders = holdings.enrolled.members if is_compared else holdings.enrolled.holders(chunk)
+        holders = holdings.enrolled.members if is_compared or self.terms.forwards else holdings.enrolled.holders(chunk)
         is_upload = want.part is Part.UPLOAD and (sender in holders or self._witness == sender)
         if not is_upload or not self._upload.can_send_again(holdings, chunk):
             return []
         may_answer = self._pull.may_answer_want(sender, want, holdings, now)
         return self._upload.send_again(holdings, chunk, sender) if may_answer else []
+
+    def _fetch_for(self, asker: int, want: Want, uploader: int, now: float) -> list[Effect]:
+        """Take the request to forward an upload. A peer without a vote in that session lets nobody wait for it."""
+        if want.session != self.id or not self.is_member or self.outcome is not None:
+            is_known = uploader in self.terms.group
+            return say_withheld(self._context, asker, want.session, uploader, now) if is_known else []
+        self._seen = None
+        return [] if self._forward is None else self._forward.take_request(asker, want.chunk, uploader, now)
 
     @property
     def _witness(self) -> int | None:
@@ -375,6 +398,9 @@ class Session(Progress):
         if holdings is not None and enroll.began is not None:
             self._agree = self._agree or Agree(self._context, holdings, enroll.began)
             effects += self._upload.begin(enroll.began, holdings, enroll.secrets)
+            if self.terms.forwards:
+                self._forward = self._forward or Forward(self._context, holdings)
+                effects += self._forward.advance()
             effects += [*self._agree.acknowledge(), *self._agree.propose(), *self._agree.vote()]
             effects += self._agree.compare()
         if holdings is not None and (holdings.certificate is None or self._may_change(holdings)):
@@ -403,7 +429,7 @@ class Session(Progress):
         """Make the stages anew if this peer has joined, left, or begun to follow a session."""
         enrolled = self._enroll.enrolled
         if (None if self._holdings is None else self._holdings.enrolled) is not enrolled:
-            self._holdings = self._agree = self._unmask = self._headers = None
+            self._holdings = self._forward = self._agree = self._unmask = self._headers = None
             self._reduce = self._check = self._recount = self._adopt = self._lengths = None
             if enrolled is not None:
                 self._context.statements.session = enrolled.id
@@ -508,6 +534,7 @@ class Session(Progress):
     def retire(self) -> None:
         """Forget all that only the round itself needed, above all the secrets. Others may still ask for the average."""
         self._enroll.secrets = self._unmask = self._headers = self._agree = self._recount = self._lengths = None
+        self._forward = None
         self._enroll.given_up.clear()
         self._upload.retire()
         for stage in (self._holdings, self._reduce, self._check):

@@ -3,7 +3,7 @@
 An acknowledgement lists whose chunks an aggregator holds. Everything here is a pure function of such lists.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from p2pfl.core.statements import Acknowledged, Advert, Commitments, Ready
 from p2pfl.gossip.round.chunks import pair
@@ -37,6 +37,7 @@ def largest(
     alike: Alike = ANY_BASES,
     *,
     lot: Callable[[int], bytes] | None = None,
+    withholders: Collection[int] = (),
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Choose whose acknowledgements count, at least T of the aggregators'.
 
@@ -46,20 +47,23 @@ def largest(
     Leaving out acknowledgements matters: else one aggregator that received little, or says so, would cost everybody the
     round. Its deputy sums its chunk.
 
-    If two members lack each other's uploads, nothing shows which one lies. Then the acknowledgement does not count that
-    comes first by `lot`, on which no member may have an influence. Without a lot it is the shorter one.
+    If two members lack each other's uploads, nothing that is signed shows which one lies. Of equally many survivors,
+    those are best that have the fewest `withholders`: members that this peer has itself seen to withhold an upload.
+    If that leaves a choice, the acknowledgement does not count that comes first by `lot`, on which no member may have
+    an influence. Without a lot it is the shorter one.
 
     Returns:
         Whose acknowledgements count, and who survives.
     """
 
-    def value(live: Sequence[int]) -> tuple[bool, int, int, int, int]:
+    def value(live: Sequence[int]) -> tuple[bool, int, int, int, int, int]:
         survivors = shared({who: lists[who] for who in live}, members, aggregators, alike)
         chunks = range(len(aggregators))
         kept = sum(is_summable(chunk, survivors, lists, aggregators, here) for chunk in chunks)
         lacking = sum(len(usual - lists[who]) for who in live)
         is_enough = len(survivors) >= threshold(len(members))
-        return is_enough, kept, len(here.intersection(survivors)), len(survivors), -lacking
+        withholding = sum(who in withholders for who in survivors)
+        return is_enough, kept, len(here.intersection(survivors)), len(survivors), -withholding, -lacking
 
     usual = {who for who in members if 2 * sum(who in each for each in lists.values()) > len(lists)}
     live = [who for who in aggregators if who in lists]

@@ -8,6 +8,8 @@ MIN_RATE = 64 * 1024.0
 """Bytes a second below which a transfer counts as failed; a guess."""
 MIN_WORK = 2.0**22
 """Words a second that every member can mask, cut or sum. A guess: a hundredth of what one core does."""
+ANSWER_PAUSE = 0.05
+"""Seconds in which a member gets one answer to the same request. A guess: shorter than any honest member's interval."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,3 +67,8 @@ class Traffic:
 def usual_seconds(size: int) -> float:
     """Return the seconds in which so many bytes should arrive, at eight times the lowest rate; a guess."""
     return size / MIN_RATE / 8
+
+
+def forwarding_seconds(size: int) -> float:
+    """Return the seconds in which a chunk gets to a third member, behind another one, and on, at the lowest rate."""
+    return 3 * size / MIN_RATE

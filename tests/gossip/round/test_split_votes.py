@@ -62,4 +62,4 @@ def test_a_member_that_splits_the_votes_pauses(monkeypatch):
     monkeypatch.setitem(globals(), "victim", lambda _: 2)
     monkeypatch.setitem(LIES, "split", Way("", summing.starve, InStep))
     for peer in run(Case(1, "none", None, 4, 4, 7, masked=True, protection=4), "split"):
-        assert outcomes(peer)[:7] == ["void"] * 3 + ["full"] * 4
+        assert outcomes(peer)[:6] == ["void"] * 2 + ["full"] * 4, "the member that lacked the upload takes no turn"

@@ -1,0 +1,202 @@
+"""Forward: get an upload that does not come through the other members, or let them see that it is withheld.
+
+If two aggregators lack each other's uploads, nothing that they sign shows which one lies. So an aggregator that lacks
+an upload does not acknowledge yet. It asks all third members, and each requests the chunk from its uploader, compares
+it with the commitment, sends it on and forgets it. A member that does not get it notes that the uploader withholds, and
+only then says so. So by the time of an honest acknowledgement, either it names the uploader, or all honest members know
+first-hand who is at fault. `p2pfl.gossip.round.survivors` uses that knowledge. A broken link is bridged the same way.
+
+Nobody learns anything by this: a masked upload may be shown to anybody, and one in the clear is no secret in its group.
+"""
+
+from p2pfl.core.machine import Block, Compute, Effect, Payload, Send, SendBulk
+from p2pfl.core.statements import Commitments, Headers
+from p2pfl.core.wire import Chunk, Part, Want, Withheld
+from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.traffic import ANSWER_PAUSE, MIN_RATE, forwarding_seconds, usual_seconds
+
+
+def say_withheld(context: Context, asker: int, session: bytes, uploader: int, now: float) -> list[Effect]:
+    """Tell a member that this peer will forward nothing of an uploader, unless it was told just now."""
+    terms = context.terms
+    may_answer = context.traffic.may_answer((asker, "withheld", uploader), now, ANSWER_PAUSE)
+    return [Send(terms.roster[asker], Withheld(terms.charter, terms.round, session, uploader))] if may_answer else []
+
+
+class Forward:
+    """Runs beside the stages of a session that has begun. It sends nothing while all uploads come."""
+
+    def __init__(self, context: Context, holdings: Holdings) -> None:
+        self.context = context
+        self.holdings = holdings
+        self.enrolled = holdings.enrolled
+        self._idle: dict[tuple[int, int], float] = {}
+        """By chunk and uploader, since when an upload has been signed for, and neither here nor under way."""
+        self._asked: set[tuple[int, int]] = set()
+        """Chunk and uploader of what this peer has asked the third members for, and still lacks."""
+        self._in_vain: set[tuple[int, int]] = set()
+        """Third member and uploader, if the one forwards nothing of the other."""
+        self._fetches: dict[tuple[int, int, int], float | None] = {}
+        """By asker, chunk and uploader, when this peer began to fetch what it was asked for; None before."""
+        self._hashing: set[tuple[int, int, int]] = set()
+        """Sender, chunk and uploader of the copies that are being hashed."""
+        deadlines = context.deadlines
+        # Two longest stages until every member's wait for uploads is over, one to fetch, and one to ask and answer.
+        seconds = deadlines.latest(Wait.COLLECT) - 2 * deadlines.stage + 4 * deadlines.longest_stage
+        self._ends_at = deadlines.now + seconds + forwarding_seconds(self.enrolled.format.size(0))
+        """When all honest members have answered. It does not depend on what this peer has measured."""
+
+    def advance(self) -> list[Effect]:
+        """Ask for what this peer lacks, and fetch what others lack. This must come before `Pull.advance`."""
+        is_repeated = self.context.deadlines.is_due(Wait.REPEAT)
+        effects = self._ask(is_repeated=is_repeated)
+        for asker, chunk, uploader in list(self._fetches):
+            effects += self._fetch(asker, chunk, uploader, is_repeated=is_repeated)
+        return effects
+
+    # What this peer lacks
+
+    def _ask(self, *, is_repeated: bool) -> list[Effect]:
+        context, holdings, deadlines, effects = self.context, self.holdings, self.context.deadlines, list[Effect]()
+        is_over = not holdings.is_closed and deadlines.is_over(Wait.COLLECT)
+        if not (is_repeated or is_over or self._asked):
+            return []
+        lacking = holdings.lacking()
+        self._asked.intersection_update(lacking)
+        for chunk, uploader in lacking:
+            if (chunk, uploader) not in self._asked:
+                if not (is_over or self._is_overdue(chunk, uploader)):
+                    continue
+                self._asked.add((chunk, uploader))
+                deadlines.set(Wait.FORWARD, self._ends_at - deadlines.now)
+                self._await_askers()
+            elif not is_repeated:
+                continue
+            want = Want(context.terms.charter, context.terms.round, self.enrolled.id, Part.FORWARDED, chunk, uploader)
+            for who in self._thirds(uploader):
+                if who not in context.traffic.coming and (who, chunk, uploader) not in self._hashing:
+                    effects.append(Send(context.terms.roster[who], want))
+        is_awaited = any(context.is_here(who) for _, uploader in self._asked for who in self._thirds(uploader))
+        holdings.is_asking = is_awaited and holdings.certificate is None and not deadlines.is_due(Wait.FORWARD)
+        return effects
+
+    def _is_overdue(self, chunk: int, uploader: int) -> bool:
+        """Return whether an upload cannot come, or has been requested in vain for a stage."""
+        context, now = self.context, self.context.deadlines.now
+        if uploader not in context.linked:
+            return True
+        if not self.holdings.has_signed(uploader) or uploader in context.traffic.coming:
+            self._idle.pop((chunk, uploader), None)
+            return False
+        return now >= self._idle.setdefault((chunk, uploader), now) + self._usual_wait(chunk)
+
+    def _usual_wait(self, chunk: int) -> float:
+        return self.context.deadlines.stage + usual_seconds(self.enrolled.format.size(chunk))
+
+    def _thirds(self, uploader: int) -> list[int]:
+        """Return the members that may still forward an uploader's chunks to this peer."""
+        others = (who for who in self.enrolled.members if who not in (uploader, self.context.terms.me))
+        return [who for who in others if who in self.context.linked and (who, uploader) not in self._in_vain]
+
+    def _await_askers(self) -> None:
+        """Wait for acknowledgements until members that have asked for an upload have given it up."""
+        self.context.deadlines.put_off(Wait.PROPOSE_ANYWAY, self._ends_at + 2 * self.context.deadlines.stage)
+
+    def take_withheld(self, sender: int, uploader: int) -> None:
+        """Wait no longer for a third member that this peer has asked."""
+        if sender in self.enrolled.members and any(uploader == who for _, who in self._asked):
+            self._in_vain.add((sender, uploader))
+
+    # What others lack
+
+    def take_request(self, asker: int, chunk: int, uploader: int, now: float) -> list[Effect]:
+        """Take the request for an upload of a chunk that the asker sums, or is the deputy for."""
+        context, holdings = self.context, self.holdings
+        is_third = uploader in self.enrolled.members and uploader not in (asker, context.terms.me)
+        if not is_third or chunk not in holdings.chunks or asker not in self.enrolled.holders(chunk):
+            return []
+        self._await_askers()
+        if uploader in holdings.withholders:
+            return say_withheld(context, asker, self.enrolled.id, uploader, now)
+        pause = context.deadlines.patience.shortest / 2 + usual_seconds(self.enrolled.format.size(chunk))
+        if context.traffic.may_answer((asker, Part.FORWARDED, chunk, uploader), now, pause):
+            self._fetches.setdefault((asker, chunk, uploader), None)
+        return []
+
+    def _fetch(self, asker: int, chunk: int, uploader: int, *, is_repeated: bool) -> list[Effect]:
+        context, holdings, terms, session = self.context, self.holdings, self.context.terms, self.enrolled.id
+        since, now = self._fetches[asker, chunk, uploader], context.deadlines.now
+        if (uploader, chunk, uploader) in self._hashing:
+            return []
+        if uploader in holdings.withholders or self._is_withheld(chunk, uploader, since):
+            holdings.withholders.add(uploader)
+            del self._fetches[asker, chunk, uploader]
+            return say_withheld(context, asker, session, uploader, now)
+        request = Send(terms.roster[uploader], Want(terms.charter, terms.round, session, Part.UPLOAD, chunk))
+        if since is not None:
+            return [request] if is_repeated and uploader not in context.traffic.coming else []
+        begun = {who for (by, _, who), at in self._fetches.items() if by == asker and at is not None}
+        if not holdings.has_signed(uploader) or len(begun | {uploader}) > max(1, terms.colluders):
+            return []
+        self._fetches[asker, chunk, uploader] = now
+        # The asker needs these to check the copy. If the uploader has signed others for it, they convict the uploader.
+        signed = [context.statements.signed(kind, session) for kind in (Headers, Commitments)]
+        return [*context.pass_on([each[uploader] for each in signed if uploader in each], [asker]), request]
+
+    def _is_withheld(self, chunk: int, uploader: int, since: float | None) -> bool:
+        """Return whether an uploader has had its time. Until it has signed for its chunks, it may still be training."""
+        context, deadlines = self.context, self.context.deadlines
+        if uploader not in context.linked:
+            return True
+        if since is None:
+            return not self.holdings.has_signed(uploader) and deadlines.is_over(Wait.COLLECT)
+        if uploader in context.traffic.coming:  # Another chunk may be ahead of this one.
+            return deadlines.now >= since + deadlines.stage + 2 * self.enrolled.format.size(chunk) / MIN_RATE
+        return deadlines.now >= since + self._usual_wait(chunk)
+
+    # Copies, from uploaders and from third members
+
+    def awaits(self, sender: int, offered: Chunk) -> bool:
+        """Return whether this peer has asked for an offered chunk. No member's copy stands in the way of another's."""
+        chunk, uploader = offered.chunk, sender if offered.uploader is None else offered.uploader
+        if offered.session != self.enrolled.id or (sender, chunk, uploader) in self._hashing:
+            return False
+        if offered.part is Part.UPLOAD:
+            return bool(self._askers(chunk, uploader))
+        is_asked = offered.part is Part.FORWARDED and (chunk, uploader) in self._asked
+        return is_asked and sender in self._thirds(uploader) and self.holdings.has_signed(uploader)
+
+    def _askers(self, chunk: int, uploader: int) -> list[int]:
+        """Return the members for which this peer has requested an upload."""
+        return [who for who in self.enrolled.holders(chunk) if self._fetches.get((who, chunk, uploader)) is not None]
+
+    def receive(self, sender: int, offered: Chunk, payload: Block) -> list[Effect]:
+        """Take a copy that this peer `awaits`, and have it hashed."""
+        uploader = sender if offered.uploader is None else offered.uploader
+        data, commit = self.enrolled.format.read(payload), self.holdings.commitment_to
+        self._hashing.add((sender, offered.chunk, uploader))
+        key = self.context.key(Step.FORWARD, offered.chunk, sender)
+        return [Compute(key, lambda: (uploader, data, commit(data)), data.nbytes)]
+
+    def hashed(self, sender: int, chunk: int, uploader: int, data: Payload, commitment: bytes | None) -> list[Effect]:
+        """Send an uploader's copy on, or keep that of a third member, if it is what the uploader has committed to."""
+        context, holdings, terms = self.context, self.holdings, self.context.terms
+        self._hashing.discard((sender, chunk, uploader))
+        if commitment is None or not holdings.is_committed(chunk, uploader, data, commitment):
+            if sender == uploader:
+                holdings.withholders.add(uploader)
+            else:  # This says nothing about the uploader.
+                self._in_vain.add((sender, uploader))
+            return []
+        if sender != uploader:
+            if (chunk, uploader) in holdings.lacking():  # It replaces a false one that the uploader has sent.
+                holdings.uploads[chunk, uploader] = data, commitment
+            return []
+        message = Chunk(terms.charter, terms.round, self.enrolled.id, Part.FORWARDED, chunk, data.nbytes, uploader)
+        askers = self._askers(chunk, uploader)
+        for asker in askers:
+            del self._fetches[asker, chunk, uploader]
+            context.traffic.sent.add((asker, Part.FORWARDED, chunk, uploader))
+        return [SendBulk((terms.roster[asker],), message, data) for asker in askers]
