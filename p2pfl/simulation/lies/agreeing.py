@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from p2pfl.core.machine import Effect, Send, SendBulk
+from p2pfl.core.machine import Effect, Send, SendBulk, WorkKey
 from p2pfl.core.statements import Acknowledged, Content, Proposal, Vote
-from p2pfl.core.wire import StatementMessage
+from p2pfl.core.wire import Chunk, Part, StatementMessage, Want
 from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.rules import threshold
@@ -139,3 +139,21 @@ class WithoutDeputy(Selecting):
     """A session in which the peer tries to keep its deputy out of the sum, so that nobody else has its upload."""
 
     stage = _LeavesOutDeputy
+
+
+class Shunning(WithoutDeputy):
+    """A session in which the peer also gives nobody the chunk that its deputy sums, so that each lacks the other's."""
+
+    def computed(self, key: WorkKey, result: object) -> list[Effect]:
+        """See `Session.computed`."""
+        return each_message(super().computed(key, result), self._unless_for_deputy)
+
+    def answer_want(self, sender: int, want: Want, now: float) -> list[Effect]:
+        """See `Session.answer_want`."""
+        return each_message(super().answer_want(sender, want, now), self._unless_for_deputy)
+
+    def _unless_for_deputy(self, effect: Send | SendBulk) -> list[Effect]:
+        message, members = effect.message, self.enrolled
+        if not isinstance(message, Chunk) or message.part is not Part.UPLOAD:
+            return [effect]
+        return [] if members[message.chunk - 1] == self.terms.me else [effect]
