@@ -138,6 +138,7 @@ LIES: dict[str, Way] = {
         agreeing.propose_two,
         session=agreeing.WithoutDeputy,
     ),
+    "shun": Way("withholds its upload from its deputy, and denies that it has the deputy's", session=agreeing.Shunning),
     "equivocate": Way("votes for other survivors toward some members", agreeing.equivocate),
     "two sets": Way("acknowledges, proposes and votes differently toward some members", agreeing.two_sets),
     # Uploads, sums and their check

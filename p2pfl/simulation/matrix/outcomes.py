@@ -42,6 +42,7 @@ LIARS_OUTCOMES = {
     "select": {"full", "void"},
     "dodge": {"full"},
     "fork": {"full"},
+    "shun": {"full"},
     "equivocate": {"full", "void"},
     "two sets": {"full", "void", "partial"},
     "header": {"full"},
@@ -79,7 +80,7 @@ HINDERING = frozenset({"deny", "obstruct", "frame", "accuse", "mute"})
 NEED_PROTECTION = frozenset(
     {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
     | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
-    | {"overflow", "few", "omit"}
+    | {"overflow", "few", "omit", "shun"}
 )
 """Lies that cost more under charters without `averaging.protection`."""
 
