@@ -78,7 +78,9 @@ class Forward:
             for who in self._thirds(uploader):
                 if who not in context.traffic.coming and (who, chunk, uploader) not in self._hashing:
                     effects.append(Send(context.terms.roster[who], want))
-        is_awaited = any(context.is_here(who) for _, uploader in self._asked for who in self._thirds(uploader))
+        # A member that has not uploaded itself may never have begun the session, and then it does not answer.
+        thirds = {who for _, uploader in self._asked for who in self._thirds(uploader)}
+        is_awaited = any(context.is_here(who) and holdings.has_signed(who) for who in thirds)
         holdings.is_asking = is_awaited and holdings.certificate is None and not deadlines.is_due(Wait.FORWARD)
         return effects
 
