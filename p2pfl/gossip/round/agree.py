@@ -56,6 +56,9 @@ class Agree:
             self.holdings.withholders |= missing - {context.terms.me}
             others += forwarding_seconds(self.enrolled.format.size(0))
         deadlines.set(Wait.CERTIFY, others + (min(len(members), 4) + 3) * deadlines.longest_stage)
+        if context.terms.forwards:
+            # After a request to forward, a member awaits acknowledgements and a better proposal for two stages each.
+            deadlines.put_off(Wait.CERTIFY, self.holdings.answered_at + 5 * deadlines.longest_stage)
         if context.terms.me not in self.enrolled.aggregators:
             return []
         uploaders = set(members) - missing

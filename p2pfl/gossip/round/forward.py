@@ -45,8 +45,7 @@ class Forward:
         deadlines = context.deadlines
         # Two longest stages until every member's wait for uploads is over, one to fetch, and one to ask and answer.
         seconds = deadlines.latest(Wait.COLLECT) - 2 * deadlines.stage + 4 * deadlines.longest_stage
-        self._ends_at = deadlines.now + seconds + forwarding_seconds(self.enrolled.format.size(0))
-        """When all honest members have answered. It does not depend on what this peer has measured."""
+        holdings.answered_at = deadlines.now + seconds + forwarding_seconds(self.enrolled.format.size(0))
 
     def advance(self) -> list[Effect]:
         """Ask for what this peer lacks, and fetch what others lack. This must come before `Pull.advance`."""
@@ -70,7 +69,7 @@ class Forward:
                 if not (is_over or self._is_overdue(chunk, uploader)):
                     continue
                 self._asked.add((chunk, uploader))
-                deadlines.set(Wait.FORWARD, self._ends_at - deadlines.now)
+                deadlines.set(Wait.FORWARD, holdings.answered_at - deadlines.now)
                 self._await_askers()
             elif not is_repeated:
                 continue
@@ -104,7 +103,8 @@ class Forward:
 
     def _await_askers(self) -> None:
         """Wait for acknowledgements until members that have asked for an upload have given it up."""
-        self.context.deadlines.put_off(Wait.PROPOSE_ANYWAY, self._ends_at + 2 * self.context.deadlines.stage)
+        deadlines = self.context.deadlines
+        deadlines.put_off(Wait.PROPOSE_ANYWAY, self.holdings.answered_at + 2 * deadlines.stage)
 
     def take_withheld(self, sender: int, uploader: int) -> None:
         """Wait no longer for a third member that this peer has asked."""

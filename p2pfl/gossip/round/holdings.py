@@ -56,6 +56,7 @@ class Holdings:
             are not known yet; see `p2pfl.gossip.round.lengths`.
         withholders: members that did not give this peer an upload in time, for itself or to forward it.
         is_asking: whether third members may still forward an upload that this peer lacks for its acknowledgement.
+        answered_at: when all honest members have answered requests to forward, whatever stages they have measured.
         is_closed: whether this peer has acknowledged its uploads, so that only those of survivors are still needed.
         is_deputy: whether this peer also sums its aggregator's chunk, and so needs all uploads of that chunk.
     """
@@ -85,6 +86,7 @@ class Holdings:
         self.are_held_back = False
         self.withholders: set[int] = set()
         self.is_asking = False
+        self.answered_at = 0.0
         self.is_closed = False
         self.is_deputy = False
         self._copies = Counter[tuple[int, int]]()

@@ -15,7 +15,7 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Deadlines
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.survivors import largest
-from tests.gossip.group.test_group_machine import chain
+from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_one_liar import is_upload
 from tests.gossip.round.test_two_faces import LIAR, letters, tell_apart
 from tests.pump import GroupPump
@@ -163,6 +163,25 @@ def test_no_timing_keeps_the_victim_out(monkeypatch, what, late, slow):
     if what == "commitments":
         tell_apart(pump, lambda to, said: None if isinstance(said, Commitments) and not is_time(to) else said)
     assert_all_stay(pump)
+
+
+@pytest.mark.parametrize("members", [4, 5])
+def test_members_wait_for_the_vote_of_one_that_asked_in_vain_and_has_the_longest_stages(monkeypatch, members):
+    """The liar stays, but withholds its upload from that member, and neither acknowledges nor votes."""
+    pump, slow = group(members), 3
+
+    def stage(deadlines):
+        session = pump.nodes[slow].machine.session
+        is_slow = session is not None and session._context.deadlines is deadlines
+        return deadlines.longest_stage if is_slow else 4 * deadlines.patience.shortest
+
+    def is_withheld(sender, _, message):
+        is_agreeing = any(says(message, kind) for kind in (Acknowledged, Proposal, Vote))
+        return sender == LIAR and (is_agreeing or (is_upload(message) and message.chunk == slow))
+
+    monkeypatch.setattr(Deadlines, "stage", property(stage))
+    chain(pump, is_withheld)
+    assert set(letters(pump, 2).values()) == {"ff"}
 
 
 @pytest.mark.parametrize("receivers", [(ITS_DEPUTY,), range(4)], ids=["to the victim", "to all"])
