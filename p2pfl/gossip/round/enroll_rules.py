@@ -196,8 +196,9 @@ class EnrollRules(EnrollState):
         if not self._is_strict:
             return set()
         proposed, found = self.context.statements.of(Enrollment, self.attempt), set[int]()
+        may_excuse = self.attempt == 0 or self._few == 1  # Two liars could excuse each other in every attempt.
         for leader, enrollment in proposed.items():
-            if enrollment != first and self.attempt == 0:  # In later attempts, liars could excuse each other this way.
+            if enrollment != first and may_excuse:
                 found |= self._joined(enrollment) - {leader}
             elif enrollment == first and len(first.members) <= min(self._few + 2, len(self.context.terms.group) - 1):
                 found.add(leader)  # It had to wait for all others; see `_may_be_refused`.

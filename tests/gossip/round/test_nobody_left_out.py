@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from p2pfl.core.statements import Advert, Deal, Enrollment
+from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.gossip.group.unready import Unready
 from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.rules import Terms
@@ -136,6 +136,33 @@ def test_a_member_that_missed_a_round_is_not_kept_out_of_the_next_ones(members, 
     pump.start()
     pump.records(LIAR)
     assert [record.outcome for record in pump.nodes[VICTIM].rounds[:6]] == ["late"] + ["full"] * 5
+
+
+@masked_or_plain
+@pytest.mark.parametrize("members", [4, 5, 8])
+def test_a_member_that_is_lured_into_another_session_twice_takes_part_in_the_last_attempt(members, masked):
+    """The liar adverts only as it proposes, and closes two links. Behind these, the victim joins the second leader."""
+    pump, proposed, cut_off = Group(members, masked, rounds=1), set(), (1, VICTIM)
+
+    def lure(sender, receiver, said):
+        if sender == VICTIM and (says(said, Deal) or says(said, Ready)):
+            for who in cut_off:
+                if frozenset((LIAR, who)) not in pump.links:
+                    pump.join(LIAR, who)
+        if not (says(said, Advert) or says(said, Enrollment)) or not sender == said.statement.signer == LIAR:
+            return False
+        attempt, context = said.statement.content.attempt, pump.nodes[LIAR].machine.session._context
+        if says(said, Enrollment) and attempt < 2 and attempt not in proposed:
+            proposed.add(attempt)
+            for who in cut_off:
+                pump.part(LIAR, who)
+            for send in context.pass_on([context.statements.signed(Advert, attempt)[LIAR]], range(members)):
+                pump.transmit(LIAR, pump.names[send.peer], send.message, None)
+        return attempt < 2 and (attempt not in proposed or frozenset((LIAR, receiver)) not in pump.links)
+
+    chain(pump, lure)
+    pump.start()
+    assert {(record.outcome, record.attempt) for record in pump.records(LIAR)} == {("full", 2)}
 
 
 # An honest leader that is refused
