@@ -9,12 +9,14 @@ first-hand who is at fault. `p2pfl.gossip.round.survivors` uses that knowledge. 
 Nobody learns anything by this: a masked upload may be shown to anybody, and one in the clear is no secret in its group.
 """
 
+from collections import Counter
+
 from p2pfl.core.machine import Block, Compute, Effect, Payload, Send, SendBulk
 from p2pfl.core.statements import Commitments, Headers
 from p2pfl.core.wire import Chunk, Part, Want, Withheld
 from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.holdings import MAX_COPIES, Holdings
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, MIN_RATE, forwarding_seconds, usual_seconds
 
 
@@ -40,6 +42,8 @@ class Forward:
         """Third member and uploader, if the one forwards nothing of the other."""
         self._fetches: dict[tuple[int, int, int], float | None] = {}
         """By asker, chunk and uploader, when this peer began to fetch what it was asked for; None before."""
+        self._copies = Counter[tuple[int, int, int]]()
+        """By asker, chunk and uploader, how often this peer has forwarded it. Each time costs the uploader, too."""
         self._hashing: set[tuple[int, int, int]] = set()
         """Sender, chunk and uploader of the copies that are being hashed."""
         deadlines = context.deadlines
@@ -122,6 +126,8 @@ class Forward:
         self._await_askers()
         if uploader in holdings.withholders:
             return say_withheld(context, asker, self.enrolled.id, uploader, now)
+        if self._copies[asker, chunk, uploader] >= MAX_COPIES:
+            return []
         pause = context.deadlines.patience.shortest / 2 + usual_seconds(self.enrolled.format.size(chunk))
         if context.traffic.may_answer((asker, Part.FORWARDED, chunk, uploader), now, pause):
             self._fetches.setdefault((asker, chunk, uploader), None)
@@ -200,5 +206,6 @@ class Forward:
         askers = self._askers(chunk, uploader)
         for asker in askers:
             del self._fetches[asker, chunk, uploader]
+            self._copies[asker, chunk, uploader] += 1
             context.traffic.sent.add((asker, Part.FORWARDED, chunk, uploader))
         return [SendBulk((terms.roster[asker],), message, data) for asker in askers]

@@ -22,7 +22,8 @@ from p2pfl.gossip.round.statement_store import said_as
 
 MAX_COPIES = 4
 """How often a member may deliver the result of one chunk. Deadlines wait for payloads, so endless wrong ones would
-put them off. An honest member's payload can come before its signature, for each of two results."""
+put them off. An honest member's payload can come before its signature, for each of two results. A member forwards
+an upload no more often."""
 
 
 class Holdings:

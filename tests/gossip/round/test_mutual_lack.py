@@ -13,6 +13,7 @@ from p2pfl.core.wire import Chunk, Message, Part, StatementMessage, Want, Withhe
 from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Deadlines
+from p2pfl.gossip.round.holdings import MAX_COPIES
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.survivors import largest
 from tests.gossip.group.test_group_machine import chain, says
@@ -353,6 +354,21 @@ def test_a_member_fetches_from_one_uploader_at_a_time_for_an_asker_and_not_at_ev
     assert not any(ask(LIAR, uploader) for uploader in range(2, 8))
     assert [message.uploader for _, _, message in sent] == list(range(2, 8))
     assert {chunk for chunk, _ in session._holdings.uploads} == {0, 7}, "it keeps only what it may have to sum"
+
+
+def test_endless_requests_make_a_member_fetch_an_upload_only_a_few_times():
+    pump = group(4, masked=False)
+    chain(pump, lambda sender, _, message: is_vote(message))
+    pump.start()
+    pump.run(until=lambda: pump.now > 1.1)
+    session, sent = pump.nodes[0].machine.session, watch(pump)
+    want = Want(pump.charter.hash(), session.terms.round, session.id, Part.FORWARDED, LIAR, 2)
+    while pump.now < 10:
+        pump.feed(0, Received(pump.roster[LIAR], want))
+        pump.deliver()
+        pump.pass_time()
+    assert session.outcome is None
+    assert len(sent) == MAX_COPIES
 
 
 # Less protection
