@@ -297,15 +297,16 @@ class Enroll(EnrollRules):
     def _show_enrollment(self, enrolled: Enrolled) -> list[Effect]:
         """Show the enrollment to members that have not joined in time, before the attempt counts against them.
 
-        Its leader may have signed another one for them. Then they would never ask for this one.
+        Its leader may have signed another one for them. Then they would never ask for this one. And a liar may have
+        hidden its advert from a member that asks only at long intervals. This leaves a stage until a deal is overdue.
         """
-        context = self.context
-        is_blamed = context.remembers_unready and context.terms.center is None
-        if self._is_enrollment_shown or not is_blamed or not context.deadlines.is_due(Wait.DEALS):
+        context, signed = self.context, self.context.statements.signed
+        if self._is_enrollment_shown or not self._is_strict or not context.deadlines.is_near(Wait.DEALS):
             return []
         self._is_enrollment_shown = True
-        absent = [who for who in enrolled.members if who not in context.statements.signed(Deal, enrolled.id)]
-        return context.pass_on(context.statements.signed(Enrollment, enrolled.attempt).values(), absent)
+        absent = sorted(set(enrolled.members).difference(signed(Deal, enrolled.id), signed(Ready, enrolled.id)))
+        shown = (each for kind in (Advert, Enrollment) for each in signed(kind, enrolled.attempt).values())
+        return context.pass_on(shown, absent)
 
     def _is_hopeless(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> bool:
         """Return whether a member has complained about a deal, and so will never be ready."""

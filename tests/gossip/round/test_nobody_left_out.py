@@ -7,6 +7,7 @@ import pytest
 from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
 from p2pfl.gossip.group.unready import Unready
 from p2pfl.gossip.round.enroll import Enroll
+from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.lies.enrolling import _Omits, _ProposesFew
@@ -163,6 +164,29 @@ def test_a_member_that_is_lured_into_another_session_twice_takes_part_in_the_las
     chain(pump, lure)
     pump.start()
     assert {(record.outcome, record.attempt) for record in pump.records(LIAR)} == {("full", 2)}
+
+
+@masked_or_plain
+@pytest.mark.parametrize("gets_ready", [True, False])
+@pytest.mark.parametrize("members", [4, 5])
+def test_a_member_that_asks_seldom_is_shown_the_advert_that_a_liar_hides_from_it(blamed, members, gets_ready, masked):
+    """The others give an attempt up before the victim asks for what it lacks."""
+
+    class Seldom(Session):
+        def __init__(self, terms, keyring, patience, *given):
+            super().__init__(terms, keyring, Patience(patience.longest, patience.longest), *given)
+
+    def hide(sender, receiver, said):
+        is_hidden = says(said, Advert) and receiver == VICTIM and said.statement.signer == LIAR
+        is_unready = says(said, Ready) and not gets_ready and pump.nodes[LIAR].machine.session.attempt < 2
+        return sender == LIAR and said.round == 2 and (is_hidden or is_unready)
+
+    pump = Group(members, masked, patience=60.0)
+    pump.nodes[VICTIM].machine.session_type = Seldom
+    chain(pump, hide)
+    pump.start()
+    assert outcomes(pump.records(LIAR)) == {"full"}
+    assert set(blamed) <= {LIAR}
 
 
 # An honest leader that is refused
