@@ -169,12 +169,14 @@ class Inbox(GroupState):
         if not isinstance(message, Chunk):
             raise OutOfTurn("a payload was received that was never accepted")
         self._members[place].heard_at = now
+        if message.part not in (Part.AVERAGE, Part.ANNOUNCED):
+            # Also if the session wants it no more: it has to know that the transfer is over.
+            session = self._session if message.round == self._round else None
+            return [] if session is None or session.outcome is not None else session.received(place, message, payload)
         if self._refusal(place, message) is not None:
             return []
         if message.part is Part.ANNOUNCED:
             return self._median.received(place, message, payload, now)
-        if message.part is not Part.AVERAGE and self._session is not None:
-            return self._session.received(place, message, payload)
         return self._catch_up.received(place, payload)
 
     def _replay(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:

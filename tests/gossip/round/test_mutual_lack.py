@@ -262,13 +262,29 @@ def test_a_broken_link_costs_nobody_an_update(members, victim, masked, how):
         return is_meant
 
     chain(pump, is_broken)
-    outcomes = letters(pump, ROUNDS)
-    # A leader does not enroll a member that it has no link to. That member keeps its update.
-    for each in pump.nodes[3].rounds[:ROUNDS]:
-        assert each.outcome == "full"
-        assert {*each.heard, "m3"} == set(each.enrolled)
-        assert len(each.enrolled) == members or (how == "down" and each.round > 0)
-    assert set("".join(outcomes.values())) <= {"f", "l"}
+    assert_all_stay(pump)
+    assert of_liar(pump) == "y" * ROUNDS
+
+
+def test_a_copy_that_arrives_when_it_is_needed_no_more_ends_its_transfer(monkeypatch):
+    pump, slow, still_coming = group(4), [], []
+    feed, machine = pump.feed, pump.nodes[ITS_AGGREGATOR].machine
+
+    def with_a_slow_copy(name, input):
+        is_copy = isinstance(input, BulkReceived) and is_forwarding(input.message)
+        if is_copy and not slow and not still_coming:
+            slow.append(input)
+            return []
+        effects = feed(name, input)
+        if slow and ITS_AGGREGATOR in machine.session._context.statements.of(Acknowledged, machine.session.id):
+            feed(ITS_AGGREGATOR, slow.pop())
+            still_coming.append(dict(machine.session._context.traffic.coming))
+        return effects
+
+    monkeypatch.setattr(pump, "feed", with_a_slow_copy)
+    withhold(pump, ITS_AGGREGATOR, lambda receiver: receiver != ITS_AGGREGATOR)
+    assert_all_stay(pump)
+    assert still_coming == [{}]
 
 
 @pytest.mark.parametrize("masked", [True, False])
