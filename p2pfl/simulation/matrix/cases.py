@@ -58,8 +58,6 @@ LAST_WORDS = ("Advert", "Deal", "Ready", "Commitments", "Vote", "Reveal", "Resul
 """The statements after which the lie `mute` falls silent."""
 TO_ONE = frozenset({"products"})
 """Lies that are told to one member."""
-LEAVING_OUT = frozenset({"select"})
-"""Lies by which a member can leave out a quarter of the others in each round."""
 DISPUTING = frozenset({"fewer", "dodge", "deny", "hoard", "starve", "abandon"})
 """Lies after which an acknowledgement lacks the upload of a living member."""
 LIARS_ROLES = ("enroller", "proposer", "last", "deputy", "charge")

@@ -11,7 +11,7 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
-from p2pfl.simulation.matrix.cases import DISPUTING, LEAVING_OUT, TO_HALF, Plan
+from p2pfl.simulation.matrix.cases import DISPUTING, TO_HALF, Plan
 from p2pfl.simulation.matrix.director import Victim
 from p2pfl.simulation.matrix.outcomes import (
     HINDERING,
@@ -254,10 +254,8 @@ class Judge:
             if not reason.startswith(stage):
                 raise InvariantViolated(f"{self._name(place)}: {reason}, though it was lost in {stage}")
         wrong = set(self._places(record.absent)) & set(self.spared)
-        # A liar can leave out a quarter of the members, if it proposes the survivors early.
-        left_out = self.plan.members // 4 if self.plan.lie in LEAVING_OUT else 0
         # Beside a missing acknowledgement, one of two members that contradict each other is left out.
-        left_out += bool(self.victims) and self.plan.lie in DISPUTING
+        left_out = bool(self.victims) and self.plan.lie in DISPUTING
         if len(wrong) > left_out and self.plan.lie not in TO_HALF and not self._enrolled_twice():
             raise InvariantViolated(f"{self._name(place)}: {sorted(wrong)} absent, though they did not fail")
 
@@ -272,7 +270,7 @@ class Judge:
                 raise InvariantViolated(f"{peer.name} failed: {peer.error}")
         if len(self.spared) < self.min_survivors:
             return
-        may_miss_rounds = self.plan.lie in (*TO_HALF, *LEAVING_OUT) or self.is_weak()
+        may_miss_rounds = self.plan.lie in TO_HALF or self.is_weak()
         for place in self.spared:
             after = [record for record, _ in self.witness.records[place] if record.round > self.plan.round]
             if not any(record.outcome == "full" for record in after) and not may_miss_rounds:
