@@ -32,8 +32,8 @@ from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.salts import suiting
 
 DEMO_LIES = (
-    *("salts", "keys", "few", "select", "shares", "share", "slander", "header"),
-    *("falsify", "ghost", "hoard", "products", "accuse", "overwrite", "clip"),
+    *("salts", "keys", "few", "omit", "select", "shun", "shares", "share", "slander"),
+    *("header", "falsify", "ghost", "hoard", "products", "accuse", "overwrite", "clip"),
 )
 """The lies that `p2pfl demo --liar` shows in turn, in the order of a run's stages."""
 HONEST = "none"
