@@ -8,7 +8,7 @@ peer. Chunks and results are asked for one by one, and only if they are not unde
 from collections.abc import Iterable
 
 from p2pfl.core.machine import Effect, Send
-from p2pfl.core.statements import Advert, Commitments, Content, Enrollment, Ready, Result
+from p2pfl.core.statements import Advert, Commitments, Content, Deal, Enrollment, Ready, Result
 from p2pfl.core.wire import Have, Part, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
@@ -22,7 +22,7 @@ class Pull:
     def __init__(self, context: Context) -> None:
         self.context = context
         self._lacked: dict[int, int] = {}
-        """By member, as bits, whose `Ready` it held at its last `Have` and this peer did not."""
+        """By member, as bits, whose `Deal` or `Ready` it held at its last `Have` and this peer did not."""
 
     def advance(self, attempt: int, session: bytes, holdings: Holdings | None, *, began: bool) -> list[Effect]:
         """Tell the group what this peer holds, and ask for chunks that are missing, if it is time to.
@@ -116,12 +116,16 @@ class Pull:
 
         That member may have begun, and waits for uploads by its own measurements. If this peer asked only at its own
         intervals, it would measure these as answer times. They would grow each round, until its uploads come too late.
+
+        With `protection = 4` the same holds for a `Deal`. A liar can hide its own from this peer alone. The others
+        would give the attempt up before this peer is ready, and count that against it.
         """
         terms, ready = self.context.terms, self.context.statements.of(Ready, session)
-        if terms.protection == 1 or have.session != session or terms.me not in ready:
+        kind: type[Content] = Ready if terms.me in ready else Deal
+        if have.session != session or terms.protection < (2 if kind is Ready else 4):
             return []
-        theirs = dict(zip(terms.kinds, have.held, strict=False)).get(Ready, 0)
-        lacking = theirs & ~self._held(Ready, attempt, session, None)
+        theirs = dict(zip(terms.kinds, have.held, strict=False)).get(kind, 0)
+        lacking = theirs & ~self._held(kind, attempt, session, None)
         if lacking & self._lacked.pop(sender, 0):
             return [Send(terms.roster[sender], self._have(attempt, session, None))]
         self._lacked[sender] = lacking  # They may be on their way.

@@ -49,6 +49,13 @@ class Group(GroupPump):
         return [record for node in nodes for record in node.rounds[:rounds]]
 
 
+class Seldom(Session):
+    """An honest session that asks for what it lacks at the longest intervals."""
+
+    def __init__(self, terms, keyring, patience, *given):
+        super().__init__(terms, keyring, Patience(patience.longest, patience.longest), *given)
+
+
 def outcomes(records):
     return {record.outcome for record in records}
 
@@ -172,10 +179,6 @@ def test_a_member_that_is_lured_into_another_session_twice_takes_part_in_the_las
 def test_a_member_that_asks_seldom_is_shown_the_advert_that_a_liar_hides_from_it(blamed, members, gets_ready, masked):
     """The others give an attempt up before the victim asks for what it lacks."""
 
-    class Seldom(Session):
-        def __init__(self, terms, keyring, patience, *given):
-            super().__init__(terms, keyring, Patience(patience.longest, patience.longest), *given)
-
     def hide(sender, receiver, said):
         is_hidden = says(said, Advert) and receiver == VICTIM and said.statement.signer == LIAR
         is_unready = says(said, Ready) and not gets_ready and pump.nodes[LIAR].machine.session.attempt < 2
@@ -187,6 +190,24 @@ def test_a_member_that_asks_seldom_is_shown_the_advert_that_a_liar_hides_from_it
     pump.start()
     assert outcomes(pump.records(LIAR)) == {"full"}
     assert set(blamed) <= {LIAR}
+
+
+@pytest.mark.parametrize("hides_advert", [False, True])
+@pytest.mark.parametrize("told", [(1,), (1, 2, 4)])
+@pytest.mark.parametrize("members", [4, 5])
+def test_a_member_that_asks_seldom_gets_the_deal_that_a_liar_hides_from_it(blamed, members, told, hides_advert):
+    def hide(sender, receiver, said):
+        is_hidden = (says(said, Deal) and receiver not in told) or (
+            hides_advert and says(said, Advert) and receiver == VICTIM
+        )
+        return sender == LIAR and said.round == 2 and is_hidden
+
+    pump = Group(members, masked=True, patience=60.0)
+    pump.nodes[VICTIM].machine.session_type = Seldom
+    chain(pump, hide)
+    pump.start()
+    assert {(record.outcome, record.attempt) for record in pump.records(LIAR)} == {("full", 0)}
+    assert not blamed
 
 
 # An honest leader that is refused
