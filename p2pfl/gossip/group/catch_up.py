@@ -52,7 +52,9 @@ class FallingBehind:
         # Members that are in this round together may be finishing it without one that died.
         until = now if status.is_forgotten else now + (LONGEST_SUM if status.is_together else 1) * stage
         self.leave_at = until if self.leave_at is None else min(self.leave_at, until)
-        if now >= self.leave_at and not (session.spent and session.wakes_at is not None):
+        # The wait for votes can last longer than the others stay with the last average.
+        awaits_votes = session.spent and session.wakes_at is not None and not status.is_overtaken
+        if now >= self.leave_at and not awaits_votes:
             session.give_up()
 
 

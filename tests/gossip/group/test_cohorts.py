@@ -2,9 +2,10 @@
 
 import pytest
 
-from p2pfl.core.statements import Ready
+from p2pfl.core.statements import Ready, Vote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.simulation.lies.enrolling import NeverReady
+from tests.gossip.group.test_group_machine import says
 from tests.pump import GroupPump
 
 LIAR, ROUNDS = 1, 25
@@ -59,3 +60,14 @@ def test_a_cohort_gives_up_its_round_when_the_others_need_it_for_the_last_one():
     assert {pump.round_of(who) for who in pump.slow} == {0}
     pump.run(until=lambda: fast.round == ROUNDS or all(pump.round_of(who) > 0 for who in pump.slow))
     assert fast.round == ROUNDS - 1
+
+
+def test_members_that_wait_for_a_liars_vote_do_not_miss_the_last_average():
+    """One member of the cohort is dead, so that the other two need that vote."""
+    pump = Cohorts(1.0, rounds=5)
+    dead = max(next(set(each) for each in pump.plan(0).cohorts if LIAR in each) - {LIAR})
+    pump.drop = lambda sender, _, said: sender == LIAR and said.round == 0 and says(said, Vote)
+    pump.start()
+    pump.kill(dead)
+    pump.run()
+    assert len({node.model.tobytes() for who, node in pump.nodes.items() if who not in (LIAR, dead)}) == 1
