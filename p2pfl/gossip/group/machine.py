@@ -424,9 +424,11 @@ class GroupMachine(Inbox):
         self._elimination.note(self._round, {} if session.is_released else session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._convict(convict((session.terms,), self._keyring, None, proof))
+        # Nobody has missed a star that this peer did not wait for, or a round without a sum in which it still trained.
+        is_cut_short = session.terms.forwards and session.survivors is None and not session.took_part(self._plan.me)
+        is_excused = is_cut_short or self._pace.has_sat_out(session)
         for who in session.terms.group:
-            # Nobody has missed a star that this peer did not wait for.
-            if who != self._plan.me and (session.took_part(who) or not self._pace.has_sat_out(session)):
+            if who != self._plan.me and (session.took_part(who) or not is_excused):
                 self._members[who].note_round(self._round, session.took_part(who))
         self._patience = session.patience
         standing, seconds = self._members.standing(self._round), now - self._round_began

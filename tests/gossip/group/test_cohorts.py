@@ -4,6 +4,7 @@ import pytest
 
 from p2pfl.core.statements import Ready, Vote
 from p2pfl.core.wire import StatementMessage
+from p2pfl.simulation.lies.agreeing import Shunning
 from p2pfl.simulation.lies.enrolling import NeverReady
 from tests.gossip.group.test_group_machine import says
 from tests.pump import GroupPump
@@ -71,3 +72,13 @@ def test_members_that_wait_for_a_liars_vote_do_not_miss_the_last_average():
     pump.kill(dead)
     pump.run()
     assert len({node.model.tobytes() for who, node in pump.nodes.items() if who not in (LIAR, dead)}) == 1
+
+
+def test_members_that_gave_up_a_round_while_all_of_them_trained_wait_for_each_other_in_the_next():
+    """The liar delays its cohort until it is outrun. A session of three would depend on the liar."""
+    pump = Cohorts(30.0, rounds=5)
+    pump.nodes[LIAR].machine.session_type = Shunning
+    pump.start()
+    pump.run()
+    for who in next(set(each) for each in pump.plan(0).cohorts if LIAR in each) - {LIAR}:
+        assert [record.outcome for record in pump.nodes[who].rounds] == ["full", "full", "skip", "full", "full", "full"]
