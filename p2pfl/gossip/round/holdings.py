@@ -10,10 +10,10 @@ import numpy as np
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.errors import Malformed, TooLarge
 from p2pfl.core.machine import Block, Compute, Effect, Payload, Vector
-from p2pfl.core.statements import DIGEST_BYTES, Commitments, Headers, Result, Statement
+from p2pfl.core.statements import DIGEST_BYTES, Challenge, Commitments, Headers, Result, Statement
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.crypto.sum_header import HEADER_BYTES
-from p2pfl.gossip.round.audit import Refuted, Verdict
+from p2pfl.gossip.round.audit import Refuted, Verdict, is_named
 from p2pfl.gossip.round.chunks import digest, sane_digest
 from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.deadlines import Wait
@@ -238,8 +238,19 @@ class Holdings:
             return False
         aggregator, deputy = self.enrolled.holders(chunk)
         if signer == deputy != aggregator and self.is_member:
-            return self.context.deadlines.is_near(Wait.DEPUTY) or aggregator not in self.context.linked
+            is_late = self.context.deadlines.is_near(Wait.DEPUTY) or aggregator not in self.context.linked
+            return is_late or self._is_checked_by_others(content)
         return signer in (aggregator, deputy)
+
+    def _is_checked_by_others(self, content: Result) -> bool:
+        """Return whether more members than may collude have begun to check a result.
+
+        Their stages may be much shorter than this peer's, and they would not wait so long for its products.
+        """
+        terms, challenges = self.context.terms, self.context.statements.of(Challenge, self.enrolled.id)
+        checkers = [who for who in self.enrolled.members if who in challenges]
+        count = sum(is_named(challenges[who].digests, content) for who in checkers)
+        return terms.protection > 3 and count > max(1, terms.colluders)
 
     def result_digests(self) -> tuple[bytes, ...]:
         """Return the commitment to each chunk's signed result; zeros where there is none."""

@@ -10,7 +10,7 @@ this result, and enough such signatures convict its signer. A result names the c
 compare it with no others. So an honest signer is safe from a member that uploads one thing to it, and another to them.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import numpy as np
@@ -74,11 +74,22 @@ class Recount:
                 for chunk in signers:
                     if chunk in mine or self._witnesses(chunk):
                         effects += self._compare(chunk, run, masks, own_chunk) + self._testify(chunk, run)
-                effects += self._tell(mine, run)
+                effects += self._tell(mine + self._stand_for_own(signers, run), run)
             for chunk in signers:
                 effects += self._decide(chunk, run)
         self.holdings.recounting &= self._check.doubts.keys()
         return effects
+
+    def _stand_for_own(self, chunks: Iterable[int], run: int) -> list[int]:
+        """Count the results that this peer has made as right, and return their chunks.
+
+        Aggregator and deputy may both have signed the same one. Then each waits for the other to compare it. Members
+        that hold this peer's signature do not count its word a second time.
+        """
+        terms = self.context.terms
+        own = [chunk for chunk in chunks if terms.protection > 3 and self._signed(chunk).signer == terms.me]
+        self._found |= dict.fromkeys([(run, chunk) for chunk in own], True)
+        return own
 
     def _silent(self, chunk: int, run: int) -> set[int]:
         """Return the survivors but for the signer that took no part in the check of a result."""
@@ -92,13 +103,15 @@ class Recount:
         """Return who compares a result: the next survivors after its signer that are there.
 
         They are twice as many as may collude, so that liars among them cannot keep a right result from counting. If
-        somebody has signed no products, which is usually a death, one less is enough.
+        somebody has signed no products, which is usually a death, one less is enough. Not with `protection = 4`: a
+        silent liar could leave the comparison to a single member whose stages it has made too long for the others.
         """
         signer, silent = self._signed(chunk).signer, self._silent(chunk, run)
         members, place = self.enrolled.members, self.enrolled.members.index(signer)
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
-        is_one_lost = not silent <= self.context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        told = self.context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        is_one_lost = self.context.terms.protection < 4 and not silent <= told
         return tuple(following[: 2 * self._needed - is_one_lost])
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:

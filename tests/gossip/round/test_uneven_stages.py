@@ -1,11 +1,31 @@
 """A liar cannot make members so unequal in patience that they miss each other's attempts."""
 
-from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
+import pytest
+
+from p2pfl.core.statements import (
+    Adopted,
+    Advert,
+    Challenge,
+    Deal,
+    Enrollment,
+    Products,
+    Ready,
+    Recount,
+    Result,
+    ReturnedShares,
+    Reveal,
+    Vote,
+)
+from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case
+from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_all_sums import outcomes, run
+from tests.gossip.round.test_mutual_lack import assert_all_stay, group
+from tests.gossip.round.test_nobody_left_out import Seldom
+from tests.gossip.round.test_two_faces import LIAR
 
 
 class Stretching(Session):
@@ -36,3 +56,28 @@ def test_a_member_that_is_ready_for_invented_sessions_costs_no_round(monkeypatch
     monkeypatch.setitem(LIES, "stretch", Way("", tell, Stretching))
     for peer in run(Case(1, "none", None, 5, 5, 4, masked=True, protection=4), "stretch"):
         assert outcomes(peer) == ["full"] * 5
+
+
+SILENCES = {
+    "no result": (Result,),
+    "no reveal or result": (Vote, Reveal, ReturnedShares, Result),
+    "no products": (Products, Recount),
+    "nothing after its upload": (Vote, Reveal, ReturnedShares, Result, Challenge, Products, Recount, Adopted),
+}
+
+
+@pytest.mark.parametrize("silence", SILENCES)
+@pytest.mark.parametrize("cause", ["a hidden Ready", "its own measurements"])
+@pytest.mark.parametrize("slow", [0, 2, 3])
+def test_a_silent_liar_costs_no_chunk_beside_a_member_with_long_stages(slow, cause, silence):
+    pump = group(4)
+    if cause == "its own measurements":
+        pump.nodes[slow].machine.session_type = Seldom
+
+    def is_withheld(sender, receiver, message):
+        is_result = isinstance(message, Chunk) and message.part is Part.RESULT
+        is_hidden = cause == "a hidden Ready" and receiver == slow and says(message, Ready)
+        return sender == LIAR and (is_result or is_hidden or any(says(message, kind) for kind in SILENCES[silence]))
+
+    chain(pump, is_withheld)
+    assert_all_stay(pump)
