@@ -23,8 +23,8 @@ from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_all_sums import outcomes, run
-from tests.gossip.round.test_mutual_lack import assert_all_stay, group
-from tests.gossip.round.test_nobody_left_out import Seldom
+from tests.gossip.round.test_mutual_lack import ROUNDS, assert_all_stay
+from tests.gossip.round.test_nobody_left_out import Group, Seldom
 from tests.gossip.round.test_two_faces import LIAR
 
 
@@ -68,9 +68,10 @@ SILENCES = {
 
 @pytest.mark.parametrize("silence", SILENCES)
 @pytest.mark.parametrize("cause", ["a hidden Ready", "its own measurements"])
+@pytest.mark.parametrize("patience", [10.0, 60.0], ids=["up to 5 times", "up to 30 times"])
 @pytest.mark.parametrize("slow", [0, 2, 3])
-def test_a_silent_liar_costs_no_chunk_beside_a_member_with_long_stages(slow, cause, silence):
-    pump = group(4)
+def test_a_silent_liar_costs_no_chunk_beside_a_member_with_long_stages(slow, patience, cause, silence):
+    pump = Group(4, masked=True, rounds=ROUNDS + 1, patience=patience)
     if cause == "its own measurements":
         pump.nodes[slow].machine.session_type = Seldom
 
