@@ -42,7 +42,11 @@ SEND_DEADLINE = 60.0
 """Longest time for sending a record, in seconds, before the connection is closed. A guess (17 kB/s)."""
 
 MAX_RECORD = MAX_PLAINTEXT + OVERHEAD
-"""Largest record, in bytes, and the most data that is encrypted before it is sent."""
+"""Largest record, in bytes."""
+
+MAX_WRITE = MAX_RECORD + 1024
+"""Most bytes that are encrypted before they are sent. The record with a frame's header fits in before the largest one:
+sent alone, it would cost both ends a system call and a turn of their loops."""
 
 EARLY_PLAINTEXT = 1024
 """Largest plaintext until both ends have accepted each other. The verdict has one byte; the rest is for later
@@ -187,7 +191,7 @@ class Channel(BaseSession):
             await self._send(memoryview(rest))
         plaintexts = [plaintext for part in parts for plaintext in _cut(memoryview(part).cast("B"))]
         now = trio.current_time()
-        room = self._sealed.take(min(sum(map(len, plaintexts)) + len(plaintexts) * OVERHEAD, MAX_RECORD))
+        room = self._sealed.take(min(sum(map(len, plaintexts)) + len(plaintexts) * OVERHEAD, MAX_WRITE))
         end = 0
         for plaintext in plaintexts:
             if end + len(plaintext) + OVERHEAD > len(room):
