@@ -155,6 +155,10 @@ class Deadlines:
             return True
         return self.now >= self._latest.get((wait, run), math.inf)
 
+    def left(self, wait: Wait, run: int = 0) -> float:
+        """Return the seconds until a deadline comes; 0 if it has, or none is set."""
+        return max(0.0, self._due.get((wait, run), self.now) - self.now)
+
     def latest(self, wait: Wait) -> float:
         """Return the seconds until a deadline for transfers ends in any case."""
         return max(0.0, self._latest[wait, 0] - self.now)

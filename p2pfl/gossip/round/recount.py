@@ -64,7 +64,9 @@ class Recount:
                 continue
             stage = self.context.deadlines.stage
             self.context.set_for_transfer(Wait.RECOUNT, self.enrolled, 4 * stage, 2, run)
-            self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, 6 * stage, 2, run)
+            # A silent liar can seem gone to this peer alone. The others compare only when their check has timed out.
+            ahead = self.context.deadlines.left(Wait.VERDICTS, run) if self.context.terms.protection > 3 else 0.0
+            self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, ahead + 6 * stage, 2, run)
             if self._check.contradicted and self.context.traffic.may_answer(
                 (self.context.terms.me, "products"), self.context.deadlines.now, stage
             ):

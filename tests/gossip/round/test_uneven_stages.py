@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2pfl.core.machine import Received
 from p2pfl.core.statements import (
     Adopted,
     Advert,
@@ -16,7 +17,7 @@ from p2pfl.core.statements import (
     Reveal,
     Vote,
 )
-from p2pfl.core.wire import Chunk, Part
+from p2pfl.core.wire import Chunk, Part, Ping
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
@@ -25,7 +26,7 @@ from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_all_sums import outcomes, run
 from tests.gossip.round.test_mutual_lack import ROUNDS, assert_all_stay
 from tests.gossip.round.test_nobody_left_out import Group, Seldom
-from tests.gossip.round.test_two_faces import LIAR
+from tests.gossip.round.test_two_faces import LIAR, letters
 
 
 class Stretching(Session):
@@ -82,3 +83,33 @@ def test_a_silent_liar_costs_no_chunk_beside_a_member_with_long_stages(slow, pat
 
     chain(pump, is_withheld)
     assert_all_stay(pump)
+
+
+def linger(pump, gone_for=None):
+    """Let the liar sign no products, and stay in each member's round; to one member it claims to be in the next."""
+
+    def is_withheld(sender, receiver, message):
+        round = pump.round_of(receiver)
+        if sender == LIAR and (says(message, Products) or message.round > round):
+            claim = Ping(message.charter, round + (receiver == gone_for))
+            pump.queue.append((receiver, Received(pump.peers[LIAR], claim)))
+            return True
+        return sender == LIAR and (says(message, Recount) or says(message, Adopted))
+
+    chain(pump, is_withheld)
+
+
+@pytest.mark.parametrize("victim", [0, 2, 3])
+def test_a_silent_liar_that_seems_gone_to_one_member_costs_it_no_chunk(victim):
+    """The victim ends its check after a stage. The others wait to the end, which a late result puts off."""
+    pump, voted_at = Group(4, masked=True), {}
+
+    def is_delayed(sender, receiver, message):
+        if says(message, Vote):
+            voted_at.setdefault(message.round, pump.now)
+        is_result = isinstance(message, Chunk) and message.part is Part.RESULT
+        return sender == LIAR and is_result and pump.now < voted_at[message.round] + 1.5
+
+    linger(pump, gone_for=victim)
+    chain(pump, is_delayed)
+    assert letters(pump, 2) == dict.fromkeys((0, 2, 3), "ff")
