@@ -16,6 +16,7 @@ from p2pfl.core.machine import Compute, Effect
 from p2pfl.core.statements import (
     DIGEST_BYTES,
     Acknowledged,
+    Adopted,
     Content,
     Products,
     Result,
@@ -340,6 +341,16 @@ class Check:
         silent = [who for who in self._survivors if who not in signed and who != self.context.terms.me]
         return self.context.are_gone(silent, wait, self._run)
 
+    def _have_others_adopted(self) -> bool:
+        """Return whether more members than may collude signed what they adopted at least a stage ago.
+
+        Their stages may be much shorter than this peer's, and they would begin the next session without it.
+        """
+        context, terms = self.context, self.context.terms
+        adopters = context.statements.of(Adopted, self.enrolled.id).keys() & self.enrolled.members
+        are_enough = context.is_recounted and terms.protection > 3 and len(adopters) > max(1, terms.colluders)
+        return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, self._run)
+
     # Verdicts
 
     def _judge(self) -> list[Effect]:
@@ -347,7 +358,7 @@ class Check:
         context, session, kind, effects = self.context, self.enrolled.id, PRODUCTS[self._run], list[Effect]()
         has_spoken = not self._is_in_sum or self._has_signed(kind)
         is_over = context.deadlines.is_over(Wait.VERDICTS, self._run) or (
-            has_spoken and self._are_silent_gone(Wait.TELLERS_GONE, kind)
+            has_spoken and (self._are_silent_gone(Wait.TELLERS_GONE, kind) or self._have_others_adopted())
         )
         results = context.statements.signed(Result, session)
         for chunk in sorted(self.pending):

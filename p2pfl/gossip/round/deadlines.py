@@ -58,6 +58,7 @@ class Wait(StrEnum):
     PRODUCTS = "The other survivors need this peer's products, so it signs those that it has."
     CHALLENGERS_GONE = "Survivors that have not signed a challenge were gone for a whole stage."
     TELLERS_GONE = "Survivors that have not signed their products were gone for a whole stage."
+    OTHERS_ADOPTED = "More members than may collude have ended their check, and missing products had a stage to come."
     VERDICTS = "Missing products will not come any more, so the check of a result stays incomplete."
     RECOUNT = "The others need to know what this peer found when it compared results with the uploads."
     RECOUNTED = "Nobody will say any more that a result is the sum of the uploads, so it does not count."

@@ -113,3 +113,14 @@ def test_a_silent_liar_that_seems_gone_to_one_member_costs_it_no_chunk(victim):
     linger(pump, gone_for=victim)
     chain(pump, is_delayed)
     assert letters(pump, 2) == dict.fromkeys((0, 2, 3), "ff")
+
+
+@pytest.mark.parametrize(("slow", "patience", "cause"), [(0, 10.0, "a hidden Ready"), (2, 60.0, "its measurements")])
+def test_a_silent_liar_that_stays_holds_no_member_with_long_stages_in_the_check(slow, patience, cause):
+    pump = Group(4, masked=True, rounds=ROUNDS + 1, patience=patience)
+    linger(pump)
+    if cause == "a hidden Ready":
+        chain(pump, lambda sender, receiver, message: sender == LIAR and receiver == slow and says(message, Ready))
+    else:
+        pump.nodes[slow].machine.session_type = Seldom
+    assert_all_stay(pump)
