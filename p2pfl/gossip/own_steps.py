@@ -66,15 +66,19 @@ class OwnSteps:
         """Count an average that was so many limits away."""
         self._is_wary |= distance * STEPS > 1
 
-    def note(self, trained: Trained, base: Vector, *, has_statistics: bool = False) -> None:
-        """Count the update from `base`, float32 [parameters]. One with a table's statistics counts until the next."""
+    def note(self, trained: Trained, base: Vector, *, has_statistics: bool = False) -> float:
+        """Count the update from `base`, float32 [parameters]. One with a table's statistics counts until the next.
+
+        Returns:
+            Its L2 norm over the values that are limited, to three digits; infinity if the limit does not depend on it.
+        """
         if (planned := self._planned) is None or not planned.local_steps:
-            return
-        length = rough_distance(trained.vector[: planned.values], base[: planned.values])
+            return math.inf
+        length = norm = rough_distance(trained.vector[: planned.values], base[: planned.values])
         length *= max(1.0, planned.local_steps / trained.steps) if trained.steps else 1.0  # The others may be faster.
         length = max(length, self._least) if length or trained.steps else 0.0
         self._way_back = 0.0 if trained.steps or has_statistics else max(self._way_back, min(length, self._estimate))
-        if not length and self._is_provisional:
-            return
-        longest, self._is_provisional = 0.0 if self._is_provisional else self._longest, has_statistics
-        self._longest = max(longest, min(length, GROWTH * longest) if self._is_wary and longest else length)
+        if length or not self._is_provisional:
+            longest, self._is_provisional = 0.0 if self._is_provisional else self._longest, has_statistics
+            self._longest = max(longest, min(length, GROWTH * longest) if self._is_wary and longest else length)
+        return norm

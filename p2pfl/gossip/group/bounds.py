@@ -21,7 +21,7 @@ from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import clipped, step_toward
+from p2pfl.gossip.step_limit import STEPS, clipped, step_toward
 
 _INSIDE = 1.0 - 2.0**-20
 """The share of the range up to which no rounding leads out of it."""
@@ -53,15 +53,18 @@ class Bounds:
         self._ages: dict[int, int] = {}
         """The ages that still count, by the last round in which they do; at most two for each part."""
 
-    def note_update(self, trained: Trained, start: Vector, held: Carried) -> None:
-        """Count what this peer's local steps made of the base `start`, float32 [parameters]."""
+    def note_update(self, trained: Trained, start: Vector, held: Carried) -> float:
+        """Count what this peer's local steps made of the base `start`, float32 [parameters]; see `OwnSteps.note`."""
         has_statistics = trained.round < self._plan.all_member_rounds or self._lacks_statistics(held)
-        self.steps.note(trained, start, has_statistics=has_statistics)
+        return self.steps.note(trained, start, has_statistics=has_statistics)
 
-    def step(self, average: Vector, round: Round, before: Carried) -> tuple[Vector, float]:
+    def step(self, average: Vector, round: Round, before: Carried, at_most: float = math.inf) -> tuple[Vector, float]:
         """Return what this peer takes over of an average, float32 [values], and how many step limits that is away.
 
         After training there is no step limit, because all members must end with the same bits, whatever they had.
+
+        `at_most` is an upper bound of the average's L2 distance from the base, to three digits. Nothing follows from a
+        distance below one honest step. So below that the bound stands for it, which saves a pass over both vectors.
         """
         plan, limit, distance = self._plan, self.steps.limit, 0.0
         if limit is not None and round < plan.rounds:
@@ -71,7 +74,9 @@ class Bounds:
             if limit.has_statistics and clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
                 # No training mends statistics that were moved. Members that have none contribute theirs again.
                 return limit.without_tracker(base), math.inf
-            if not self._lacks_statistics(before):
+            if at_most < 0.99 * radius / STEPS:
+                distance = at_most / radius
+            elif not self._lacks_statistics(before):
                 average, distance = step_toward(average, base, radius, values)
                 self.steps.note_average(distance)
                 average = limit.without_tracker(average) if distance > 1 else average

@@ -243,7 +243,7 @@ class GroupMachine(Inbox):
         self._training.enter_round(now)
         self._behind.leave_at = self._pace.skip_at = None
         masks, terms, base = self._masks_of(self._round), plan.terms(self._round), self._carried.base
-        base, self._trained = plan.part(self._round).of(base), None
+        base, self._trained, self._update_length = plan.part(self._round).of(base), None, math.inf
         session = self.session_type(terms, self._keyring, self._patience, now, masks, self.weight, base)
         session.heard_at = lambda who: self._presence.heard_in_round_at(who, self._round)
         self._session = session
@@ -278,7 +278,7 @@ class GroupMachine(Inbox):
 
     def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         start, base = self._training.end(trained, now), self._carried.base
-        self._bounds.note_update(trained, start, self._carried)
+        length = self._bounds.note_update(trained, start, self._carried)
         session = self._session
         if session is None or session.is_trained or session.outcome is not None:
             self._carried = replace(self._carried, update=None if self._plan.stops_together else trained.vector - start)
@@ -292,6 +292,7 @@ class GroupMachine(Inbox):
         part = self._plan.part(self._round)
         sent = part.of(vector)
         self._trained = None if part.is_whole else vector
+        self._update_length = length if vector is trained.vector else math.inf
         if self._masks is not None and self._masks.ranges:
             sent = sent if sent.flags.writeable else sent.copy()
             is_first = self._round == self._plan.all_member_rounds
@@ -397,7 +398,7 @@ class GroupMachine(Inbox):
         patched = session.patch(part.of(self._carried.base)) if outcome is Outcome.PARTIAL else None
         adopted, distance = patched if average is None else average, 0.0
         if (released := adopted) is not None:
-            adopted, distance = self._bounds.step(released, self._round, self._carried)
+            adopted, distance = self._bounds.step(released, self._round, self._carried, self._at_most(session))
             effects += [] if adopted is released else [Emit(events.moved_back(self._round))]
         self._carried = after_part(
             self._carried,
@@ -440,6 +441,12 @@ class GroupMachine(Inbox):
             self._is_cut_noted = True
             effects.append(Emit(events.cut_off(self._round, self._cut, self._plan.parameters)))
         return [*effects, Persist(CHECKPOINT, self._carried.checkpoint(Round(self._round + 1), session.results()))]
+
+    def _at_most(self, session: Session) -> float:
+        """Return how far the average is from the base at most: the own update, and from there to the average."""
+        if session.distance is None or self._median.round is not None:
+            return math.inf
+        return self._update_length + session.distance * math.sqrt(session.terms.parameters)
 
     def _may_enter_next(self, now: Seconds) -> bool:
         had_sum = self._session is not None and self._session.is_released

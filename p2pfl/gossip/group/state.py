@@ -1,5 +1,6 @@
 """What the machine of a peer in groups holds, what others may ask about it, and the effects that all its parts need."""
 
+import math
 from dataclasses import replace
 
 from p2pfl.core.errors import (
@@ -88,6 +89,8 @@ class GroupState:
         """How many values of this round's own model were cut off, because they were beyond the range of a sum."""
         self._trained: Vector | None = None
         """This round's own model, if only a part of it is averaged."""
+        self._update_length = math.inf
+        """How far that model is from the base, as an L2 norm; infinity if that is not known."""
         if resume is not None:
             self._round, self._above = resume.checkpoint.round, resume.above
             self._carried = Carried.from_checkpoint(resume.checkpoint)

@@ -10,6 +10,7 @@ from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Trained
 from p2pfl.core.trace import Note
 from p2pfl.demo.run import DemoSettings, prepare_demo
+from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.own_steps import OwnSteps
 from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.gossip.vectors import rough_distance, squared_distance
@@ -92,6 +93,27 @@ def test_a_far_neighbor_does_not_spoil_the_model_while_it_settles(tmp_path):
 def test_the_steps_that_an_algorithm_averages_are_limited_too(tmp_path, monkeypatch):
     monkeypatch.setattr("p2pfl.demo.run._patience", lambda _: {"algorithm": "k-gt"})
     assert np.abs(Demo(tmp_path / "run", 0, peers=4, rounds=1).nodes[0].adopted[Round(0)]).max() < 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lies_from", [np.inf, 2])
+@pytest.mark.parametrize(
+    "settings", [{}, {"masks": False}, {"bits": 16}, {"bits": 8}, {"parts": 2}, {"task": "tabular"}], ids=str
+)
+def test_the_bound_that_saves_measuring_an_average_is_never_too_low(tmp_path, monkeypatch, settings, lies_from):
+    step, bounded = Bounds.step, []
+
+    def compared(self, average, round, before, at_most=np.inf):
+        if at_most < np.inf:
+            part = self._plan.part(round)
+            values = part.count_below(self._plan.step_limit.values)
+            assert rough_distance(average[:values], part.of(before.base)[:values]) <= 1.001 * at_most
+            bounded.append(round)
+        return step(self, average, round, before, at_most)
+
+    monkeypatch.setattr(Bounds, "step", compared)
+    Demo(tmp_path / "run", lies_from, peers=4, rounds=4, **settings)
+    assert {1, 2} <= set(bounded)
 
 
 def limits(steps, *lengths, made=10, **more):
