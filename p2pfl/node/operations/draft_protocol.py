@@ -78,6 +78,7 @@ class DraftServer:
         in_force: Charter | None = None,
     ) -> None:
         self._desk, self._start, self._in_force = desk, start, in_force
+        self._hash = None if in_force is None else in_force.hash()  # Every member asks for it every few seconds.
         self._allowances: dict[PeerId, Allowance] = {}
         self.states: dict[PeerId, bytes] = {}
         self.know_start: set[PeerId] = set()
@@ -98,7 +99,7 @@ class DraftServer:
     async def _answer(self, stream: DuplexStream, question: DraftQuestion, allowance: Allowance) -> None:
         desk, charter = self._desk(), self._in_force
         match question:
-            case DraftRequest(known) if charter and known == charter.hash() and stream.peer in charter.roster():
+            case DraftRequest(known) if charter and known == self._hash and stream.peer in charter.roster():
                 await write_frame(stream, encode_draft(render_charter(charter)), LENGTH_BYTES)
             case DraftRequest(known):
                 self.states[stream.peer] = known
