@@ -66,7 +66,7 @@ def verify_keys(suite: Suite, keys: bytes, peer: PeerId) -> None:
         suite.agreement.verify(advertised.mask_key)
         suite.agreement.verify(advertised.wrap_key)
     except Malformed as error:
-        raise WrongKeys(error.reason, peer) from error
+        raise WrongKeys(f"advertised invalid keys: {error.reason}", peer) from error
 
 
 @dataclass(frozen=True, slots=True)
