@@ -72,6 +72,7 @@ class _Announced:
         due: when the source must have sent the next chunk.
         coming: the chunks that were requested, with their sizes in values.
         opening: the same for those that came and are being checked.
+        offered: the chunks whose transfer the source has begun.
         parts: parts of the average by the index of their first value.
         requested: the index of the first value that was not requested.
         is_out: whether it does not count.
@@ -90,6 +91,7 @@ class _Announced:
     due: float = inf
     coming: dict[int, int] = field(default_factory=dict)
     opening: dict[int, int] = field(default_factory=dict)
+    offered: set[int] = field(default_factory=set)
     parts: dict[int, Vector] = field(default_factory=dict)
     requested: int = 0
     is_out: bool = False
@@ -261,7 +263,7 @@ class GroupMedian:
                 group.failed.add(group.source)
                 group.late_until = inf
         group.source = group.released = None
-        group.coming, group.opening, group.due = {}, {}, inf
+        group.coming, group.opening, group.offered, group.due = {}, {}, set(), inf
         group.ask_at, group.until = now, now + REPEATS * self._stage
         group.requested = self._done
         while (part := group.part_at(group.requested)) is not None:
@@ -356,9 +358,10 @@ class GroupMedian:
         return None
 
     def accepted(self, place: int, chunk: Chunk, now: Seconds) -> None:
-        """Give a chunk that begins to come in the time that it takes."""
+        """Give a chunk that begins to come in the time that it takes; once, or its sender could offer it for ever."""
         group = self._sent_by(place, chunk)
-        if group is not None:
+        if group is not None and chunk.chunk not in group.offered:
+            group.offered.add(chunk.chunk)
             group.due = max(group.due, now + self._stage + chunk.length / MIN_RATE)
 
     def received(self, place: int, chunk: Chunk, payload: Block, now: Seconds) -> list[Effect]:

@@ -1,12 +1,13 @@
 """Members of many groups take the median over the groups' averages: what it withstands, and that all take the same."""
 
+import heapq
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import Effect, Vector
+from p2pfl.core.machine import BulkOffered, Effect, Vector
 from p2pfl.core.trace import Note, PeerFinished
 from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.gossip.group import group_median
@@ -310,3 +311,23 @@ def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time
             break
         median.advance(now)
     assert group.is_out != others_have_it
+
+
+class Offering(Medians):
+    """Member 1 proves its groups' averages. It offers their first part again and again, and sends none."""
+
+    def transmit(self, sender: int, receiver: int, message: Message, payload: Vector | None) -> None:
+        if sender != 1 or not isinstance(message, Chunk) or message.part is not Part.ANNOUNCED:
+            super().transmit(sender, receiver, message, payload)
+        elif message.chunk == 0:
+            offer, node = BulkOffered(self.peers[sender], message), self.nodes[receiver]
+            for seconds in np.arange(0.0, 60.0, 0.5):
+                heapq.heappush(self.later, (self.now + seconds, next(self.numbers), receiver, node, offer))
+
+
+def test_a_member_that_offers_a_part_again_and_again_gets_the_time_for_it_once() -> None:
+    pump = Offering()
+    pump.run(until=lambda: pump.now > 10)
+    for node in pump.nodes.values():
+        assert [record.outcome for record in node.rounds[:2]] == [Outcome.FULL] * 2
+    assert len(pump.bases(1)) == 1
