@@ -28,6 +28,7 @@ from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.audit import (
     CHALLENGES,
     PRODUCTS,
+    RECOUNTS,
     Own,
     Refuted,
     Verdict,
@@ -351,6 +352,17 @@ class Check:
         are_enough = context.is_recounted and terms.protection > 3 and len(adopters) > max(1, terms.colluders)
         return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, self._run)
 
+    def _do_others_compare(self, kind: type[Content]) -> bool:
+        """Return whether one survivor alone has not signed this kind, and another has compared results without it.
+
+        That one may have much shorter stages than this peer, and give up results for which it needs this peer's word.
+        """
+        context, session = self.context, self.enrolled.id
+        if not context.is_recounted or context.terms.protection < 4:
+            return False
+        silent = set(self._survivors) - context.statements.signed(kind, session).keys()
+        return len(silent) == 1 and bool(context.statements.signed(RECOUNTS[self._run], session).keys() - silent)
+
     # Verdicts
 
     def _judge(self) -> list[Effect]:
@@ -358,7 +370,12 @@ class Check:
         context, session, kind, effects = self.context, self.enrolled.id, PRODUCTS[self._run], list[Effect]()
         has_spoken = not self._is_in_sum or self._has_signed(kind)
         is_over = context.deadlines.is_over(Wait.VERDICTS, self._run) or (
-            has_spoken and (self._are_silent_gone(Wait.TELLERS_GONE, kind) or self._have_others_adopted())
+            has_spoken
+            and (
+                self._are_silent_gone(Wait.TELLERS_GONE, kind)
+                or self._have_others_adopted()
+                or self._do_others_compare(kind)
+            )
         )
         results = context.statements.signed(Result, session)
         for chunk in sorted(self.pending):

@@ -124,3 +124,11 @@ def test_a_silent_liar_that_stays_holds_no_member_with_long_stages_in_the_check(
     else:
         pump.nodes[slow].machine.session_type = Seldom
     assert_all_stay(pump)
+
+
+@pytest.mark.parametrize(("members", "slow"), [(4, (2, 3)), (5, (3, 4))])
+def test_a_silent_liar_costs_no_chunk_that_only_members_with_long_stages_compare(members, slow):
+    pump = Group(members, masked=True, rounds=4)
+    linger(pump)
+    chain(pump, lambda sender, receiver, message: sender == LIAR and receiver in slow and says(message, Ready))
+    assert set(letters(pump, 3).values()) == {"fff"}
