@@ -4,9 +4,10 @@ When a group has released its average, its members announce it to all others, wi
 group's average from one of that group's members, chunk by chunk, and takes the median of each value. So it holds a few
 chunks of each average, and never all of them.
 
-A peer waits for a group for as long as others wait for a slow member. If a group is done just when this time is over,
-some members count its average and others do not. Their medians then differ, but lie between the honest groups'
-averages, and after the next round in which all count the same averages, all have the same model again.
+A peer waits for a group while more of its members than may collude are still at their sum, and otherwise for as long as
+others wait for a slow member. If a group is done just when this time is over, some members count its average and others
+do not. Their medians then differ, but lie between the honest groups' averages, and after the next round in which all
+count the same averages, all have the same model again.
 """
 
 from collections import Counter
@@ -40,6 +41,9 @@ OPENED, COMBINED = "announced", "median"
 """The steps of this file's computations."""
 LAST_STAGES = 2
 """Stages in which a peer asks two members for an average that must be there by now, if it ever will. A guess."""
+LONGEST_HOLD = 40
+"""How many times `deadlines.round` a peer waits for a group that is still at its sum. In tests, one liar held a group
+for 23. An honest member's own deadlines end its sum, so the limit is for groups with more liars than may collude."""
 _WINDOW = 1 << 18
 """How many values of one average are requested or held at a time, if two chunks have fewer: 1 MiB."""
 
@@ -135,6 +139,8 @@ class GroupMedian:
         """How often each member did not send what it had proved. Those with the fewest failures are asked first."""
         self._are_most_ahead = False
         self._now = self._stage = 0.0
+        self._latest = 0.0
+        """When this peer stops waiting even for a group that is still at its sum."""
         self.round: Round | None = None
         self.is_over = False
 
@@ -168,6 +174,7 @@ class GroupMedian:
         plan, average = self._plan, None if session is None else session.average()
         self.round, self.is_over = round, is_late
         self._now, self._stage, self._done, self._is_combining = now, stage, 0, False
+        self._latest = now + LONGEST_HOLD * plan.deadlines.round
         self._terms = plan.all_terms(round)
         self._median = np.empty(plan.parameters, np.float32) if average is None else average
         # Members ask different members of a group, so that these share the work.
@@ -181,6 +188,16 @@ class GroupMedian:
         if average is not None:
             own = next(group for group in self._groups if plan.me in group.members)
             own.parts, own.requested = {0: average}, plan.parameters
+
+    def is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
+        """Return whether all others wait for a session, of so many seconds, to which too few members have a link.
+
+        Only its members can tell: a liar may keep its links to them alone. A minority must not hurry ahead, though.
+        """
+        if not self._plan.takes_median(session.terms.round):
+            return False
+        is_short = session.is_trained and len(session.linked) < self._plan.min_survivors
+        return is_short and seconds >= LAST_STAGES * stage and 2 * len(self._members.linked()) >= len(self._plan.roster)
 
     def end(self, outcome: Outcome, *, has_left: bool) -> tuple[Vector | None, Outcome, list[Effect]]:
         """Return the median, and how the round ended with it.
@@ -243,10 +260,15 @@ class GroupMedian:
             self._lose_source(group, now)
         asked = [who for who in group.members if who != self._plan.me and who not in group.without]
         linked = [who for who in asked if self._members[who].linked]
+        # A liar can hold its group for many stages. Left behind, those members would be missing in the next groups.
+        is_busy = sum(self._members[who].claim == self.round for who in linked) > self._plan.colluders
+        if is_busy:
+            group.until = max(group.until, min(now + LAST_STAGES * self._stage, self._latest))
         # If too few are left for a sum, or most members went on, the average is there already or will not come.
         is_late = len(linked) < self._plan.min_survivors or self._are_most_ahead
         group.late_until = min(group.late_until, now + LAST_STAGES * self._stage) if is_late else inf
-        group.is_out = not asked or now >= min(group.until, group.late_until)
+        is_overdue = now >= group.late_until and (self._are_most_ahead or not is_busy)
+        group.is_out = not asked or is_overdue or now >= group.until
         if group.is_out or not linked or now < group.ask_at:
             return []
         who = min(linked, key=lambda each: (group.asked[each], self._failures[each]))

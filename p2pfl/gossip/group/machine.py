@@ -334,6 +334,7 @@ class GroupMachine(Inbox):
         if self._pace.sits_out(session, self._round, now, self._stage) and session.is_trained:
             session.give_up()
         is_short = plan.graph is None and len(terms.group) < plan.min_survivors
+        is_short = is_short or self._median.is_awaited_in_vain(session, now - self._round_began, self._stage)
         is_deserted = self._is_deserted(now)
         session.is_deserted = is_deserted and terms.after_training
         is_over = is_deserted and not terms.after_training

@@ -8,6 +8,7 @@ import pytest
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import BulkOffered, Effect, Vector
+from p2pfl.core.statements import Ready, ReturnedShares, Reveal
 from p2pfl.core.trace import Note, PeerFinished
 from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.gossip.group import group_median
@@ -16,6 +17,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.vectors import write_median
+from tests.gossip.group.test_group_machine import chain, says
 from tests.pump import GroupPump, Node
 
 CLIP = 2.0**16
@@ -331,3 +333,40 @@ def test_a_member_that_offers_a_part_again_and_again_gets_the_time_for_it_once()
     for node in pump.nodes.values():
         assert [record.outcome for record in node.rounds[:2]] == [Outcome.FULL] * 2
     assert len(pump.bases(1)) == 1
+
+
+class Masked(Medians):
+    masked = True
+
+    def plan(self, place: int) -> GroupPlan:
+        return replace(super().plan(place), protection=4)
+
+
+def test_a_member_that_holds_up_its_group_costs_time_and_no_median() -> None:
+    """Its late `Ready` makes the stages of its group long. Then it keeps its mask on the sum."""
+    pump, ready_at = Masked(), dict[int, float]()
+
+    def is_withheld(sender: int, receiver: int, message: Message) -> bool:
+        if sender == 1 and says(message, Ready):
+            return pump.now < ready_at.setdefault(message.round, pump.now) + 3
+        return sender == 1 and (says(message, Reveal) or says(message, ReturnedShares))
+
+    chain(pump, is_withheld)
+    pump.run_to(3)
+    for number in range(3):
+        held = next(group for group in pump.plan(0).groups(Round(number)) if 1 in group)
+        for who in set(pump.nodes) - {1}:
+            record = pump.nodes[who].rounds[number]
+            assert (record.round, record.outcome) == (number, Outcome.LATE if who in held else Outcome.FULL)
+            assert record.seconds > 20, "or nobody was held up"
+        assert len(pump.bases(number)) == 1
+
+
+def test_a_minority_whose_groups_cannot_sum_does_not_hurry_ahead() -> None:
+    pump = Masked(rounds=40)
+    for who in range(5, 15):
+        pump.kill(who)
+    pump.run(until=lambda: pump.nodes[0].machine.round >= 8)
+    skipped = [each.seconds for each in pump.nodes[0].rounds if each.outcome == Outcome.SKIP]
+    assert skipped
+    assert min(skipped) >= pump.charter.deadlines.round
