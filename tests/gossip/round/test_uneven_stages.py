@@ -1,5 +1,7 @@
 """A liar cannot make members so unequal in patience that they miss each other's attempts."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pfl.core.machine import Received
@@ -26,6 +28,7 @@ from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_all_sums import outcomes, run
 from tests.gossip.round.test_mutual_lack import ROUNDS, assert_all_stay
 from tests.gossip.round.test_nobody_left_out import Group, Seldom
+from tests.gossip.round.test_session import signed
 from tests.gossip.round.test_two_faces import LIAR, letters
 
 
@@ -132,3 +135,22 @@ def test_a_silent_liar_costs_no_chunk_that_only_members_with_long_stages_compare
     linger(pump)
     chain(pump, lambda sender, receiver, message: sender == LIAR and receiver in slow and says(message, Ready))
     assert set(letters(pump, 3).values()) == {"fff"}
+
+
+@pytest.mark.parametrize(("members", "slow"), [(4, 0), (4, 2), (4, 3), (5, 2)])
+def test_a_comparison_that_is_signed_too_early_costs_a_slow_member_nothing(members, slow):
+    """The others end their check at once, without that member's products."""
+    pump, told_at = Group(members, masked=True, rounds=ROUNDS + 1), {}
+
+    def is_delayed(sender, receiver, message):
+        if not says(message, Products):
+            return False
+        said, signer = message.statement.content, message.statement.signer
+        if sender == signer == LIAR:
+            early = signed(LIAR, Recount(said.round, said.session, (), 2**members - 1))
+            pump.queue.append((receiver, Received(pump.peers[LIAR], replace(message, statement=early))))
+        return signer == slow and pump.now < told_at.setdefault(message.round, pump.now) + 5
+
+    chain(pump, is_delayed)
+    assert_all_stay(pump)
+    assert {pump.nodes[who].rounds[1].audit for who in pump.nodes.keys() - {LIAR, slow}} == {"settled"}
