@@ -130,7 +130,7 @@ def test_who_alone_has_missed_an_end_shows_no_update(stopped):
         def feed(self, place, input):
             machine = self.nodes[place].machine
             if place not in stopped and machine.round == 2:  # It keeps its base, as after a void round.
-                machine._bounds.step = lambda _average, _round, before: (before.base, 0.0)
+                machine._bounds.step = lambda _average, _round, before, *_: (before.base, 0.0)
             return super().feed(place, input)
 
     pump = Split([0.5] * 4)
@@ -156,7 +156,7 @@ class Canceling(Stopping):
         machine = self.nodes[place].machine
         vars(machine._bounds).pop("step", None)
         if place in self.missing and machine.round == END - 1:
-            machine._bounds.step = lambda _average, _round, before: (before.base, 0.0)
+            machine._bounds.step = lambda _average, _round, before, *_: (before.base, 0.0)
         return super().feed(place, input)
 
     def step(self, place, round, vector):

@@ -534,14 +534,21 @@ async def test_a_frame_of_the_muxer_is_two_records_in_one_send() -> None:
 
 @pytest.mark.parametrize("sizes", [[MAX_PLAINTEXT] * 2, [1, MAX_PLAINTEXT, 1], [MAX_PLAINTEXT + 1], [300_000] * 8])
 @trio_test
-async def test_no_more_is_sealed_at_once_than_the_largest_record(sizes: list[int]) -> None:
+async def test_no_more_is_sealed_at_once_than_the_largest_record_and_a_header(sizes: list[int]) -> None:
     tape = Tape()
     writer = channel(tape, is_initiator=True)
     texts = [bytes([number]) * size for number, size in enumerate(sizes)]
     await writer.write_vec(texts)
-    assert max(len(data) for data in tape.written) <= len(writer._sealed._view) <= MAX_PLAINTEXT + 4 + TAG_BYTES
+    assert max(len(data) for data in tape.written) <= len(writer._sealed._view) <= MAX_PLAINTEXT + 4 + TAG_BYTES + 1024
     got, _, _ = await played(b"".join(tape.written))
     assert b"".join(got) == b"".join(texts)
+
+
+@trio_test
+async def test_the_header_of_a_large_frame_takes_no_write_of_its_own() -> None:
+    tape = Tape()
+    await channel(tape, is_initiator=True).write_vec([bytes(12), bytes(2 * MAX_PLAINTEXT)])
+    assert len(tape.written) == 2
 
 
 @trio_test
