@@ -186,9 +186,14 @@ class Metrics(Collector):
             "1 for members excluded for a proven lie.",
             labels=["member"],
         )
+        lies = facts.progress().excluded
         for name in facts.others:
-            excluded.add_metric([name], float(name in self._facts.progress().excluded))
+            excluded.add_metric([name], float(name in lies))
         yield excluded
+        proven = GaugeMetricFamily("p2pfl_member_lie", "1 for each proven lie.", labels=["member", "lie"])
+        for name, lie in lies.items():
+            proven.add_metric([name, lie], 1.0)
+        yield proven
 
     def _of_world(self) -> Iterator[Metric]:
         facts = self._facts

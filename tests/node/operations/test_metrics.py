@@ -17,7 +17,7 @@ from p2pfl.core.config import MetricsConfig, PeerConfig
 from p2pfl.core.errors import AddressInUse, InvalidConfig, NotAMember, WrongCharter
 from p2pfl.core.privacy import Budget
 from p2pfl.core.settings import validate
-from p2pfl.core.trace import Evaluated, LinkChanged, MemberChanged, RoundEnded, State, StateChanged
+from p2pfl.core.trace import Evaluated, LinkChanged, MemberChanged, MemberConvicted, RoundEnded, State, StateChanged
 from p2pfl.node.libp2p.channel import Verdict, _objection_of
 from p2pfl.node.operations.health import (
     CLIENT_SECONDS,
@@ -69,6 +69,14 @@ def samples(metrics: Metrics) -> dict[str, float]:
         for family in families
         for sample in family.samples
     }
+
+
+def test_an_excluded_member_is_named_with_its_lie() -> None:
+    progress = fold(Progress(written_at=0.0, started_at=100.0), MemberConvicted("bee", "signed a false sum", 3))
+    found = samples(watched(progress=lambda: progress))
+    assert (found["p2pfl_member_excluded/bee"], found["p2pfl_member_excluded/cat"]) == (1, 0)
+    lies = {name: value for name, value in found.items() if name.startswith("p2pfl_member_lie")}
+    assert lies == {"p2pfl_member_lie/signed a false sum in round 3/bee": 1}
 
 
 def test_what_happened_can_be_read_by_a_monitoring_system() -> None:
@@ -136,7 +144,8 @@ def test_a_peer_that_waits_for_others_is_alive_and_not_ready() -> None:
 
 def all_names() -> set[str]:
     budget = Budget(noise=10.0, epsilon=3.0, delta=1e-5, values=8)
-    families = text_string_to_metric_families(watched(budget=budget).render().decode())
+    progress = fold(watched()._facts.progress(), MemberConvicted("dog", "signed a false sum", 3))
+    families = text_string_to_metric_families(watched(budget=budget, progress=lambda: progress).render().decode())
     return {sample.name for family in families for sample in family.samples if sample.name.startswith("p2pfl_")}
 
 
