@@ -190,9 +190,10 @@ class GroupMedian:
             own.parts, own.requested = {0: average}, plan.parameters
 
     def is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
-        """Return whether all others wait for a session, of so many seconds, to which too few members have a link.
+        """Return whether to give up a session, `seconds` old, because too few of its members are linked for a sum.
 
-        Only its members can tell: a liar may keep its links to them alone. A minority must not hurry ahead, though.
+        The other groups wait for it, and cannot decide this themselves: a liar may stay linked to its own group alone.
+        A peer without links to most members keeps waiting, so that a minority does not get rounds ahead.
         """
         if not self._plan.takes_median(session.terms.round):
             return False

@@ -18,6 +18,7 @@ from p2pfl.core.trace import (
     Event,
     LinkChanged,
     MemberChanged,
+    MemberConvicted,
     PeerFinished,
     PeerStarted,
     RoundEnded,
@@ -234,6 +235,12 @@ def test_of_a_running_peer_it_says_who_is_there(own: Folders) -> None:
     assert found.members == {"bee": "reachable", "cat.example": "unknown"}
     assert found.next == "nothing to do: the peer runs"
     assert "members   reachable: bee" in list(describe_status(found, 0.0))
+
+
+def test_an_excluded_member_is_named_with_its_lie(own: Folders) -> None:
+    written(own, MemberConvicted("bee", "signed a false sum", 3))
+    lines = list(describe_status(status_of(own.homes["ant"]), 0.0))
+    assert "excluded  bee: signed a false sum in round 3, which its own signatures prove" in lines
 
 
 def test_of_a_peer_that_waits_it_says_for_whom_and_what_comes_next(own: Folders) -> None:
