@@ -33,7 +33,7 @@ from p2pfl.crypto.providers import (
     Keystream,
     Provider,
 )
-from p2pfl.crypto.providers.choice import BySize, Clock, fastest_aead, fastest_keystream
+from p2pfl.crypto.providers.choice import BySize, Clock, compiled_algorithm, fastest_aead, fastest_keystream
 from p2pfl.crypto.providers.known_answers import is_right_aead, is_right_keystream
 from p2pfl.crypto.providers.openssl import OpenSsl
 from p2pfl.crypto.sm2_agreement import Sm2Agreement
@@ -156,8 +156,7 @@ class CipherSuite:
     @cached_property
     def compiled_keystream(self) -> int | None:
         """See `Suite.compiled_keystream`."""
-        algorithms: Mapping[Cipher, int] = getattr(self.keystream_provider, "algorithms", {})
-        return algorithms.get(self.terms.cipher)
+        return compiled_algorithm(self.keystream_provider, self.terms.cipher)
 
     @property
     def key_bytes(self) -> int:

@@ -78,6 +78,17 @@ def test_a_library_is_judged_by_its_best_trial(choose: Choose) -> None:
     assert choose([disturbed, steady], Cipher.SM4, clock) is disturbed
 
 
+@pytest.mark.parametrize(
+    ("cipher", "seconds", "chosen"),
+    [(Cipher.AES_256, 0.00011, "compiled"), (Cipher.AES_256, 0.00015, "other"), (Cipher.SM4, 0.00011, "other")],
+)
+def test_a_slightly_faster_keystream_does_not_displace_the_compiled_loop(cipher, seconds, chosen) -> None:
+    clock = Clock()
+    compiled, other = Paced(clock, "compiled", seconds), Paced(clock, "other", 0.0001)
+    compiled.algorithms = {cipher: 9}
+    assert fastest_keystream([other, compiled], cipher, clock).name == chosen
+
+
 @every_primitive
 def test_one_alone_is_not_tried(choose: Choose) -> None:
     clock = Clock()

@@ -3,7 +3,7 @@
 All libraries give the same bytes, so the choice affects only the speed. The caller provides the clock.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 
 from p2pfl.crypto.providers import NONCE_BYTES, TAG_BYTES, Aead, Buffer, Cipher, Provider
@@ -21,6 +21,10 @@ BUDGET_SECONDS = 0.004
 """After this time, only the first two rounds of trials may still begin. Measured: choosing takes
 3.5 ms for SM4, with 0.6 ms for each round. A machine that is ten times slower needs 12 ms, or 24 ms for both
 modes."""
+COMPILED_SHARE = 0.8
+"""The share of its time that counts for a library whose AES keystream the compiled loops add while it is in the cache.
+Measured on a Xeon where both libraries expand it almost equally fast: masking took 49 ms instead of 59. SM4 is so slow
+that only the cipher counts."""
 
 
 class BySize:
@@ -55,21 +59,35 @@ def fastest_aead(providers: Sequence[Provider], cipher: Cipher, clock: Clock) ->
     return _fastest(providers, trial, clock)
 
 
+def compiled_algorithm(provider: Provider, cipher: Cipher) -> int | None:
+    """Return the number by which `p2pfl.crypto.loops.Loops.mask` takes a cipher from a library; None if it cannot."""
+    algorithms: Mapping[Cipher, int] = getattr(provider, "algorithms", {})
+    return algorithms.get(cipher)
+
+
 def fastest_keystream(providers: Sequence[Provider], cipher: Cipher, clock: Clock) -> Provider:
-    """Return the provider that expands keystreams fastest; the first one if several are equal."""
+    """Return the provider whose keystreams mask a vector fastest; the first one if several are equal."""
     out = memoryview(bytearray(_trial_bytes(cipher)))
 
     def trial(provider: Provider) -> Trial:
         return partial(provider.keystream(cipher, bytes(cipher.key_bytes)).expand_into, 0, out)
 
-    return _fastest(providers, trial, clock)
+    def share(provider: Provider) -> float:
+        return COMPILED_SHARE if cipher is Cipher.AES_256 and compiled_algorithm(provider, cipher) else 1.0
+
+    return _fastest(providers, trial, clock, share)
 
 
 def _trial_bytes(cipher: Cipher) -> int:
     return AES_PIECE_BYTES if cipher is Cipher.AES_256 else PIECE_BYTES
 
 
-def _fastest(providers: Sequence[Provider], trial: Callable[[Provider], Trial], clock: Clock) -> Provider:
+def _fastest(
+    providers: Sequence[Provider],
+    trial: Callable[[Provider], Trial],
+    clock: Clock,
+    share: Callable[[Provider], float] = lambda _: 1.0,
+) -> Provider:
     """Return the provider with the shortest trial. They take turns, so that other load affects all of them."""
     if len(providers) == 1:
         return providers[0]
@@ -82,5 +100,5 @@ def _fastest(providers: Sequence[Provider], trial: Callable[[Provider], Trial], 
         for index, run in enumerate(trials):
             start = clock()
             run()
-            shortest[index] = min(shortest[index], clock() - start)
+            shortest[index] = min(shortest[index], (clock() - start) * share(providers[index]))
     return providers[shortest.index(min(shortest))]
