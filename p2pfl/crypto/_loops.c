@@ -24,11 +24,13 @@
 #define IS_SUPPORTED __builtin_cpu_supports("avx2")
 #define WIDE_LOOP __attribute__((target("avx512f"), noinline)) static
 #define IS_WIDE __builtin_cpu_supports("avx512f")
+#define IS_AMD __builtin_cpu_is("amd")
 #else
 #define LOOP static
 #define IS_SUPPORTED 1
 #define WIDE_LOOP static
 #define IS_WIDE 0
+#define IS_AMD 0
 #endif
 
 /* Buffers may begin at any address. */
@@ -82,6 +84,19 @@ INLINE void prefetch_far(const void *words, Py_ssize_t index) {
 static PyObject *refuse(void) {
     PyErr_SetString(PyExc_ValueError, "the arguments do not fit each other");
     return NULL;
+}
+
+static PyObject *read_ahead(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer data;
+    if (!PyArg_ParseTuple(arguments, "y*", &data)) return NULL;
+    if (IS_AMD) {
+        const volatile char *bytes = data.buf;
+        Py_BEGIN_ALLOW_THREADS
+        for (Py_ssize_t i = 0; i < data.len; i += 4 * LINE) (void)bytes[i];
+        Py_END_ALLOW_THREADS
+    }
+    PyBuffer_Release(&data);
+    Py_RETURN_NONE;
 }
 
 LOOP float magnitude_loop(const Word *values, Py_ssize_t count) {
@@ -410,6 +425,7 @@ static PyObject *decode(PyObject *Py_UNUSED(module), PyObject *arguments) {
 }
 
 static PyMethodDef functions[] = {
+    {"read_ahead", read_ahead, METH_VARARGS, NULL},
     {"magnitude", magnitude, METH_VARARGS, NULL},
     {"distance", distance, METH_VARARGS, NULL},
     {"encode", encode, METH_VARARGS, NULL},

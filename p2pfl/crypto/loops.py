@@ -28,6 +28,13 @@ class Loops(Protocol):
     then changes nothing.
     """
 
+    def read_ahead(self, data: memoryview, /) -> None:
+        """Load bytes into the cache before BLAKE3 hashes them, on processors of AMD; elsewhere do nothing.
+
+        BLAKE3 reads 16 places at a time. Measured: reading them in order first saves 15 % of the time on an AMD EPYC,
+        and costs 25 % more on an Intel Xeon.
+        """
+
     def magnitude(self, values: Array, /) -> float:
         """See the function `magnitude`."""
 

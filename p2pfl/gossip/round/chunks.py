@@ -16,7 +16,7 @@ from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Block, Bytes, Payload, Vector
 from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.loops import LINE_BYTES
+from p2pfl.crypto.loops import compiled
 from p2pfl.crypto.ring import Ring, decode_into
 from p2pfl.crypto.scales import units
 from p2pfl.crypto.sum_header import HEADER_BYTES, MAX_LOSS, MAX_STEPS, WEIGHT_ONE, Metrics, Totals, bounded, read_header
@@ -26,7 +26,7 @@ HEADER = HEADER_BYTES // 4
 """The number of values in the header of a chunk in the clear."""
 COMMITTED_BYTES = 1 << 16
 """The size of the blocks that a commitment hashes, so that single blocks of a chunk can be checked."""
-_CACHED_BYTES = 8 * COMMITTED_BYTES
+_CACHED_BYTES = 4 * COMMITTED_BYTES
 """What stays in a core's second-level cache."""
 _BLOCK = 1 << 16
 
@@ -87,10 +87,10 @@ def digest(chunk: Payload) -> bytes:
     is safe: the data is not secret, and only its signer chooses it.
     """
     view, blocks = chunk.data.cast("B"), []
+    loops = compiled() if len(view) > _CACHED_BYTES else None
     for begin in range(0, len(view), COMMITTED_BYTES):
-        if begin % _CACHED_BYTES == 0 and len(view) > _CACHED_BYTES:
-            # BLAKE3 reads 16 places at a time, which processors do not foresee. Reading them in order first saves 15 %.
-            np.frombuffer(view[begin : begin + _CACHED_BYTES], np.uint8)[::LINE_BYTES].copy()
+        if loops is not None and begin % _CACHED_BYTES == 0:
+            loops.read_ahead(view[begin : begin + _CACHED_BYTES])
         blocks.append(blake3(view[begin : begin + COMMITTED_BYTES]).digest())
     return blake3(b"".join(blocks), derive_key_context="p2pfl 1 chunk of blocks").digest()
 
