@@ -26,7 +26,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.learning.baselines import Training, alone, central
 from p2pfl.learning.credit import TABLE
-from p2pfl.learning.evaluation import evaluate
+from p2pfl.learning.evaluation import evaluate, forward
 from p2pfl.learning.tabular.check import check_table
 from p2pfl.learning.task import Data, Examples, Task, load_task, make_model, read_data
 from p2pfl.learning.tasks.tabular import LEAST_DEVIATION
@@ -355,7 +355,11 @@ def test_a_models_file_and_predictions_need_no_target(tmp_path: Path, task: Task
     save_model(tmp_path / "m.safetensors", model, {})
     loaded = make_model(task)
     load_model(tmp_path / "m.safetensors", loaded)
-    assert evaluate(task, loaded, shares[3].test).auc == pytest.approx(own.evaluate(vector)["auc"])
+    test, measured = shares[3].test, own.evaluate(vector)
+    assert task.metrics(forward(loaded, test.inputs), test.targets) == {name: measured[name] for name in ("auc", "ks")}
+    # The task's scores are float32, so two rows can tie that `evaluate` tells apart.
+    pairs = int(test.targets.sum()) * int((1 - test.targets).sum())
+    assert evaluate(task, loaded, test).auc == pytest.approx(measured["auc"], abs=2 / pairs)
     files = write_credits(tmp_path / "data", 2, 100.0, seed=1)
     pd.read_csv(files.test).drop(columns="default").to_parquet(tmp_path / "inputs.parquet")
     assert torch.equal(
