@@ -25,9 +25,9 @@ WAYS: dict[str, dict[str, Any]] = {
     "8 bits, rand-k": {"bits": 8, "random_parts": 4},
     "32 bits, cycle": {"parts": 4},
 }
-LEAST_LEARNED = 0.5
+MIN_LEARNED = 0.5
 """The accuracy that the run without compression must reach; chance is 0.1."""
-MOST_LOST = 0.03
+MAX_LOST = 0.03
 """How much accuracy compression may cost. With 360 test pictures, less may be chance."""
 
 
@@ -114,13 +114,13 @@ def main() -> None:
     targets = {}
     if "32 bits" in found:
         whole = found["32 bits"]
-        if whole["accuracy"] < LEAST_LEARNED:
+        if whole["accuracy"] < MIN_LEARNED:
             raise SystemExit("the model learned too little for compression to cost anything; run more rounds")
         for way, values in found.items():
             if values is not whole and values["mb"] >= whole["mb"]:
                 raise SystemExit(f"{way} sent no less than 32 bits, so nothing was compressed; run more rounds")
             lost = round(whole["accuracy"] - values["accuracy"], 4)
-            targets[f"{way} accuracy lost"] = {"value": lost, "target": MOST_LOST, "met": lost <= MOST_LOST}
+            targets[f"{way} accuracy lost"] = {"value": lost, "target": MAX_LOST, "met": lost <= MAX_LOST}
     report("compression", figures, targets)
 
 

@@ -30,7 +30,7 @@ from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.devices import accelerators, usable
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.tasks.digits import Digits
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 
 LOCAL_STEPS, EXAMPLES = 20, 64

@@ -23,12 +23,12 @@ import numpy as np
 from calibration import report
 
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import PIECE_BYTES, MaskedVector, unmask
-from p2pfl.crypto.masks import Mask, own_masks
-from p2pfl.crypto.ring import Floats, Ring
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import PIECE_BYTES, MaskedVector, unmask
+from p2pfl.crypto.masking.masks import Mask, own_masks
+from p2pfl.crypto.masking.ring import Floats, Ring
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import CipherSuite, available_providers, suite
-from p2pfl.crypto.sum_header import WEIGHT_ONE
 
 PARAMETERS = 25_000_000
 PAIRS = (10, 50)

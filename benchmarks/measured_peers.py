@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.ids import Seconds
-from p2pfl.core.ledger import Checkpoint, Resume
 from p2pfl.core.machine import (
     Compute,
     Effect,
@@ -43,6 +42,7 @@ from p2pfl.core.machine import (
 from p2pfl.core.statements import Acknowledged, Statement
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.trace import RoundEnded
+from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.core.wire import StatementMessage
 from p2pfl.demo.launcher import LocalFederation, create_federation, preload
 
@@ -338,12 +338,12 @@ def run_peer(path: str, awaited: int, cable: Connection | None, sampled: bool) -
     """
     if cable is not None:
         _enter_namespace(cable)
-    from p2pfl.learning import make_trainer as trainers  # noqa: PLC0415
-    from p2pfl.learning.trainer import Trained as TrainedVector  # noqa: PLC0415 - needs torch: not for the parent
-    from p2pfl.learning.trainer import Trainer  # noqa: PLC0415
+    from p2pfl.learning.trainers import make_trainer as trainers  # noqa: PLC0415 - needs torch
+    from p2pfl.learning.trainers.trainer import Trained as TrainedVector  # noqa: PLC0415
+    from p2pfl.learning.trainers.trainer import Trainer  # noqa: PLC0415
     from p2pfl.node import peer as peers  # noqa: PLC0415
-    from p2pfl.node import running  # noqa: PLC0415
     from p2pfl.node.disk.home import open_home  # noqa: PLC0415
+    from p2pfl.node.jobs import training as running  # noqa: PLC0415
 
     class ReadyTrainer(Trainer):
         def train(self, vector: Any, round: int, seconds: float = 0.0, mixed: bool = True) -> TrainedVector:

@@ -26,7 +26,7 @@ from p2pfl.gossip.theory.schedule import Schedule
 from p2pfl.lab.dense.engine import Engine, Experiment, Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.lab.dense.variants import SideBySide
-from p2pfl.lab.exchanges import Compressed
+from p2pfl.lab.exchange.exchanges import Compressed
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Block, Space

@@ -36,16 +36,16 @@ from sklearn.preprocessing import StandardScaler
 
 from p2pfl.demo.own_tables import divide_table
 from p2pfl.learning.baselines import Training, averaged_models
-from p2pfl.learning.tabular.draft import training_for
 from p2pfl.learning.task import Data, Examples, load_task, read_data, with_learning_rate
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
+from p2pfl.tables.draft import training_for
 
 PEERS, ALPHA, ROUNDS, STEPS, BATCH = 4, 0.5, 150, 2, 32
 """As `p2pfl demo --peers 4 --rounds 150`."""
 REGULARIZATIONS = (0.001, 0.01, 0.1, 1.0, 10.0)
 """The values of C from which the regression chooses."""
-LEAST_AUC = 0.55
+MIN_AUC = 0.55
 """Below this, a model is hardly better than chance; a guess."""
 TARGET_GAP = 0.01
 """How far the common model may be below pooled logistic regression."""
@@ -129,7 +129,7 @@ def main() -> None:
             with tempfile.TemporaryDirectory() as folder:
                 found.append(federate(table, target, seed, Path(folder)))
         figures[name] = {key: round(statistics.fmean(each[key] for each in found), 4) for key in found[0]}
-        if not figures[name]["regression"] > LEAST_AUC:
+        if not figures[name]["regression"] > MIN_AUC:
             sys.exit(f"{name}: even the regression learned nothing, so a small gap says nothing; check the table")
         if len(found) > 1:
             deviation = statistics.stdev(each["regression"] - each["together"] for each in found)

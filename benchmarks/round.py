@@ -23,14 +23,14 @@ from calibration import report
 
 from p2pfl.core.trace import Entry, RoundEnded
 from p2pfl.learning.task import load_task, read_data
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 
 PEERS, ROUNDS, GROUP, DEGREE = 8, 60, 4, 5
 WARM_UP = 5
 """Rounds at the start that do not count."""
-MOST_INCOMPLETE = 0.1
+MAX_INCOMPLETE = 0.1
 """The largest share of rounds in which a member may be missing. With more, their time would be that of waiting."""
 HERE = Path(__file__).parent.parent
 
@@ -98,7 +98,7 @@ def run_demo(folder: Path, *, masked: bool, source: Path = HERE) -> Demo:
     if len(counted) != PEERS * (ROUNDS - WARM_UP) or any(bool(event.audit) != masked for event in counted):
         sys.exit(f"the demo did not make {ROUNDS} rounds with masks {'on' if masked else 'off'}: see {folder}")
     incomplete = sum(len(event.heard) != (GROUP - 1 if masked else DEGREE) for event in counted) / len(counted)
-    if incomplete > MOST_INCOMPLETE:
+    if incomplete > MAX_INCOMPLETE:
         sys.exit(f"members were missing in {incomplete:.0%} of the rounds, so their time says nothing; run it again")
     return demo
 

@@ -21,7 +21,7 @@ import pyarrow as pa
 import pyarrow.csv as arrow_csv
 from calibration import report
 
-MOST_SECONDS, MOST_GIGABYTES = 10.0, 1.0
+MAX_SECONDS, MAX_GIGABYTES = 10.0, 1.0
 """The targets for a million rows and 30 columns, on two cores."""
 WIDE_ROWS, WIDE_COLUMNS = 3_000, 2_000
 BLOCK_ROWS = 50_000
@@ -117,8 +117,8 @@ def main() -> None:
         print(f"{table:<32}{each.seconds:6.1f} s, processor {each.processor:6.1f} s {each.gigabytes:6.2f} GB")
     small, large, _ = found.values()
     limits = {
-        "seconds": (large.seconds, MOST_SECONDS * rows / 1e6),
-        "gigabytes": (large.gigabytes, MOST_GIGABYTES * max(1.0, rows / 1e6)),
+        "seconds": (large.seconds, MAX_SECONDS * rows / 1e6),
+        "gigabytes": (large.gigabytes, MAX_GIGABYTES * max(1.0, rows / 1e6)),
         "growth for ten times the rows": (large.processor / small.processor, 10.0),
     }
     targets = {

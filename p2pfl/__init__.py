@@ -10,8 +10,9 @@ The layers, each importing only those below it:
     simulation   a simulated network in virtual time        (beside node: neither imports the other)
     node         a running peer: sockets, files, processes
     learning     tasks, local training and evaluation, with torch
-    gossip       the protocols as state machines without I/O
-    crypto       pure functions of cryptography
+    gossip       the protocols as state machines without I/O  (beside learning)
+    tables       a member's table, read and checked, without torch
+    crypto       pure functions of cryptography               (beside tables)
     core         the types and contracts that all layers share
 """
 
@@ -22,10 +23,10 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.extras import missing_extra
 
 if TYPE_CHECKING:
-    from p2pfl.lab.runs import Run as Run
-    from p2pfl.lab.scenario import Scenario as Scenario
+    from p2pfl.lab.results.runs import Run as Run
+    from p2pfl.lab.settings.scenario import Scenario as Scenario
     from p2pfl.lab.simulate import simulate as simulate
-    from p2pfl.learning.notebook import save_task as save_task
+    from p2pfl.learning.loading.notebook import save_task as save_task
     from p2pfl.learning.task import Data as Data
     from p2pfl.learning.task import Examples as Examples
     from p2pfl.learning.task import Task as Task
@@ -39,9 +40,9 @@ _HOMES = {
     "Examples": "p2pfl.learning.task",
     "Task": "p2pfl.learning.task",
     "ImageFolder": "p2pfl.learning.tasks.images",
-    "Run": "p2pfl.lab.runs",
-    "Scenario": "p2pfl.lab.scenario",
-    "save_task": "p2pfl.learning.notebook",
+    "Run": "p2pfl.lab.results.runs",
+    "Scenario": "p2pfl.lab.settings.scenario",
+    "save_task": "p2pfl.learning.loading.notebook",
     "simulate": "p2pfl.lab.simulate",
 }
 

@@ -20,7 +20,7 @@ from p2pfl.commands.replay import replay_app
 from p2pfl.commands.results import results_app
 from p2pfl.commands.service import service_app
 from p2pfl.commands.suites import suites_app
-from p2pfl.commands.topology import topology_app
+from p2pfl.commands.topology.command import topology_app
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.extras import missing_extra
 

@@ -22,7 +22,7 @@ DECODERS = (
     "tests/core/test_trace.py",
     "tests/core/test_settings.py",
     "tests/core/test_charter.py",
-    "tests/crypto/test_noise.py",
+    "tests/crypto/test_handshake.py",
     "tests/crypto/test_shares.py",
     "tests/crypto/test_envelope.py",
     "tests/node/libp2p/test_frames.py",

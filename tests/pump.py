@@ -20,7 +20,6 @@ import numpy as np
 from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import BadSignature, P2pflError
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Checkpoint, Record, Resume, resume
 from p2pfl.core.machine import (
     AcceptBulk,
     Adopt,
@@ -55,10 +54,11 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, PrivacyTerms, TaskTerms, TrainingTerms
 from p2pfl.core.trace import Event, RoundEnded
+from p2pfl.core.upload_log import Checkpoint, Record, Resume, resume
 from p2pfl.core.wire import Hello, Message, Ping, Update, decode_header, encode_header
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.group.contribution import noise_of, weight_for
+from p2pfl.gossip.contribution import noise_of, weight_for
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.machine import PeerMachine

@@ -22,10 +22,10 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Stepped, Uploading
 from p2pfl.core.trace import PeerFinished
+from p2pfl.core.upload_log import Stepped, Uploading
 from p2pfl.demo.launcher import create_federation, free_ports
-from p2pfl.lab.runs import ROUNDS_FILE, SUMMARY_FILE
+from p2pfl.lab.results.runs import ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.draft import INITIAL_FILE

@@ -9,7 +9,7 @@ import torch
 from p2pfl.demo.run import DemoSettings, prepare_demo, run_demo
 from p2pfl.learning.constants import hold
 from p2pfl.learning.task import load_task, make_model, read_data
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import layout
 from p2pfl.report.write import report
 

@@ -46,7 +46,7 @@ def meet(home: "Home", desk: "DraftDesk", awaited: "Callable[[Charter], Sequence
     """
     import trio
 
-    from p2pfl.node.operations.meeting import attend, unwrapped
+    from p2pfl.node.joining.exchange import attend, unwrapped
 
     until = (datetime.now() + timedelta(seconds=wait)).strftime("%Y-%m-%d %H:%M")
 
@@ -67,7 +67,7 @@ def agree(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> Non
 
     Nobody who signs a first charter should do so in passing: it has a command of its own.
     """
-    from p2pfl.node.operations.meeting import awaits_joins
+    from p2pfl.node.joining.exchange import awaits_joins
 
     draft = meet(home, desk, awaits_joins, wait)
     if draft.continues is not None:
@@ -79,11 +79,11 @@ def agree(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> Non
 
 def compare_and_sign(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> None:
     """Have the member compare the code, sign the draft, and wait for the others' signatures."""
-    from p2pfl.crypto.charter_signatures import member_faults
-    from p2pfl.crypto.comparison_code import comparison_code, is_code
+    from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
+    from p2pfl.crypto.charter.signatures import member_faults
+    from p2pfl.node.disk.port_lock import has_peer
     from p2pfl.node.disk.signing import sign_draft, verify_terms
-    from p2pfl.node.disk.turns import has_peer
-    from p2pfl.node.operations.meeting import awaits_signatures
+    from p2pfl.node.joining.exchange import awaits_signatures
 
     draft = desk.read()
     if home.config.name in member_faults(draft):
@@ -113,7 +113,7 @@ def compare_and_sign(home: "Home", desk: "DraftDesk", code: str | None, wait: fl
 
 
 def _say_code(draft: "Charter") -> None:
-    from p2pfl.crypto.comparison_code import comparison_code
+    from p2pfl.crypto.charter.comparison_code import comparison_code
 
     say(f"all {len(draft.members)} members have joined: {', '.join(draft.names())}")
     say(f"code      {comparison_code(draft)}")

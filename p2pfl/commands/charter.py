@@ -28,7 +28,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.learning.tabular.draft import TableDraft
+    from p2pfl.tables.draft import TableDraft
 
 charter_app = typer.Typer(
     help="Write, join, sign and check the charter: the settings and members that all members agree on.",
@@ -104,9 +104,9 @@ def charter_new(
 
 def _draft_columns(files: Sequence[Path], target: str) -> "TableDraft":
     """Draft the columns from tables of this member and summaries of others."""
-    from p2pfl.learning.tabular.draft import draft_columns
-    from p2pfl.learning.tabular.summary import Described, describe_table
     from p2pfl.node.disk.summary_file import SUFFIX, load_summary
+    from p2pfl.tables.draft import draft_columns
+    from p2pfl.tables.summary import Described, describe_table
 
     found = {
         str(file): Described(load_summary(file)) if file.suffix.lower() == SUFFIX else describe_table(file, target)
@@ -123,8 +123,8 @@ def charter_from(
     seed: Annotated[int, typer.Option(help=SEED_HELP)] = 0,
 ) -> None:
     """Write a new charter with the settings of a simulated scenario. Masks are on, unless the scenario sets them."""
-    from p2pfl.lab.charter_terms import draft_terms
-    from p2pfl.lab.scenario_files import load
+    from p2pfl.lab.settings.charter_terms import draft_terms
+    from p2pfl.lab.settings.scenario_files import load
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
     from p2pfl.node.disk.draft import draft_charter
 
@@ -158,7 +158,7 @@ def charter_next(
     from p2pfl.node.disk.federation import open_federation
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.membership import next_version
-    from p2pfl.report.trained_model import export_run
+    from p2pfl.report.export import export_run
 
     path, home = folder / CHARTER_FILE, open_home(config)
     if path.exists():
@@ -200,10 +200,10 @@ def charter_model(
 @charter_app.command("show", epilog="Next: p2pfl charter sign, if you agree; p2pfl charter check, to see who has.")
 def charter_show(charter: CharterFile = Path("charter.toml"), as_json: AsJson = False) -> None:
     """Explain a charter's settings, and show who has signed it."""
-    from p2pfl.commands.charter_text import describe_charter
-    from p2pfl.crypto.comparison_code import comparison_code
+    from p2pfl.commands.text.charter import describe_charter
+    from p2pfl.crypto.charter.comparison_code import comparison_code
     from p2pfl.node.disk.charter_file import load_charter
-    from p2pfl.node.operations.status import charter_status
+    from p2pfl.node.monitoring.status import charter_status
 
     known = load_charter(charter)
     stands = charter_status(charter, known)
@@ -230,8 +230,8 @@ def charter_diff(
     as_json: AsJson = False,
 ) -> None:
     """Show the differences between two charters. The exit code is 1 if settings or members differ."""
-    from p2pfl.crypto.charter_diff import compare
-    from p2pfl.crypto.charter_signatures import member_faults
+    from p2pfl.crypto.charter.diff import compare
+    from p2pfl.crypto.charter.signatures import member_faults
     from p2pfl.node.disk.charter_file import load_charter
 
     known = load_charter(second)
@@ -258,10 +258,10 @@ def charter_diff(
 @charter_app.command("check", epilog="Next, when nothing is missing: every member runs p2pfl doctor and p2pfl peer.")
 def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson = False) -> None:
     """Check a charter's signatures, task file and initial model. The exit code is 2 if anything is missing or wrong."""
-    from p2pfl.commands.charter_text import describe_defense, describe_sums, describe_weights
     from p2pfl.commands.common import UNMASKED
-    from p2pfl.commands.privacy_text import describe_noise
-    from p2pfl.crypto.charter_signatures import charter_faults
+    from p2pfl.commands.text.charter import describe_defense, describe_sums, describe_weights
+    from p2pfl.commands.text.privacy import describe_noise
+    from p2pfl.crypto.charter.signatures import charter_faults
     from p2pfl.node.disk.charter_check import terms_faults
     from p2pfl.node.disk.charter_file import load_charter
 

@@ -106,7 +106,7 @@ def data_of(config: Path | None) -> Mapping[str, Any]:
 @contextmanager
 def table_answers(config: Path | None) -> Iterator[None]:
     """Read tables within the context as a member's `peer.toml` says, if it is given."""
-    from p2pfl.learning.tabular.reading import reading_of
+    from p2pfl.tables.read_options import reading_of
 
     with reading_of(data_of(config)):
         yield

@@ -23,7 +23,7 @@ def curves(
     follow: Annotated[bool, typer.Option("--follow", help="Go on until Ctrl-C, for peers that still run.")] = False,
 ) -> None:
     """Write the losses and metrics of each round as curves. They stay on this machine."""
-    from p2pfl.node.operations.curves import Curves
+    from p2pfl.lab.trackers import Curves
 
     folder = (run / "curves" if output is None else output) / to
     sent = Curves(run, to, folder)

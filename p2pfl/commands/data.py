@@ -10,7 +10,7 @@ from p2pfl.commands.common import CharterFile, ReadingConfig, counted, say, tabl
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:
-    from p2pfl.learning.tabular.profile import ColumnProfile
+    from p2pfl.tables.profile import ColumnProfile
 
 data_app = typer.Typer(
     help="Describe a member's table to the others, and check it before the member takes part.",
@@ -39,8 +39,8 @@ def data_describe(
     It has each column's type, its range or values, and the share of empty cells. What fewer than 10 rows hold is not in
     it.
     """
-    from p2pfl.learning.tabular.summary import describe_table
     from p2pfl.node.disk.summary_file import save_summary
+    from p2pfl.tables.summary import describe_table
 
     path = output or Path(f"{data.name.removesuffix('.gz').rpartition('.')[0]}.toml")
     with table_answers(config):
@@ -64,8 +64,8 @@ def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = No
 
     Prints a line for each problem; the exit code is 2 if there are any. The data stays on this machine.
     """
-    from p2pfl.learning.tabular.check import check_table
     from p2pfl.node.disk.charter_file import load_charter
+    from p2pfl.tables.check import check_table
 
     table = load_charter(charter).task.table
     if table is None:

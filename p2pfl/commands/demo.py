@@ -124,7 +124,7 @@ def demo(
 def _run(path: Path, numbered: bool, *, debug: bool, **settings: Any) -> None:
     from rich.console import Console
 
-    from p2pfl.commands.live import LiveView
+    from p2pfl.commands.text.live import LiveView
     from p2pfl.core.errors import RoundFailed
     from p2pfl.demo.launcher import describe
     from p2pfl.demo.run import DemoSettings, prepare_demo, run_demo
@@ -153,7 +153,7 @@ def _run(path: Path, numbered: bool, *, debug: bool, **settings: Any) -> None:
 
 def _run_liars(path: Path, numbered: bool, *, debug: bool, liar: str, **settings: Any) -> None:
     """Run one federation in which nobody lies, and one for each lie; print what came of each as soon as it is known."""
-    from p2pfl.commands.liar_text import finding_lines
+    from p2pfl.commands.text.liar import finding_lines
     from p2pfl.core.errors import InvalidConfig
     from p2pfl.demo.liar import DEMO_LIES, HONEST, run_liar, verify_lie
     from p2pfl.demo.run import DemoSettings, first_free

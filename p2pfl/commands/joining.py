@@ -156,11 +156,11 @@ def sign(folder: MemberFolder = Path(), code: Code = None, wait: Wait = DAY) -> 
     The code covers all keys and settings. Signatures are passed on while the members are online at the same time. Run
     the command again after an interruption; it goes on where it was.
     """
-    from p2pfl.commands.charter_text import describe_charter
+    from p2pfl.commands.text.charter import describe_charter
     from p2pfl.node.disk.change import pending
     from p2pfl.node.disk.draft_desk import DraftDesk
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.operations.meeting import awaits_joins
+    from p2pfl.node.joining.exchange import awaits_joins
 
     home = _under_present_charter(open_home(folder))
     _verify_key(home)
@@ -194,7 +194,7 @@ def change(
     from p2pfl.node.disk.addresses import check_address
     from p2pfl.node.disk.change import begin_change, pending
     from p2pfl.node.disk.home import change_settings, open_home
-    from p2pfl.node.operations.meeting import awaits_signatures
+    from p2pfl.node.joining.exchange import awaits_signatures
 
     home = _under_present_charter(open_home(folder))
     if not _is_in_force(home):
@@ -222,10 +222,10 @@ def change(
 
 def _under_present_charter(home: "Home") -> "Home":
     """Return a member under the charter in force, also if its peer has not run since that was signed."""
-    from p2pfl.node.disk.turns import has_peer
-    from p2pfl.node.following import take_up
+    from p2pfl.node.disk.port_lock import has_peer
+    from p2pfl.node.joining.switch import switch_to_next_charter
 
-    return home if has_peer(home) else take_up(home)
+    return home if has_peer(home) else switch_to_next_charter(home)
 
 
 def _missed_change(home: "Home") -> "DraftDesk | None":
@@ -235,9 +235,9 @@ def _missed_change(home: "Home") -> "DraftDesk | None":
     from p2pfl.node.disk.change import keep_change, pending
     from p2pfl.node.disk.charter_file import load_charter, parse_charter
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.turns import has_peer
-    from p2pfl.node.operations.meeting import ask_for_change, unwrapped
-    from p2pfl.node.operations.succession import PERIOD
+    from p2pfl.node.disk.port_lock import has_peer
+    from p2pfl.node.joining.exchange import ask_for_change, unwrapped
+    from p2pfl.node.joining.next_charter import PERIOD
 
     if has_peer(home):  # the running peer will have it soon
         until = time.monotonic() + 2 * PERIOD
@@ -251,7 +251,7 @@ def _missed_change(home: "Home") -> "DraftDesk | None":
 
 def _verify_key(home: "Home") -> None:
     """End the command if this member has lost its key: only the others can let a new one in."""
-    from p2pfl.node.operations.status import lost_key
+    from p2pfl.node.monitoring.status import lost_key
 
     if not home.identity_path.exists():
         raise InvalidConfig(f"{home.identity_path}: the private key is missing; {lost_key(home)}")
@@ -282,7 +282,7 @@ def _is_in_force(home: "Home") -> bool:
 
 
 def _is_signed(path: Path) -> bool:
-    from p2pfl.crypto.charter_signatures import charter_faults
+    from p2pfl.crypto.charter.signatures import charter_faults
     from p2pfl.node.disk.charter_file import load_charter
 
     return path.exists() and not charter_faults(load_charter(path))
@@ -291,7 +291,7 @@ def _is_signed(path: Path) -> bool:
 def _rounds_left(home: "Home") -> int:
     """Return how many rounds of training the present charter still has, as far as this member knows."""
     from p2pfl.node.disk.charter_file import load_charter
-    from p2pfl.node.operations.progress import STATUS_FILE, read_progress
+    from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
     progress = read_progress(home.run_path / STATUS_FILE)
     return max(1, load_charter(home.charter_path).rounds - (0 if progress is None else progress.rounds))
@@ -301,12 +301,12 @@ def _draft(
     folder: Path, given: Path | None, home: "Home", target: str | None, values: dict[str, Any], changes: Sequence[str]
 ) -> None:
     """Write the draft into `folder`: a copy of a given one, or one for this member's table."""
-    from p2pfl.learning.tabular.draft import draft_table
-    from p2pfl.learning.tabular.reading import reading_of
     from p2pfl.node.disk.change import verify_enough
     from p2pfl.node.disk.charter_file import load_charter, save_charter
     from p2pfl.node.disk.draft import change_draft, draft_charter
     from p2pfl.node.disk.draft_desk import files_of
+    from p2pfl.tables.draft import draft_table
+    from p2pfl.tables.read_options import reading_of
 
     if given is not None:
         path = charter_file(given)
@@ -385,9 +385,9 @@ def _receive(invited: "Invitation", path: Path, wait: float) -> "Charter":
 
     from p2pfl.node.disk.charter_file import parse_charter, save_charter
     from p2pfl.node.disk.draft_desk import files_of
+    from p2pfl.node.joining.exchange import ask_inviter, unwrapped
+    from p2pfl.node.joining.protocol import fetch_draft, fetch_file
     from p2pfl.node.network.transport import DuplexStream
-    from p2pfl.node.operations.draft_protocol import fetch_draft, fetch_file
-    from p2pfl.node.operations.meeting import ask_inviter, unwrapped
 
     async def receive(stream: DuplexStream) -> "Charter":
         draft = parse_charter(await fetch_draft(stream), "the draft")
@@ -406,9 +406,9 @@ def _offer(invited: "Invitation", desk: "DraftDesk", wait: float) -> None:
     """Ask the member who invites to add this member to the draft."""
     import trio
 
+    from p2pfl.node.joining.exchange import ask_inviter, unwrapped
+    from p2pfl.node.joining.protocol import exchange
     from p2pfl.node.network.transport import DuplexStream
-    from p2pfl.node.operations.draft_protocol import exchange
-    from p2pfl.node.operations.meeting import ask_inviter, unwrapped
 
     async def offer(stream: DuplexStream) -> bytes:
         return await exchange(stream, desk)

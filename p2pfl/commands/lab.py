@@ -9,11 +9,11 @@ import typer
 
 from p2pfl.commands.common import Changes, ScenarioName, counted, say, show
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.node.operations.progress_bar import progress_bar
+from p2pfl.lab.progress_bar import progress_bar
 
 if TYPE_CHECKING:
-    from p2pfl.lab.runs import Run
-    from p2pfl.lab.scenario import Scenario
+    from p2pfl.lab.results.runs import Run
+    from p2pfl.lab.settings.scenario import Scenario
 
 lab_app = typer.Typer()
 scenario_app = typer.Typer(help="List and explain the scenarios that p2pfl simulates.", no_args_is_help=True)
@@ -34,7 +34,7 @@ Device = Annotated[str, typer.Option(help="Where PyTorch computes: cpu or cuda."
 @scenario_app.command("list", epilog="Next: p2pfl simulate NAME, or p2pfl sweep NAME.")
 def scenario_list() -> None:
     """List the scenarios that come with p2pfl."""
-    from p2pfl.lab.scenario_files import load, names
+    from p2pfl.lab.settings.scenario_files import load, names
 
     for name in names():
         found = load(name)
@@ -51,8 +51,8 @@ def scenario_explain(
     changes: Changes = None,
 ) -> None:
     """Explain every setting of a scenario with its type, bounds and default; list topologies and algorithms."""
-    from p2pfl.lab.explain import explain
-    from p2pfl.lab.scenario_files import load
+    from p2pfl.lab.settings.explain import explain
+    from p2pfl.lab.settings.scenario_files import load
 
     for line in explain(None if scenario is None else load(scenario, changes or ())):
         say(line)
@@ -74,12 +74,12 @@ def simulate(
 
     Needs the extra `report`.
     """
-    from p2pfl.lab.compare import compare as compare_runs
-    from p2pfl.lab.compare import draw_run
-    from p2pfl.lab.scenario_files import load
+    from p2pfl.lab.results.comparison import compare as compare_runs
+    from p2pfl.lab.results.comparison import draw_run
+    from p2pfl.lab.settings.scenario_files import load
     from p2pfl.lab.simulate import simulate as run_scenario
+    from p2pfl.lab.trackers import event_writer
     from p2pfl.node.memory import keep_freed_blocks
-    from p2pfl.node.operations.curves import event_writer
 
     keep_freed_blocks()
     chosen = load(scenario, _with_engine(changes, engine))
@@ -126,13 +126,13 @@ def sweep(
 
     Combinations that have a finished run are not run again. Needs the extra `report`.
     """
-    from p2pfl.lab.compare import compare as compare_runs
-    from p2pfl.lab.compare import save_comparison
-    from p2pfl.lab.scenario_files import load
+    from p2pfl.lab.results.comparison import compare as compare_runs
+    from p2pfl.lab.results.comparison import save_comparison
+    from p2pfl.lab.settings.scenario_files import load
     from p2pfl.lab.sweep import sweep as run_sweep
     from p2pfl.lab.sweep import varied
+    from p2pfl.lab.trackers import event_writer
     from p2pfl.node.memory import keep_freed_blocks
-    from p2pfl.node.operations.curves import event_writer
 
     keep_freed_blocks()
     chosen = varied(load(scenario, _with_engine(changes, engine)), vary or ())
@@ -171,9 +171,9 @@ def compare(
 
     Needs the extra `report`.
     """
-    from p2pfl.lab.compare import compare as compare_runs
-    from p2pfl.lab.compare import save_comparison
-    from p2pfl.lab.runs import open_all
+    from p2pfl.lab.results.comparison import compare as compare_runs
+    from p2pfl.lab.results.comparison import save_comparison
+    from p2pfl.lab.results.runs import open_all
 
     comparison = compare_runs(open_all(runs), metric)
     files = save_comparison(comparison, output)
@@ -196,7 +196,7 @@ def _with_engine(changes: Sequence[str] | None, engine: str | None) -> list[str]
 
 
 def _write_events(runs: Sequence["Run"], folder: Path) -> None:
-    from p2pfl.lab.events import write_events
+    from p2pfl.lab.results.events import write_events
 
     for run in runs:
         write_events(run)
@@ -205,7 +205,7 @@ def _write_events(runs: Sequence["Run"], folder: Path) -> None:
 
 def _describe(scenario: "Scenario") -> None:
     """Print what is about to run, and whether masks are simulated."""
-    from p2pfl.learning.class_files import short
+    from p2pfl.learning.loading.class_files import short
 
     averaging, training = scenario.averaging, scenario.training
     say(f"{scenario.name}: {scenario.description or 'no description'}")

@@ -14,8 +14,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
+    from p2pfl.node.jobs.training import Ended
     from p2pfl.node.peer import Peer
-    from p2pfl.node.running import Ended
 
 member_app = typer.Typer()
 
@@ -67,7 +67,7 @@ def doctor(
     The exit code is 1 if a check fails. A member answers while it runs p2pfl peer or p2pfl doctor; so agree on a time,
     and let all members run p2pfl doctor --wait 600. The doctor changes nothing and sends none of your data.
     """
-    from p2pfl.node.operations.doctor import examine
+    from p2pfl.node.doctor.examine import examine
 
     report = examine(folder, wait=wait, tell=lambda line: typer.echo(line, err=True))
     if as_json:
@@ -90,30 +90,30 @@ def peer(
     Ctrl-C or SIGTERM stops the peer at the end of the current round; a second one stops it at once.
     """
     from p2pfl.node.disk.home import open_home
+    from p2pfl.node.disk.port_lock import peers_turn
     from p2pfl.node.disk.store import privately
-    from p2pfl.node.disk.turns import peers_turn
-    from p2pfl.node.following import begin_charter
-    from p2pfl.node.operations.status import lost_key
+    from p2pfl.node.joining.switch import begin_charter
+    from p2pfl.node.monitoring.status import lost_key
 
     home = open_home(config)
     if not home.identity_path.exists():
         raise InvalidConfig(f"{home.identity_path}: the private key is missing; {lost_key(home)}")
-    is_followed, absent = True, frozenset[str]()
+    has_next_charter, absent = True, frozenset[str]()
     tell = (lambda _: None) if quiet else say
     with privately(), peers_turn(home, tell):
         # torch takes seconds to load, in which other commands must know of this peer already.
+        from p2pfl.node.jobs.training import run_charter
         from p2pfl.node.peer import Peer
-        from p2pfl.node.running import run_charter
 
-        while is_followed:
+        while has_next_charter:
             home = begin_charter(open_home(config), tell, absent)
             prepared = Peer.prepare(home)
             if quiet:
-                is_training, is_followed, absent = run_charter(prepared)
+                is_training, has_next_charter, absent = run_charter(prepared)
             else:
-                is_training, is_followed, absent = _run_shown(prepared)
+                is_training, has_next_charter, absent = _run_shown(prepared)
             if is_training:
-                _leave(begin_again=is_followed)
+                _leave(begin_again=has_next_charter)
     if not quiet:
         say(f"the model is in {home.run_path / 'model.safetensors'}")
         say(f"next: p2pfl evaluate {quoted(home.path)}")
@@ -123,9 +123,9 @@ def _run_shown(prepared: "Peer") -> "Ended":
     """Run a peer, and show its progress."""
     from rich.console import Console
 
-    from p2pfl.commands.live import LiveView, following
+    from p2pfl.commands.text.live import LiveView, following
     from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
-    from p2pfl.node.running import run_charter
+    from p2pfl.node.jobs.training import run_charter
 
     home, charter = prepared.home, prepared.federation.charter
     masked = charter.averaging.masks == "on"
@@ -175,9 +175,9 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
 
     Reads only the member's folder, so it also works while the peer does not run, and without a network.
     """
-    from p2pfl.commands.status_text import describe_status
+    from p2pfl.commands.text.status import describe_status
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.operations.status import status_of
+    from p2pfl.node.monitoring.status import status_of
 
     found = status_of(open_home(folder))
     if as_json:

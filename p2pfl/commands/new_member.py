@@ -194,9 +194,9 @@ def verify_table(home: "Home", charter: Path, remedy: str) -> None:
         InvalidConfig: the table does not fit, or none is named.
     """
     from p2pfl.commands.common import counted, say
-    from p2pfl.learning.tabular.check import check_table
-    from p2pfl.learning.tabular.reading import reading_of
     from p2pfl.node.disk.charter_file import load_charter
+    from p2pfl.tables.check import check_table
+    from p2pfl.tables.read_options import reading_of
 
     table = load_charter(charter).task.table
     if table is None:

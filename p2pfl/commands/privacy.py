@@ -20,11 +20,11 @@ def privacy(
     as_json: AsJson = False,
 ) -> None:
     """Show the noise that a charter adds, how many rounds its privacy budgets allow, and what this member has spent."""
-    from p2pfl.commands.privacy_text import NO_NOISE, describe_noise, describe_spent, privacy_values
+    from p2pfl.commands.text.privacy import NO_NOISE, describe_noise, describe_spent, privacy_values
     from p2pfl.node.disk.charter_file import load_charter
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.spending import spendings
-    from p2pfl.node.operations.status import shortest
+    from p2pfl.node.monitoring.status import shortest
 
     home = open_home(config) if charter is None else None
     path = home.charter_path if home is not None else charter or Path()

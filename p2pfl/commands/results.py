@@ -8,7 +8,7 @@ import typer
 
 from p2pfl.commands.common import NOT_AGREED, RunFolder, counted, say, show
 from p2pfl.core.text import printable
-from p2pfl.node.operations.progress_bar import progress_bar
+from p2pfl.lab.progress_bar import progress_bar
 
 results_app = typer.Typer()
 
@@ -159,7 +159,7 @@ def export(
     member: ChosenMember = None,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
-    from p2pfl.report.trained_model import export_run
+    from p2pfl.report.export import export_run
 
     chosen, agreed = export_run(run, output, member)
     say(f"{output}: the model of {chosen}{', within the tolerance of all others' if agreed else ''}")
@@ -188,11 +188,11 @@ class _Comparison:
 @results_app.command(epilog="Next: p2pfl evaluate RUN.")
 def report(run: RunFolder) -> None:
     """Compute a run's tables and plots again. Needs the extra `report`."""
-    from p2pfl.lab.runs import is_complete
+    from p2pfl.lab.results.runs import is_complete
 
     if is_complete(run):
-        from p2pfl.lab.compare import compare, draw_run
-        from p2pfl.lab.runs import open_simulated
+        from p2pfl.lab.results.comparison import compare, draw_run
+        from p2pfl.lab.results.runs import open_simulated
 
         simulated = open_simulated(run)
         files = draw_run(simulated)

@@ -9,7 +9,7 @@ from p2pfl.commands.common import show
 if TYPE_CHECKING:
     from rich.console import Group
 
-    from p2pfl.node.operations.speed import SuiteReport, SuiteRow
+    from p2pfl.commands.text.speed import SuiteReport, SuiteRow
 
 suites_app = typer.Typer()
 
@@ -17,7 +17,7 @@ suites_app = typer.Typer()
 @suites_app.command(epilog="Next: p2pfl charter new --suite sm4, or p2pfl demo --suite sm4.")
 def suites() -> None:
     """Show the algorithms of each cipher suite, the libraries that implement them here, and their speed."""
-    from p2pfl.node.operations.speed import measure_suites
+    from p2pfl.commands.text.speed import measure_suites
 
     show(render_suites(measure_suites()))
 

@@ -28,8 +28,7 @@ from p2pfl.core.terms import (
     TrainingTerms,
 )
 
-# The built-in tasks import ColumnTerms and TableTerms from here. Charters hold the hashes of the tasks' files, so those
-# files cannot change.
+# Users' copies of the built-in tasks import ColumnTerms and TableTerms from here.
 __all__ = ["Charter", "ColumnTerms", "Member", "TableTerms", "check_name"]
 
 Sm2Key = Annotated[str, Field(pattern=r"^04[0-9a-f]{128}$")]
@@ -57,7 +56,7 @@ class Member(Settings):
         peer_id: the libp2p peer id, which contains the public key.
         addresses: multiaddresses where others reach the peer.
         sm2_public_key: the uncompressed point in hexadecimal, if the suite signs with SM2.
-        salt_commitment: the SHA-256 of the member's salt for the beacon; see `p2pfl.crypto.beacon`.
+        salt_commitment: the SHA-256 of the member's salt for the beacon; see `p2pfl.crypto.charter.beacon`.
     """
 
     name: str
@@ -237,7 +236,9 @@ class Charter(Settings):
 
     @property
     def has_own_ranges(self) -> bool:
-        """Whether statistics and large parameters are averaged in ranges of their own; see `p2pfl.learning.ranges`.
+        """Whether statistics and large parameters are averaged in ranges of their own.
+
+        See `p2pfl.learning.trainers.ranges`.
 
         A limit on the norm of updates, and noise, are for vectors in which all values have the same unit.
         """

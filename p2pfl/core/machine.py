@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import P2pflError, RemoteError
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Record
 from p2pfl.core.trace import Event
+from p2pfl.core.upload_log import Record
 from p2pfl.core.wire import Message
 
 Vector = NDArray[np.float32]

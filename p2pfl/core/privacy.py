@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 SAMPLING_ERROR = 2.0**-340
 """The largest total variation distance between one sampled noise value and a discrete Gaussian, guaranteed by
-`p2pfl.crypto.gaussian`."""
+`p2pfl.crypto.masking.gaussian`."""
 MIN_DEVIATION = 4.0
 """The smallest standard deviation s of one member's noise, in units of the ring. The sum of m discrete Gaussians is
 then within 10 m exp(-pi^2 s^2) of a discrete Gaussian, in the exponent (Kairouz et al., proposition 14): 1e-66 for m =

@@ -20,8 +20,8 @@ import msgpack
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import Malformed, TooLarge
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import SESSION_BYTES
 from p2pfl.core.untrusted import finite, fixed_bytes, integer, items, place, short_bytes
+from p2pfl.core.upload_log import SESSION_BYTES
 
 DOMAIN = "p2pfl/statement/1"
 MAX_GROUP = 64
@@ -34,15 +34,15 @@ MAX_KEPT_BYTES = 19 * 1024
 MAX_KEYS_BYTES = 256
 MAX_SEALED_BYTES = 256
 MAX_PRODUCTS_BYTES = 80
-"""For one chunk: `PRODUCT_BYTES` of `p2pfl.crypto.products`. A group of 64 members has 64 chunks, so 5.5 kB."""
+"""For one chunk: `PRODUCT_BYTES` of `p2pfl.crypto.masking.products`. A group of 64 members has 64 chunks, so 5.5 kB."""
 MAX_SIGNATURE_BYTES = 256
 DIGEST_BYTES = 32
 KEY_BYTES = 32
 """The length of a private key, and the longest key of a mask."""
 PROJECTION_BYTES = 128
-"""`PROJECTION_BYTES` of `p2pfl.crypto.projections`."""
+"""`PROJECTION_BYTES` of `p2pfl.crypto.masking.projections`."""
 MASKED_HEADER_BYTES = 16
-"""`HEADER_BYTES` of `p2pfl.crypto.sum_header`."""
+"""`HEADER_BYTES` of `p2pfl.crypto.masking.sum_header`."""
 MAX_ROUND = 2**48
 MAX_SECONDS = 10.0**7
 
@@ -241,7 +241,9 @@ class Challenge:
 
 @dataclass(frozen=True, slots=True)
 class Products:
-    """The inner products of the signer's upload with the random words, without its masks; see `p2pfl.crypto.products`.
+    """The inner products of the signer's upload with the random words, without its masks.
+
+    See `p2pfl.crypto.masking.products`.
 
     Attributes:
         products: of the signer, in the chunks' order; empty for a chunk that is not checked, or was not computed in
@@ -276,7 +278,7 @@ class Adopted:
     """What the signer adopted in this round. Signatures of more members than may collude prove it to everybody.
 
     Attributes:
-        session: the session; or the digest of a base that needed no sum, see `p2pfl.gossip.round.common_base`.
+        session: the session; or the digest of a base that needed no sum, see `p2pfl.gossip.round.stages.common_base`.
         results: the SHA-256 over the digests of all results, in the chunks' order, with zeros for a chunk that is lost;
             zeros if nothing was summed.
         unchecked: bit i is set if the signer does not know whether the result of chunk i is right.
@@ -393,11 +395,11 @@ class SecondRecount(Recount):
 class Projection:
     """How long the signer's update is: a random projection of it, after the masks have come off the sum.
 
-    See `p2pfl.gossip.round.lengths`.
+    See `p2pfl.gossip.round.checks.lengths`.
 
     Attributes:
-        projections: for each chunk `PROJECTION_BYTES` of `p2pfl.crypto.projections`, so that a chunk can be left out
-            whose result is lost.
+        projections: for each chunk `PROJECTION_BYTES` of `p2pfl.crypto.masking.projections`, so that a chunk can be
+            left out whose result is lost.
     """
 
     kind: ClassVar[int] = 25

@@ -38,11 +38,11 @@ PROTECTION: Literal[4] = 4
 """The `protection` of new charters."""
 ABSENT = 86_400.0
 """The `absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
-MOST_WITH_PATIENCE = 10_000
+MAX_WITH_PATIENCE = 10_000
 """The most rounds of a charter with `patience`: 80 kB in each vector."""
-MOST_PARTS = 64
+MAX_PARTS = 64
 """The most `parts`. With more, models drift apart between two averages of a value; a guess."""
-MOST_IN_BYTES = 16
+MAX_IN_BYTES = 16
 """The largest `group_size` with `bits = 8`. Then a sum of 31 members has room for 9 different values of each."""
 MAX_EPSILON = 128.0
 """Far above any value that protects. The error of sampling noise grows with e^epsilon, and is negligible up to here."""
@@ -123,7 +123,7 @@ class TrainingTerms(Settings):
         clip_norm: the largest L2 norm of a peer's update in a round. Larger updates are scaled down. 0 for no limit.
         learning_rate: the learning rate of plain SGD, which then replaces the task's own optimizer. None to keep that.
         patience: the number of rounds without a lower held-out loss after which all members make no more local steps,
-            and return to the best average; see `p2pfl.learning.stopping_trainer`. None to train in all rounds.
+            and return to the best average; see `p2pfl.learning.trainers.stopping_trainer`. None to train in all rounds.
     """
 
     algorithm: Algorithm = "d-psgd"
@@ -154,9 +154,9 @@ class TrainingTerms(Settings):
             return self
         if self.algorithm != "d-psgd":
             raise ValueError(f"patience does not work with algorithm = {self.algorithm}; remove it, or set d-psgd")
-        if self.rounds > MOST_WITH_PATIENCE:
+        if self.rounds > MAX_WITH_PATIENCE:
             raise ValueError(
-                f"with patience, rounds may be up to {MOST_WITH_PATIENCE}, because each has its losses in every vector"
+                f"with patience, rounds may be up to {MAX_WITH_PATIENCE}, because each has its losses in every vector"
             )
         return self
 
@@ -222,8 +222,8 @@ class AveragingTerms(Settings):
     clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] = 64.0
     bits: Literal[32, 16, 8] = 32
     change_clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] | None = None
-    random_parts: Annotated[int, Field(ge=2, le=MOST_PARTS)] | None = None
-    parts: Annotated[int, Field(ge=2, le=MOST_PARTS)] | None = None
+    random_parts: Annotated[int, Field(ge=2, le=MAX_PARTS)] | None = None
+    parts: Annotated[int, Field(ge=2, le=MAX_PARTS)] | None = None
     audit: Literal["full", "off"] = "full"
     protection: Literal[2, 3, 4] | None = None
     defense: Literal["group-median", "norm-check"] | None = None
@@ -246,9 +246,9 @@ class AveragingTerms(Settings):
             raise ValueError("samples_max applies only to weights = samples; remove it, or set weights to samples")
         if self.bits != 32 and self.masks == "off":
             raise ValueError(f"bits = {self.bits} needs masks; set masks to on, or bits to 32")
-        if self.bits == 8 and (self.topology != "groups" or self.group_size > MOST_IN_BYTES or self.clip < 1):
+        if self.bits == 8 and (self.topology != "groups" or self.group_size > MAX_IN_BYTES or self.clip < 1):
             raise ValueError(
-                f"bits = 8 needs topology = groups, a group_size of at most {MOST_IN_BYTES}, and a clip of at least 1; "
+                f"bits = 8 needs topology = groups, a group_size of at most {MAX_IN_BYTES}, and a clip of at least 1; "
                 "change them, or set bits to 16"
             )
         if self.bits != 16 and self.change_clip is not None:

@@ -24,7 +24,6 @@ from blake3 import blake3
 
 from p2pfl.core.errors import Malformed, TooLarge, WrongVersion
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import SESSION_BYTES
 from p2pfl.core.statements import (
     ALL_KINDS,
     FIRST_KINDS,
@@ -36,6 +35,7 @@ from p2pfl.core.statements import (
     decode_statement,
 )
 from p2pfl.core.untrusted import ascii_text, finite, fixed_bytes, integer, place
+from p2pfl.core.upload_log import SESSION_BYTES
 
 VERSION = 5
 """Since version 5, no hash follows the payload of a `Chunk`."""
@@ -54,7 +54,7 @@ MAX_SEQUENCE = 2**48
 MAX_PEER_ID_BYTES = 64
 SIGNATURE_BYTES = 64
 MAX_WEIGHT = 2**16
-"""The weight of a whole member: `WEIGHT_ONE` of `p2pfl.crypto.sum_header`."""
+"""The weight of a whole member: `WEIGHT_ONE` of `p2pfl.crypto.masking.sum_header`."""
 MAX_PAYLOAD_BYTES = 2**36
 """64 GiB. This only bounds the arithmetic; the real limit is the size of the charter's model."""
 
@@ -180,7 +180,7 @@ class Part(IntEnum):
     cannot read such a charter. The same holds for `SUMMANDS` and `averaging.protection = 4`: all survivors' uploads of
     a chunk in the clear, one after the other, by which a member shows what the chunk's result has to be. The center of
     a star shows one masked upload at a time, and `chunk` is its sender's number in the session. `FORWARDED`
-    belongs to that protection, too: an upload that a third member fetches; see `p2pfl.gossip.round.forward`.
+    belongs to that protection, too: an upload that a third member fetches; see `p2pfl.gossip.round.stages.forward`.
     """
 
     UPLOAD = 0

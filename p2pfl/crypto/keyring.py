@@ -11,9 +11,9 @@ from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import BadSignature, InvalidConfig, Malformed
 from p2pfl.core.ids import PeerId
 from p2pfl.core.statements import DOMAIN, message_to_sign
-from p2pfl.crypto import sm2_signature
 from p2pfl.crypto.identity import SIGNATURE_BYTES, Identity, verify_signature
-from p2pfl.crypto.sm2_signature import Sm2SigningKey, verify_sm2_signature
+from p2pfl.crypto.sm2 import signature as sm2_signature
+from p2pfl.crypto.sm2.signature import Sm2SigningKey, verify_sm2_signature
 from p2pfl.crypto.suite import SUITES
 
 

@@ -36,8 +36,8 @@ from p2pfl.crypto.providers import (
 from p2pfl.crypto.providers.choice import BySize, Clock, compiled_algorithm, fastest_aead, fastest_keystream
 from p2pfl.crypto.providers.known_answers import is_right_aead, is_right_keystream
 from p2pfl.crypto.providers.openssl import OpenSsl
-from p2pfl.crypto.sm2_agreement import Sm2Agreement
-from p2pfl.crypto.sm2_curve import verify_installed
+from p2pfl.crypto.sm2.agreement import Sm2Agreement
+from p2pfl.crypto.sm2.curve import verify_installed
 
 __all__ = [
     "BLOCK_BYTES",
@@ -105,7 +105,7 @@ class Suite(Protocol):
 
 
 @dataclass(frozen=True)
-class Terms:
+class SuiteSpec:
     """The algorithms of a suite.
 
     Attributes:
@@ -121,10 +121,10 @@ class Terms:
 
 
 _X25519 = X25519()
-SUITES: Mapping[str, Terms] = {
-    "aes": Terms(_X25519, "X25519", "SHA-256", hashes.SHA256(), Cipher.AES_256),
-    "sm4": Terms(_X25519, "X25519", "SM3", hashes.SM3(), Cipher.SM4),
-    "gm": Terms(Sm2Agreement(), "SM2", "SM3", hashes.SM3(), Cipher.SM4, sm2_signatures=True),
+SUITES: Mapping[str, SuiteSpec] = {
+    "aes": SuiteSpec(_X25519, "X25519", "SHA-256", hashes.SHA256(), Cipher.AES_256),
+    "sm4": SuiteSpec(_X25519, "X25519", "SM3", hashes.SM3(), Cipher.SM4),
+    "gm": SuiteSpec(Sm2Agreement(), "SM2", "SM3", hashes.SM3(), Cipher.SM4, sm2_signatures=True),
 }
 
 
@@ -138,7 +138,7 @@ class CipherSuite:
     """
 
     name: str
-    terms: Terms
+    terms: SuiteSpec
     aead_providers: tuple[Provider, ...]
     keystream_providers: tuple[Provider, ...]
     clock: Clock | None = field(default=None, repr=False)

@@ -28,7 +28,7 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.trace import Entry
-from p2pfl.crypto.charter_signatures import sign_charter
+from p2pfl.crypto.charter.signatures import sign_charter
 from p2pfl.demo.scheduling import share_cores
 from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 from p2pfl.node.disk.draft import draft_charter
@@ -37,7 +37,13 @@ from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.run_files import HISTORY_BYTES, PEERS_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 
-PRELOADED = ["p2pfl.node.running", "p2pfl.node.disk.federation", "sklearn.datasets", "sklearn.metrics", "torch._dynamo"]
+PRELOADED = [
+    "p2pfl.node.jobs.training",
+    "p2pfl.node.disk.federation",
+    "sklearn.datasets",
+    "sklearn.metrics",
+    "torch._dynamo",
+]
 """Imported once, in the process from which all peers are forked. scikit-learn, and the module that torch loads for its
 first optimizer, would otherwise take each peer 1.5 s each."""
 STOP_SECONDS = 10.0
@@ -359,8 +365,8 @@ def run_process(home: str, debug: bool, tell: Connection, lie: str = "") -> None
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     share_cores()
     from p2pfl.node.disk.home import open_home  # noqa: PLC0415 - after the fork
+    from p2pfl.node.jobs.training import run_peer  # noqa: PLC0415
     from p2pfl.node.peer import Peer  # noqa: PLC0415 - needs torch and libp2p: not for the launcher itself
-    from p2pfl.node.running import run_peer  # noqa: PLC0415
 
     try:
         peer = Peer.prepare(open_home(Path(home)))

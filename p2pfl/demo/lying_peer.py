@@ -4,8 +4,8 @@ import random
 from dataclasses import dataclass
 
 from p2pfl.core.ids import PeerId
-from p2pfl.core.ledger import Resume
 from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.keyring import Keyring
 from p2pfl.node.peer import Peer
 from p2pfl.simulation.faults import Lie

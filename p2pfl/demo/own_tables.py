@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.partition import dirichlet, iid
-from p2pfl.learning.tabular.check import check_table
-from p2pfl.learning.tabular.columns import Columns, read_columns
-from p2pfl.learning.tabular.draft import draft_table
+from p2pfl.tables.check import check_table
+from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.draft import draft_table
 
 TEST_FRACTION = 0.2
 """Of each class's rows; held out from all peers. Customary."""

@@ -30,16 +30,16 @@ if TYPE_CHECKING:
     from p2pfl.gossip.theory.robust import Rule as Rule
     from p2pfl.lab.attacks import Attack as Attack
     from p2pfl.lab.attacks import Scene as Scene
-    from p2pfl.lab.contracts import Partition as Partition
-    from p2pfl.lab.contracts import Topology as Topology
     from p2pfl.lab.dense.engine import Engine as Engine
     from p2pfl.lab.dense.engine import Experiment as Experiment
     from p2pfl.lab.dense.engine import Mixing as Mixing
     from p2pfl.lab.dense.sampling import Shares as Shares
     from p2pfl.lab.dense.sampling import Uniform as Uniform
-    from p2pfl.lab.observing import RoundState as RoundState
-    from p2pfl.lab.own import schedule_of as schedule_of
-    from p2pfl.lab.rates import RateSchedule as RateSchedule
+    from p2pfl.lab.results.observing import RoundState as RoundState
+    from p2pfl.lab.settings.contracts import Partition as Partition
+    from p2pfl.lab.settings.contracts import Topology as Topology
+    from p2pfl.lab.settings.plugins import schedule_of as schedule_of
+    from p2pfl.lab.settings.rates import RateSchedule as RateSchedule
     from p2pfl.learning.algorithms import Algorithm as Algorithm
     from p2pfl.learning.algorithms import LocalSgd as LocalSgd
     from p2pfl.learning.algorithms import State as State
@@ -56,20 +56,20 @@ _HOMES = {
     "LocalSgd": "p2pfl.learning.algorithms",
     "LocalWork": "p2pfl.learning.algorithms.engine",
     "Mixing": "p2pfl.lab.dense.engine",
-    "Partition": "p2pfl.lab.contracts",
+    "Partition": "p2pfl.lab.settings.contracts",
     "Pool": "p2pfl.gossip.theory.robust",
-    "RateSchedule": "p2pfl.lab.rates",
+    "RateSchedule": "p2pfl.lab.settings.rates",
     "Request": "p2pfl.learning.algorithms.engine",
-    "RoundState": "p2pfl.lab.observing",
+    "RoundState": "p2pfl.lab.results.observing",
     "Rule": "p2pfl.gossip.theory.robust",
     "Scene": "p2pfl.lab.attacks",
     "Shares": "p2pfl.lab.dense.sampling",
     "Space": "p2pfl.learning.space",
     "State": "p2pfl.learning.algorithms",
-    "Topology": "p2pfl.lab.contracts",
+    "Topology": "p2pfl.lab.settings.contracts",
     "Uniform": "p2pfl.lab.dense.sampling",
     "schedule": "p2pfl.gossip.theory.catalog",
-    "schedule_of": "p2pfl.lab.own",
+    "schedule_of": "p2pfl.lab.settings.plugins",
 }
 
 __all__ = list(_HOMES)

@@ -21,13 +21,13 @@ from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.theory.consensus import consensus_distance
-from p2pfl.lab.curves import Curve, StoppingRule
 from p2pfl.lab.dense.engine import Experiment, Mixing, RoundLocal
 from p2pfl.lab.dense.kernels import kernel_for
 from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
-from p2pfl.lab.measuring import ModelEvaluator
-from p2pfl.lab.observing import Observer
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.results.curves import Curve, StoppingRule
+from p2pfl.lab.results.measuring import ModelEvaluator
+from p2pfl.lab.results.observing import Observer
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
 from p2pfl.learning.algorithms import State
 from p2pfl.learning.algorithms.engine import Request

@@ -51,9 +51,6 @@ class Scene:
 Lie = Callable[[Scene, float, np.random.Generator], Floats]
 """(what attackers know, strength, randomness) -> the vectors that they send, [a, P]; see `Attack.lie`."""
 
-Poison = Callable[[Examples, int, np.random.Generator], Examples]
-"""(an attacker's examples, number of classes, randomness) -> the examples that it trains on; see `Attack.poison`."""
-
 
 class Attack:
     """An attack. A subclass overrides `lie`, `poison` or both.

@@ -19,13 +19,13 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.settings import validate
-from p2pfl.lab.compare import draw_run
 from p2pfl.lab.dense.threads import one_thread_each
-from p2pfl.lab.observing import Observe
-from p2pfl.lab.runs import Run, save
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.results.comparison import draw_run
+from p2pfl.lab.results.observing import Observe
+from p2pfl.lab.results.runs import Run, save
+from p2pfl.lab.results.unfinished import interrupts_delayed
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.simulate import compute
-from p2pfl.lab.unfinished import interrupts_delayed
 from p2pfl.learning.devices import usable
 from p2pfl.node.memory import keep_freed_blocks
 

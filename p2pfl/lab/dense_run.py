@@ -14,23 +14,23 @@ import pandas as pd
 import torch
 from numpy.typing import NDArray
 
-from p2pfl.lab.curves import Curve, StoppingRule, evaluated_rounds
 from p2pfl.lab.dense.engine import Engine, Experiment, RoundMetrics
 from p2pfl.lab.dense.evaluation import Evaluation
 from p2pfl.lab.dense.kernels import OwnOptimizer
 from p2pfl.lab.dense.sampling import derived, sampler_of
 from p2pfl.lab.dense.threads import one_thread_each
 from p2pfl.lab.dense.variants import Each
-from p2pfl.lab.matrices import Relabeled
-from p2pfl.lab.measuring import backdoor_of
-from p2pfl.lab.observing import Observe, Observer
-from p2pfl.lab.presence import Presence, Present
-from p2pfl.lab.runs import Run
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.exchange.matrices import Relabeled
+from p2pfl.lab.exchange.presence import Presence, Present
+from p2pfl.lab.results.curves import Curve, StoppingRule, evaluated_rounds
+from p2pfl.lab.results.measuring import backdoor_of
+from p2pfl.lab.results.observing import Observe, Observer
+from p2pfl.lab.results.runs import Run
+from p2pfl.lab.results.summary import summarize
+from p2pfl.lab.results.unfinished import Unfinished, packed, unpack
 from p2pfl.lab.scenario_exchange import GROUPED, ScenarioExchange
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
-from p2pfl.lab.summary import summarize
-from p2pfl.lab.unfinished import Unfinished, packed, unpack
 from p2pfl.learning.vector import initial
 
 

@@ -1,6 +1,6 @@
 """Builds the exchange of a scenario from its topology, masks, compression, attackers and defense.
 
-`p2pfl.lab.exchanges` has the parts. This module puts them together, and refuses combinations that do not work.
+`p2pfl.lab.exchange.exchanges` has the parts. This module puts them together, and refuses combinations that do not work.
 """
 
 import math
@@ -10,23 +10,23 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.crypto.ring import Ring
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.theory.robust import Mean, MedianOfGroups, NormChecked, Pool, Rule, rule
-from p2pfl.lab.costs import Bill
 from p2pfl.lab.dense.engine import Exchange, Mixing
 from p2pfl.lab.dense.variants import SideBySide
-from p2pfl.lab.exchanges import Attacked, Compressed, Counted, Masked, Robust
-from p2pfl.lab.gossip_steps import Global, Repeated
-from p2pfl.lab.matrices import diagonal, groups_of
-from p2pfl.lab.own import OwnPool, OwnRule, load_own
-from p2pfl.lab.presence import Present
-from p2pfl.lab.reaching import Reached, reaches_of
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.exchange.costs import Bill
+from p2pfl.lab.exchange.exchanges import Attacked, Compressed, Counted, Masked, Robust
+from p2pfl.lab.exchange.gossip_steps import Global, Repeated
+from p2pfl.lab.exchange.matrices import diagonal, groups_of
+from p2pfl.lab.exchange.presence import Present
+from p2pfl.lab.exchange.reaching import Reached, reaches_of
+from p2pfl.lab.settings.plugins import OwnPool, OwnRule, load_own
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
 from p2pfl.learning.algorithms import ChocoSgd
-from p2pfl.learning.class_files import is_own
+from p2pfl.learning.loading.class_files import is_own
 
 GROUPED = frozenset({"groups", "moshpit", "random-matching", "stars"})
 """Topologies whose rounds consist of groups in which every member averages with every other."""

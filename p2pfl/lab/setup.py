@@ -17,29 +17,30 @@ from p2pfl.gossip.theory.compress import Compressor, Identity, compressor
 from p2pfl.gossip.theory.graphs import parse
 from p2pfl.gossip.theory.schedule import Schedule
 from p2pfl.lab.attacks import poisoned
-from p2pfl.lab.contracts import Partition, Topology
-from p2pfl.lab.dense.returned import called
+from p2pfl.lab.dense.plugin_checks import called
 from p2pfl.lab.dense.sampling import Shares, derived
-from p2pfl.lab.exchanges import EachSeed
-from p2pfl.lab.matrix_file import MATRIX, read_matrices
-from p2pfl.lab.noise import with_noise
-from p2pfl.lab.own import OwnCompressor, attack_of, load_own, schedule_of, shares_of
-from p2pfl.lab.own_table import TARGET, table_of
-from p2pfl.lab.rates import RATES, Constant, RateSchedule
-from p2pfl.lab.scenario import Averaging, Scenario
+from p2pfl.lab.exchange.exchanges import EachSeed
+from p2pfl.lab.settings.contracts import Partition, Topology
+from p2pfl.lab.settings.matrix_file import MATRIX, read_matrices
+from p2pfl.lab.settings.noise import with_noise
+from p2pfl.lab.settings.own_table import TARGET, table_of
+from p2pfl.lab.settings.plugins import OwnCompressor, attack_of, load_own, schedule_of, shares_of
+from p2pfl.lab.settings.rates import RATES, Constant, RateSchedule
+from p2pfl.lab.settings.scenario import Averaging, Scenario
 from p2pfl.learning.algorithms import Algorithm, ChocoSgd, PartialSharing
 from p2pfl.learning.algorithms.factory import make_algorithm
-from p2pfl.learning.class_files import is_own
-from p2pfl.learning.constants import constant_buffers, float_buffers, frozen_parameters, hold
+from p2pfl.learning.constants import float_buffers, frozen_parameters, hold
 from p2pfl.learning.evaluation import forward
-from p2pfl.learning.make_trainer import learning_rate
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.loading.class_files import is_own
 from p2pfl.learning.partition import by_classes, by_owner, by_quantity, dirichlet, iid
 from p2pfl.learning.seeding import seeded
-from p2pfl.learning.tabular.draft import training_for
 from p2pfl.learning.task import Data, Examples, Task, blame, load_task, make_model, read_data
-from p2pfl.learning.tasks import BUILT_IN
+from p2pfl.learning.trainers.make_trainer import learning_rate
+from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import layout
 from p2pfl.node.disk.store import read_text
+from p2pfl.tables.draft import training_for
 
 
 class Setup:

@@ -9,22 +9,22 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.asynchronous import run_asynchronous, verify_asynchronous
-from p2pfl.lab.charter_terms import verify_peers
-from p2pfl.lab.curves import Curve, StoppingRule, evaluated_rounds
 from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
 from p2pfl.lab.dense.threads import torch_threads
 from p2pfl.lab.dense_run import DenseRun
-from p2pfl.lab.observing import Observe, Observer
 from p2pfl.lab.peers.engine import run_peers
-from p2pfl.lab.runs import UNFINISHED_FILE, Run, is_complete, open_simulated, save
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.progress_bar import Watch, watching
+from p2pfl.lab.results.curves import Curve, StoppingRule, evaluated_rounds
+from p2pfl.lab.results.observing import Observe, Observer
+from p2pfl.lab.results.runs import UNFINISHED_FILE, Run, is_complete, open_simulated, save
+from p2pfl.lab.results.summary import summarize
+from p2pfl.lab.results.unfinished import Unfinished, interrupts_delayed, packed, unpack
+from p2pfl.lab.settings.charter_terms import verify_peers
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
-from p2pfl.lab.summary import summarize
-from p2pfl.lab.unfinished import Unfinished, interrupts_delayed, packed, unpack
 from p2pfl.learning.devices import usable
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import layout
-from p2pfl.node.operations.progress_bar import Watch, watching
 
 
 def simulate(

@@ -11,9 +11,9 @@ import numpy as np
 import torch
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.stopping_trainer import Stopping, StoppingTrainer
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.stopping_trainer import Stopping, StoppingTrainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector
 
 
@@ -22,7 +22,7 @@ class Training:
     """The settings of local training that a baseline shares with the federation; see `Trainer`.
 
     Attributes:
-        patience: see `p2pfl.learning.stopping_trainer`; 0 to train in all rounds.
+        patience: see `p2pfl.learning.trainers.stopping_trainer`; 0 to train in all rounds.
     """
 
     local_steps: int

@@ -9,15 +9,12 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor, nn
 
-from p2pfl.core.errors import P2pflError
 from p2pfl.core.terms import ModelTerms
-from p2pfl.learning.task_contract import Data, Task
+from p2pfl.learning.task_contract import Task
 
 _HELD = "_p2pfl_constants"
 """The attribute of tasks and models with what is held: of a task the tensors by name, of a model their names."""
 _HUGE = 1e30
-_TRIAL_ROUNDS = 2
-"""In the first round a task may measure statistics and make no steps."""
 
 
 def hold(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
@@ -99,26 +96,6 @@ def huge_buffers(model: nn.Module) -> list[str]:
     """Return the names of buffers with values that no statistic has, such as masks with the lowest float32."""
     tensors = tensors_of(model)
     return [name for name in float_buffers(model) if not bool((tensors[name].abs() < _HUGE).all())]
-
-
-def constant_buffers(task: Task, data: Data) -> list[str]:
-    """Train a new model for two steps with a peer's data; return the buffers that did not change.
-
-    Returns:
-        their names; none if the training fails, because then nothing is known.
-    """
-    from p2pfl.learning.trainer import Trainer  # noqa: PLC0415 - which needs models with marks
-
-    try:
-        trainer = Trainer(task, data, local_steps=1, batch_size=2, clip_norm=0.0, seed=0)
-        before = fingerprints(trainer.model, float_buffers(trainer.model))
-        vector = trainer.start()
-        for number in range(_TRIAL_ROUNDS):
-            vector = trainer.train(vector, number).vector
-    except P2pflError:
-        return []
-    after = fingerprints(trainer.model, before)
-    return [name for name, value in before.items() if after[name] == value]
 
 
 def fingerprints(model: nn.Module, names: Iterable[str]) -> dict[str, int]:

@@ -1,5 +1,5 @@
-"""Compatibility module for the built-in tasks, whose files cannot change because charters hold their hashes."""
+"""Names that programs, and users' copies of the built-in tasks, import from here; see `p2pfl.tables`."""
 
-from p2pfl.learning.tabular.check import CheckedTable, InputLayout, check_table
+from p2pfl.tables.check import CheckedTable, InputLayout, check_table
 
 __all__ = ["CheckedTable", "InputLayout", "check_table"]

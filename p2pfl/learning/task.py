@@ -3,9 +3,8 @@
 Users' programs and task files import from here. Importing this module does not load torch.
 """
 
-from p2pfl.learning.task_contract import Data, Examples, Task
-from p2pfl.learning.task_errors import blame
-from p2pfl.learning.task_loader import (
+from p2pfl.learning.loading.task_errors import blame
+from p2pfl.learning.loading.task_loader import (
     LoadedTask,
     load_agreed_task,
     load_task,
@@ -13,6 +12,7 @@ from p2pfl.learning.task_loader import (
     read_data,
     with_learning_rate,
 )
+from p2pfl.learning.task_contract import Data, Examples, Task
 
 __all__ = [
     "Data", "Examples", "LoadedTask", "Task", "blame", "load_agreed_task", "load_task", "make_model", "read_data",

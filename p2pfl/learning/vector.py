@@ -1,6 +1,5 @@
 """Models as flat float32 vectors, and as safetensors files. Nothing is unpickled."""
 
-import inspect
 import json
 import os
 from collections.abc import Mapping
@@ -20,7 +19,6 @@ from p2pfl.learning.constants import held_names, tensors_of
 from p2pfl.learning.copies import download, has_streams, upload
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Task, make_model
-from p2pfl.learning.tasks import BUILT_IN, FOLDER
 
 Vector = NDArray[np.float32]
 
@@ -140,17 +138,10 @@ def untrained(task: Task, seed: int) -> nn.Module:
         with torch.no_grad():
             for parameter in trained[0].parameters():
                 parameter.zero_()
-    elif reads_tables and _is_tabular(task):
+    elif reads_tables and type(task).__module__ == "p2pfl.learning.tasks.tabular":
         with torch.no_grad():
             trained[0].get_parameter("weight").mul_(FIRST_LAYER)
     return model
-
-
-def _is_tabular(task: Task) -> bool:
-    """Return whether this is the built-in task `tabular`. Each loading of its file makes a class of its own."""
-    kind = type(task)
-    file, _, name = BUILT_IN["tabular"].partition(":")
-    return kind.__name__ == name and Path(inspect.getfile(kind.model)) == FOLDER / file
 
 
 def initial(task: Task, seed: int) -> Vector:

@@ -14,7 +14,6 @@ import trio
 
 from p2pfl.core.errors import P2pflError, RemoteError
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Record
 from p2pfl.core.machine import (
     AcceptBulk,
     Adopt,
@@ -53,6 +52,7 @@ from p2pfl.core.machine import (
     WorkFailed,
 )
 from p2pfl.core.trace import Event, Refused
+from p2pfl.core.upload_log import Record
 from p2pfl.core.wire import SPOKEN, Hello, Message, Ping, StatementMessage, Versions, Whereabouts
 from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.links import Links

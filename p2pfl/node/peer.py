@@ -1,6 +1,6 @@
 """A peer put together from a member's folder: charter, keys, data, trainer, protocol and transport, all checked.
 
-`p2pfl.node.running.run_peer` runs it.
+`p2pfl.node.jobs.training.run_peer` runs it.
 """
 
 import os
@@ -11,27 +11,27 @@ from dataclasses import dataclass, replace
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
-from p2pfl.core.ledger import Resume
 from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.trace import PeerStarted
+from p2pfl.core.upload_log import Resume
 from p2pfl.core.wire import Whereabouts
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.group.contribution import noise_of, weight_for
+from p2pfl.gossip.contribution import noise_of, weight_for
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.learning.devices import device_of
-from p2pfl.learning.honest_steps import honest_step
-from p2pfl.learning.make_trainer import largest_step, make_trainer
-from p2pfl.learning.private_trainer import ExampleNoise
-from p2pfl.learning.ranges import MaskedTrainer, for_sums
 from p2pfl.learning.task import Data, Task, read_data
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.make_trainer import largest_step, make_trainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
+from p2pfl.learning.trainers.step_size import honest_step
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.disk.federation import Federation, open_federation

@@ -14,10 +14,10 @@ from p2pfl.core.ids import PeerId
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.monitoring.logs import logging_to
 from p2pfl.node.network.addresses import relay_ids
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import IncomingLane, LaneKind
-from p2pfl.node.operations.logs import logging_to
 
 
 def run_relay(home: Home, ready: Callable[[PeerId, Sequence[str]], None]) -> None:

@@ -15,7 +15,7 @@ from typing import Protocol
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.baselines import Training, alone, averaged, central
 from p2pfl.learning.task import Data, make_model, read_data
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, flatten, load_model
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.run_folder import PeerRun, Run

@@ -16,11 +16,11 @@ from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
-from p2pfl.learning.tabular.check import InputLayout
-from p2pfl.learning.tabular.missing import ALL_MISSING, MARKS
 from p2pfl.learning.tasks.tabular import FARTHEST
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.trained_model import TrainedModel, metadata_of
+from p2pfl.tables.check import InputLayout
+from p2pfl.tables.missing import ALL_MISSING, MARKS
 
 OPSETS = {"": 17, "ai.onnx.ml": 3}
 IR_VERSION = 8
@@ -137,7 +137,7 @@ def _build(graph: _Graph, terms: TableTerms, model: nn.Module) -> None:
 def _numbers(graph: _Graph, terms: TableTerms, layout: InputLayout, model: nn.Module) -> tuple[list[str], list[str]]:
     """Add the columns with numbers; return the model's inputs, and what is true where a row is refused.
 
-    It repeats `p2pfl.learning.tabular.check.unit` and the module `Scaling` of the task, in the same precision.
+    It repeats `p2pfl.tables.check.unit` and the module `Scaling` of the task, in the same precision.
     """
     columns = [terms.columns[name] for name in layout.numbers]
     cells = [graph.input(name, TensorProto.DOUBLE, _meaning(terms.columns[name])) for name in layout.numbers]
@@ -182,7 +182,7 @@ def _standards(model: nn.Module) -> tuple[NDArray[np.float32], NDArray[np.float3
 def _category(graph: _Graph, name: str, terms: ColumnTerms) -> tuple[str, list[str]]:
     """Add a category; return the model's inputs for it, and what is true where a row is refused.
 
-    Texts have the same meaning as for `p2pfl.learning.tabular.check`, except that letter case counts.
+    Texts have the same meaning as for `p2pfl.tables.check`, except that letter case counts.
     """
     values = terms.values or ()
     takes_none, width = terms.missing == "zero", len(values) + bool(terms.other) + (terms.missing == "zero")

@@ -11,13 +11,13 @@ from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import are_classes, forward, predict
-from p2pfl.learning.tabular.check import read_rows
-from p2pfl.learning.tabular.reading import reading_of
 from p2pfl.learning.task import Task, blame
 from p2pfl.report.cutoffs import Cutoff
 from p2pfl.report.reasons import Reasons
 from p2pfl.report.table_files import Table
 from p2pfl.report.trained_model import TrainedModel
+from p2pfl.tables.check import read_rows
+from p2pfl.tables.read_options import reading_of
 
 Answers = dict[str, list[str] | NDArray[np.float64]]
 """Columns of a result by name: texts, or numbers."""

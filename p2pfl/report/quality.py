@@ -12,12 +12,12 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.learning.evaluation import Evaluation, measure, predict
-from p2pfl.learning.tabular.check import check_table, read_rows
-from p2pfl.learning.tabular.reading import reading_of
 from p2pfl.learning.task import Examples
 from p2pfl.report.own_model import load_own_model
 from p2pfl.report.probabilities import Flags, Scores
 from p2pfl.report.trained_model import TrainedModel, open_model
+from p2pfl.tables.check import check_table, read_rows
+from p2pfl.tables.read_options import reading_of
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.core.settings import parse_toml
 from p2pfl.core.text import quoted
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, PeerStarted, RoundEnded
-from p2pfl.lab.runs import is_complete
+from p2pfl.lab.results.runs import is_complete
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import Vector, flatten, load_model
 from p2pfl.node.disk.charter_file import CHARTER_FILE

@@ -4,7 +4,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.learning.tabular.check import InputLayout
+from p2pfl.tables.check import InputLayout
 
 
 def places_of(terms: TableTerms) -> dict[str, NDArray[np.int64]]:

@@ -1,4 +1,4 @@
-"""The trained model of a run: chosen among the members' models, loaded, and exported."""
+"""The trained model of a run: chosen among the members' models, and loaded."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,8 +8,7 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.task import Data, Task, make_model, read_data
-from p2pfl.learning.vector import Vector, load_model, save_model
-from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
+from p2pfl.learning.vector import Vector, load_model
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.report.run_folder import PeerRun, Run, open_run
 
@@ -89,31 +88,3 @@ def metadata_of(trained: TrainedModel) -> dict[str, str]:
         "member": trained.peer.name,
         "rounds": str(trained.peer.outcome.rounds),
     }
-
-
-def export_run(path: Path, output: Path, member: str | None, every_name: bool = True) -> tuple[str, bool]:
-    """Write a run's model as safetensors, or as ONNX if the file's name ends in `.onnx`.
-
-    Args:
-        path: the run's folder, or a member's.
-        output: the file.
-        member: whose model; None for the first that finished.
-        every_name: see `save_model`. False for an initial model, which older versions read, too.
-
-    Returns:
-        Whose model, and whether it is within the charter's tolerance of the others.
-
-    Raises:
-        InvalidConfig: there is no such run or model, the file cannot be written, or the model does not read a table and
-            cannot be written as ONNX.
-    """
-    trained = open_model(path, member)
-    if output.suffix.lower() == ".onnx":
-        from p2pfl.report.onnx_model import save_onnx  # noqa: PLC0415 - needs the extra `onnx`
-
-        save_onnx(output, trained)
-    else:
-        charter = trained.run.charter
-        purpose = purpose_of(charter.task, charter.model.parameters)
-        save_model(output, trained.model, metadata_of(trained) | {CREATED_FOR: purpose}, every_name)
-    return trained.peer.name, trained.peer.outcome.agreed

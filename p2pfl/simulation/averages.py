@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import BulkReceived, Payload, Persist, Send, SendBulk, Vector
 from p2pfl.core.statements import Commitments, Deal, SecondVote, Statement, Vote
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
 
@@ -45,7 +45,7 @@ def weighted_average(chunks: Sequence[Vector]) -> Vector:
 
 @dataclass(frozen=True)
 class FixedPoint:
-    """The integers ("words") in masked sums, computed independently of `p2pfl.crypto.ring`.
+    """The integers ("words") in masked sums, computed independently of `p2pfl.crypto.masking.ring`.
 
     Attributes:
         clip: the largest absolute value of weight times parameter that a word represents.

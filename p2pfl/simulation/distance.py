@@ -1,6 +1,7 @@
 """The invariant that no adopted average is farther from the honest members' mean than the charter promises.
 
-The bounds are those of docs/secure-averaging.md, computed a second time, independently of `p2pfl.gossip.reach`:
+The bounds are those of docs/secure-averaging.md, computed a second time, independently of
+`p2pfl.gossip.limits.total_limit`:
 
 | setting | an average is |
 |---|---|
@@ -23,9 +24,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint, Uploading
 from p2pfl.core.machine import Emit, Persist, Started, Vector
 from p2pfl.core.trace import RoundEnded
+from p2pfl.core.upload_log import Checkpoint, Uploading
 from p2pfl.core.wire import MAX_WEIGHT
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
 

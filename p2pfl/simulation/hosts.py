@@ -1,4 +1,4 @@
-"""The hosts of a simulated network: a peer's machine with its disk, its clock and its timers."""
+"""The state of a simulated network: each peer's machine, disk, clock and timers, and the messages on its links."""
 
 import hashlib
 import hmac
@@ -6,20 +6,23 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, field
+from typing import Any
 
 from p2pfl.core.errors import BadSignature, P2pflError
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint, Record, Stepped, Uploading, Voted
-from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.machine import Machine, Payload, Vector
 from p2pfl.core.trace import Event
-from p2pfl.core.wire import MAX_WEIGHT
+from p2pfl.core.upload_log import Checkpoint, Record, Stepped, Uploading, Voted
+from p2pfl.core.wire import MAX_WEIGHT, Message
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import Sign
 
-if TYPE_CHECKING:
-    from p2pfl.simulation.links import Direction
+FIRST_PAUSE, LONGEST_PAUSE, PENALTY, GRACE = 0.1, 30.0, 60.0, 1.0
+MAX_BULK = 4
+FLUSH_TIMEOUT = 5.0
+"""These are copies of constants in `p2pfl.node.network`, which opens sockets and is not imported here. A test
+compares them."""
 
 Trainer = Callable[[PeerId, Round, Vector, float, bool], tuple[Vector, float, int]]
 """Local training: (peer, round, vector, seconds, mixed) -> (new vector, loss, steps that fit into these seconds). See
@@ -255,3 +258,82 @@ class Host:
     def skew(self, now: float, rate: float, jump: float) -> None:
         """Let its clock jump ahead by `jump` seconds, and from then on run `rate` seconds a second."""
         self._origin, self._rate = (now, self.clock(now) + jump), rate
+
+
+@dataclass
+class Direction:
+    """One direction of a link: the messages under way from `sender` to `receiver`.
+
+    Attributes:
+        link: the link.
+        side: the sender's index in `link.ends`.
+        sender: the peer at one end.
+        receiver: the peer at the other end.
+        draw: the source of randomness for this direction.
+        loss: the rate at which messages are lost. This and the next four values follow from the current faults.
+        delay: seconds that each message takes longer.
+        duplicate: the rate at which messages arrive twice.
+        reorder: the longest random delay of a message in seconds, so that others overtake it.
+        blocked: whether all messages are lost.
+        control_at: when the last message on the control lane arrives. The next one does not overtake it.
+        control: the number of messages on the control lane.
+        queue: messages with payloads that wait for the bulk lane.
+        busy: whether a message is on the bulk lane.
+    """
+
+    link: "Link"
+    side: int
+    sender: Host
+    receiver: Host
+    draw: random.Random
+    loss: float = 0.0
+    delay: float = 0.0
+    duplicate: float = 0.0
+    reorder: float = 0.0
+    blocked: bool = False
+    control_at: float = 0.0
+    control: int = 0
+    queue: deque[tuple[Message, Payload]] = field(default_factory=lambda: deque(maxlen=MAX_BULK))
+    busy: bool = False
+
+    def clear(self) -> None:
+        """Drop all messages under way."""
+        self.control, self.control_at, self.busy = 0, 0.0, False
+        self.queue.clear()
+
+    @property
+    def undelivered(self) -> int:
+        """How many messages are under way or queued."""
+        return self.control + len(self.queue) + self.busy
+
+
+class Link:
+    """The link of two peers. Each side has its own view of whether the link is up.
+
+    Attributes:
+        ends: the two peers.
+        directions: the direction from the first peer to the second, and back.
+        epoch: the number of the current connection. Events that belong to an earlier connection are ignored.
+        connected: whether there is a connection.
+        up: for each side, whether its machine was told that the link is up.
+        banned_until: for each side, the time until which it refuses the other.
+        pause: seconds before the next dial.
+        dial: the number of the event that dials next.
+    """
+
+    def __init__(self, first: Host, second: Host, seed: int) -> None:
+        self.ends = (first, second)
+        names = f"{first.place}-{second.place}"
+        self.draw = stream(seed, f"link/{names}")
+        self.directions = (
+            Direction(self, 0, first, second, stream(seed, f"way/{names}")),
+            Direction(self, 1, second, first, stream(seed, f"way/{names}/back")),
+        )
+        self.epoch = 0
+        self.connected = False
+        self.up = [False, False]
+        self.banned_until = [-math.inf, -math.inf]
+        self.pause = FIRST_PAUSE
+        self.dial = 0
+        for direction in self.directions:
+            direction.sender.outgoing[direction.receiver.peer] = direction

@@ -12,7 +12,6 @@ from typing import NamedTuple, Protocol
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Record, Uploading, Voted
 from p2pfl.core.machine import (
     AcceptBulk,
     Adopt,
@@ -31,6 +30,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.statements import Advert, SecondVote, Statement, Vote
 from p2pfl.core.trace import PeerFinished, RoundEnded
+from p2pfl.core.upload_log import Record, Uploading, Voted
 from p2pfl.core.wire import Chunk, Part, Proof, StatementMessage
 
 OWN_FAILURES = "local training failed", "no member answered"

@@ -6,10 +6,7 @@ connection begins with a Hello from both sides. When it breaks, it is dialed aga
 """
 
 import math
-import random
-from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfl.core.errors import Malformed, RemoteError
@@ -23,7 +20,6 @@ from p2pfl.core.machine import (
     Input,
     LinkDown,
     LinkUp,
-    Payload,
     Received,
     Send,
     SendBulk,
@@ -32,14 +28,19 @@ from p2pfl.core.machine import (
 from p2pfl.core.wire import LENGTH_BYTES, Hello, Message, decode_header, encode_header, header_length, payload_length
 from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.faults import Cut, Delay, Duplicate, Fault, Loss, Partition, Reorder
-from p2pfl.simulation.hosts import Conditions, Host, stream
+from p2pfl.simulation.hosts import (
+    FIRST_PAUSE,
+    FLUSH_TIMEOUT,
+    GRACE,
+    LONGEST_PAUSE,
+    MAX_BULK,
+    PENALTY,
+    Conditions,
+    Direction,
+    Host,
+    Link,
+)
 from p2pfl.simulation.invariants import InvariantViolated
-
-FIRST_PAUSE, LONGEST_PAUSE, PENALTY, GRACE = 0.1, 30.0, 60.0, 1.0
-MAX_BULK = 4
-FLUSH_TIMEOUT = 5.0
-"""These are copies of constants in `p2pfl.node.network`, which opens sockets and is not imported here. A test
-compares them."""
 
 MAX_BACKLOG = 512
 """Messages under way on a control lane. Further ones are lost, as when the receiver does not read. A guess."""
@@ -47,85 +48,6 @@ NO_ANSWER = 10.0
 """Seconds until a connection is closed on which a Hello was lost: the timeout of a dial."""
 DUPLICATE_DELAY = 5.0
 """A duplicate arrives at most so many seconds after the original."""
-
-
-@dataclass
-class Direction:
-    """One direction of a link: the messages under way from `sender` to `receiver`.
-
-    Attributes:
-        link: the link.
-        side: the sender's index in `link.ends`.
-        sender: the peer at one end.
-        receiver: the peer at the other end.
-        draw: the source of randomness for this direction.
-        loss: the rate at which messages are lost. This and the next four values follow from the current faults.
-        delay: seconds that each message takes longer.
-        duplicate: the rate at which messages arrive twice.
-        reorder: the longest random delay of a message in seconds, so that others overtake it.
-        blocked: whether all messages are lost.
-        control_at: when the last message on the control lane arrives. The next one does not overtake it.
-        control: the number of messages on the control lane.
-        queue: messages with payloads that wait for the bulk lane.
-        busy: whether a message is on the bulk lane.
-    """
-
-    link: "Link"
-    side: int
-    sender: Host
-    receiver: Host
-    draw: random.Random
-    loss: float = 0.0
-    delay: float = 0.0
-    duplicate: float = 0.0
-    reorder: float = 0.0
-    blocked: bool = False
-    control_at: float = 0.0
-    control: int = 0
-    queue: deque[tuple[Message, Payload]] = field(default_factory=lambda: deque(maxlen=MAX_BULK))
-    busy: bool = False
-
-    def clear(self) -> None:
-        """Drop all messages under way."""
-        self.control, self.control_at, self.busy = 0, 0.0, False
-        self.queue.clear()
-
-    @property
-    def undelivered(self) -> int:
-        """How many messages are under way or queued."""
-        return self.control + len(self.queue) + self.busy
-
-
-class Link:
-    """The link of two peers. Each side has its own view of whether the link is up.
-
-    Attributes:
-        ends: the two peers.
-        directions: the direction from the first peer to the second, and back.
-        epoch: the number of the current connection. Events that belong to an earlier connection are ignored.
-        connected: whether there is a connection.
-        up: for each side, whether its machine was told that the link is up.
-        banned_until: for each side, the time until which it refuses the other.
-        pause: seconds before the next dial.
-        dial: the number of the event that dials next.
-    """
-
-    def __init__(self, first: Host, second: Host, seed: int) -> None:
-        self.ends = (first, second)
-        names = f"{first.place}-{second.place}"
-        self.draw = stream(seed, f"link/{names}")
-        self.directions = (
-            Direction(self, 0, first, second, stream(seed, f"way/{names}")),
-            Direction(self, 1, second, first, stream(seed, f"way/{names}/back")),
-        )
-        self.epoch = 0
-        self.connected = False
-        self.up = [False, False]
-        self.banned_until = [-math.inf, -math.inf]
-        self.pause = FIRST_PAUSE
-        self.dial = 0
-        for direction in self.directions:
-            direction.sender.outgoing[direction.receiver.peer] = direction
 
 
 class Links:

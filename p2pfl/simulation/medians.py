@@ -4,8 +4,8 @@ from itertools import combinations
 
 import numpy as np
 
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Vector
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.simulation.averages import AveragesComputed
 from p2pfl.simulation.invariants import InvariantViolated, PeerView
 

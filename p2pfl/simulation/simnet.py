@@ -14,7 +14,6 @@ from typing import Any, Protocol
 
 from p2pfl.core.errors import P2pflError, RoundFailed
 from p2pfl.core.ids import Seconds
-from p2pfl.core.ledger import Checkpoint, Record
 from p2pfl.core.machine import (
     AcceptBulk,
     Adopt,
@@ -43,6 +42,7 @@ from p2pfl.core.machine import (
     Trained,
     WorkFailed,
 )
+from p2pfl.core.upload_log import Checkpoint, Record
 from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.faults import (
     ClockSkew,

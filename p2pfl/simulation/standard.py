@@ -17,20 +17,20 @@ import numpy as np
 from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint, resume
 from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, TaskTerms, TrainingTerms
-from p2pfl.crypto.beacon import beacon_of
+from p2pfl.core.upload_log import Checkpoint, resume
+from p2pfl.crypto.charter.beacon import beacon_of
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.sum_header import WEIGHT_ONE
-from p2pfl.gossip.group.contribution import weight_for
+from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.simulation.averages import AveragesComputed, FixedPoint
 from p2pfl.simulation.distance import NearHonestMean, Promise
 from p2pfl.simulation.faults import Lie, Schedule, decode_schedule, encode_schedule

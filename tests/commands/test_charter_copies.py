@@ -7,13 +7,13 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.charter_merge import merge_charters
+from p2pfl.crypto.charter.merge import merge_charters
 from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.home import Home, begin_next, open_home, upcoming
-from p2pfl.node.disk.ledger import Ledger, LedgerContents
 from p2pfl.node.disk.run_files import FINISHED_FILE, STATE_FOLDER
 from p2pfl.node.disk.state_file import Owner
-from p2pfl.node.operations.status import status_of
+from p2pfl.node.disk.upload_log import Ledger, LedgerContents
+from p2pfl.node.monitoring.status import status_of
 from tests.node.homes import NAMES
 from tests.test_cli import Commands, p2pfl
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.commands.charter_text import describe_charter
+from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from tests.pump import charter_for
 

@@ -3,7 +3,7 @@
 import pytest
 from pydantic import ValidationError
 
-from p2pfl.commands.charter_text import describe_charter, describe_defense
+from p2pfl.commands.text.charter import describe_charter, describe_defense
 from p2pfl.core.charter import Charter
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.gossip.group.feasibility import averaging_faults, length_faults

@@ -4,13 +4,13 @@ import math
 
 import pytest
 
-from p2pfl.commands.charter_text import describe_charter
-from p2pfl.commands.privacy_text import describe_noise, describe_spent
+from p2pfl.commands.text.charter import describe_charter
+from p2pfl.commands.text.privacy import describe_noise, describe_spent
 from p2pfl.core.charter import Charter
 from p2pfl.core.privacy import noise_for
 from p2pfl.core.terms import PrivacyTerms
-from p2pfl.node.disk.ledger import Spent
 from p2pfl.node.disk.spending import spendings_of
+from p2pfl.node.disk.upload_log import Spent
 from tests.pump import charter_for
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from p2pfl.cli import main
-from p2pfl.commands.schedule_report import CHANGING, analyze_schedule
-from p2pfl.commands.topology_figures import schedule_figure
-from p2pfl.commands.topology_report import analyze
+from p2pfl.commands.topology.figures import schedule_figure
+from p2pfl.commands.topology.report import analyze
+from p2pfl.commands.topology.schedule_report import CHANGING, analyze_schedule
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.theory.catalog import SCHEDULES, options_of
 from p2pfl.gossip.theory.graphs import GRAPHS

@@ -8,10 +8,10 @@ import networkx as nx
 import pytest
 from rich.console import Console
 
-from p2pfl.commands.schedule_report import ScheduleReport
-from p2pfl.commands.topology_figures import topology_figure
-from p2pfl.commands.topology_report import Mode, TopologyReport, analyze, topologies
-from p2pfl.commands.topology_text import render_schedule, render_topology
+from p2pfl.commands.topology.figures import topology_figure
+from p2pfl.commands.topology.report import Mode, TopologyReport, analyze, topologies
+from p2pfl.commands.topology.schedule_report import ScheduleReport
+from p2pfl.commands.topology.text import render_schedule, render_topology
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.theory.catalog import SCHEDULES
 from p2pfl.gossip.theory.graphs import draw

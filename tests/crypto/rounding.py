@@ -1,6 +1,6 @@
-"""The error bound that `p2pfl.crypto.ring` states, as a function."""
+"""The error bound that `p2pfl.crypto.masking.ring` states, as a function."""
 
-from p2pfl.crypto.ring import Ring
+from p2pfl.crypto.masking.ring import Ring
 
 
 def error_bound(ring: Ring, contributors: int, largest: float | None = None, total: float | None = None) -> float:

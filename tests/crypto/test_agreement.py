@@ -12,7 +12,7 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import LocalError, Malformed
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.agreement import X25519, KeyPair, key_pair
-from p2pfl.crypto.session_keys import envelope_key, pair_mask_key
+from p2pfl.crypto.masking.session_keys import envelope_key, pair_mask_key
 from p2pfl.crypto.suite import CipherSuite, suite
 
 entropies = st.binary(min_size=32, max_size=32)

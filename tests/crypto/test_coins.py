@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import LocalError
-from p2pfl.crypto.coins import Coins
+from p2pfl.crypto.masking.coins import Coins
 from p2pfl.crypto.suite import suite
 
 SUITE = suite("aes", clock=time.perf_counter)

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import BadTag, LocalError, Malformed, RemoteError
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.envelope import OVERHEAD_BYTES, seal, unseal
-from p2pfl.crypto.session_keys import envelope_key
+from p2pfl.crypto.masking.envelope import OVERHEAD_BYTES, seal, unseal
+from p2pfl.crypto.masking.session_keys import envelope_key
 from p2pfl.crypto.suite import CipherSuite, suite
 
 ANT, BEE, CAT = PeerId("ant"), PeerId("bee"), PeerId("cat")

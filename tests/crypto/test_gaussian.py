@@ -10,8 +10,8 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig, LocalError
 from p2pfl.core.privacy import SAMPLING_ERROR
-from p2pfl.crypto import gaussian
-from p2pfl.crypto.gaussian import _BASE, _MAX_TABLE, _REST, TAIL, Gaussian, _digits, _table
+from p2pfl.crypto.masking import gaussian
+from p2pfl.crypto.masking.gaussian import _BASE, _MAX_TABLE, _REST, TAIL, Gaussian, _digits, _table
 from p2pfl.crypto.suite import suite
 
 SEED, OTHER = bytes(range(32)), bytes(range(1, 33))

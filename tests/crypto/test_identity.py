@@ -19,11 +19,11 @@ from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import BadSignature, InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import validate
-from p2pfl.crypto import sm2_curve
-from p2pfl.crypto.charter_signatures import charter_faults, sign_charter
+from p2pfl.crypto.charter.signatures import charter_faults, sign_charter
 from p2pfl.crypto.identity import SEED_BYTES, Identity, public_key, verify_signature
 from p2pfl.crypto.keyring import Signer, signature_bytes, verify_statement
-from p2pfl.crypto.sm2_signature import Sm2SigningKey, verify_sm2_signature
+from p2pfl.crypto.sm2 import curve as sm2_curve
+from p2pfl.crypto.sm2.signature import Sm2SigningKey, verify_sm2_signature
 from tests.core.charters import IDENTITIES, charter_values
 
 RFC_8032 = {

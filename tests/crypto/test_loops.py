@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto import loops
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector, add_chunks, unmask
-from p2pfl.crypto.masks import Mask
-from p2pfl.crypto.products import products, words_of
-from p2pfl.crypto.ring import Ring, decode_into
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector, add_chunks, unmask
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.crypto.masking.products import products, words_of
+from p2pfl.crypto.masking.ring import Ring, decode_into
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE
 
 needs_loops = pytest.mark.skipif(loops.compiled() is None, reason="not built: python setup.py build_ext --inplace")
 COUNTS = [0, 1, 63, 1_283, 1_601, 4_097, 500_003]

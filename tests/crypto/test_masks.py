@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import LocalError, RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector, add_chunk, unmask
-from p2pfl.crypto.masks import Mask, leftover_masks, own_masks
-from p2pfl.crypto.ring import Floats, Ring, decode_into
-from p2pfl.crypto.session_keys import pair_mask_key, self_mask_key
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector, add_chunks, unmask
+from p2pfl.crypto.masking.masks import Mask, leftover_masks, own_masks
+from p2pfl.crypto.masking.ring import Floats, Ring, decode_into
+from p2pfl.crypto.masking.session_keys import pair_mask_key, self_mask_key
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE, read_header
 from p2pfl.crypto.suite import CipherSuite, available_providers, suite
-from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE, read_header
 from tests.crypto.rounding import error_bound
 
 SID = bytes(range(32))
@@ -156,7 +156,7 @@ def verify_sum(s: Session, survivors: Sequence[int], **how: Any) -> None:
         expected = np.zeros(chunk.count, np.int64)
         exact = np.zeros(chunk.count, np.float64)
         for i in survivors:
-            add_chunk(s.ring, total, whole(s.masked(i), index))
+            add_chunks(s.ring, total, [memoryview(whole(s.masked(i), index))])
             values = vector(i, s.layout.values)[part]
             rounded = np.empty_like(values)
             s.ring.round_into(values, s.weight(i), rounded)
@@ -213,7 +213,7 @@ def test_the_sum_is_exact_when_everybody_is_at_the_clip(bits: int, members: int,
     total = memoryview(bytearray(s.layout.chunk(0).size))
     for i in range(members):
         masked = MaskedVector(s.suite, s.ring, s.layout, array, WEIGHT_ONE, s.masks(s.peers[i]))
-        add_chunk(s.ring, total, whole(masked, 0))
+        add_chunks(s.ring, total, [memoryview(whole(masked, 0))])
     unmask(s.suite, s.layout, 0, total, s.leftovers(s.peers))
     words = np.frombuffer(total, s.ring.signed, offset=HEADER_BYTES)
     assert words.tolist() == [int(np.sign(value)) * members * s.ring.largest for value in values]
@@ -225,7 +225,7 @@ def test_a_mask_left_in_the_sum_shows_in_its_header(bits: int) -> None:
     s = session("aes", bits, 3, 10, chunks=1)
     total = memoryview(bytearray(s.layout.chunk(0).size))
     for i in range(3):
-        add_chunk(s.ring, total, whole(s.masked(i), 0))
+        add_chunks(s.ring, total, [memoryview(whole(s.masked(i), 0))])
     unmask(s.suite, s.layout, 0, total, s.leftovers(s.peers)[1:])
     with pytest.raises(RemoteError, match="a mask is left in it"):
         read_header(total, 3, s.ring.members)
@@ -440,9 +440,9 @@ def test_wrong_calls_are_refused() -> None:
         lambda: leftover_masks({ant: SID}, [bee], {(bee, ant): secret(1)}),
         lambda: leftover_masks({ant: SID, bee: SID}, [], {}),
         lambda: unmask(s.suite, s.layout, 0, memoryview(bytearray(52)), []),
-        lambda: add_chunk(s.ring, memoryview(bytearray(56)), bytes(52)),
-        lambda: add_chunk(s.ring, memoryview(bytearray(12)), bytes(12)),
-        lambda: add_chunk(s.ring, memoryview(bytearray(18)), bytes(18)),
+        lambda: add_chunks(s.ring, memoryview(bytearray(56)), [memoryview(bytes(52))]),
+        lambda: add_chunks(s.ring, memoryview(bytearray(12)), [memoryview(bytes(12))]),
+        lambda: add_chunks(s.ring, memoryview(bytearray(18)), [memoryview(bytes(18))]),
         lambda: whole(s.masked(0), 0, parts=0),
     ]
     for call in calls:

@@ -8,9 +8,9 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig, LocalError, RoundFailed
 from p2pfl.core.privacy import Noise
-from p2pfl.crypto.gaussian import Gaussian
-from p2pfl.crypto.private import private_words, verify_room
-from p2pfl.crypto.ring import Ring
+from p2pfl.crypto.masking.gaussian import Gaussian
+from p2pfl.crypto.masking.noisy_words import private_words, verify_room
+from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.suite import suite
 
 SEED, CONTEXT, SIZE = bytes(range(32)), bytes(32), 1000

@@ -7,14 +7,14 @@ import pytest
 
 from p2pfl.core.errors import LocalError
 from p2pfl.core.statements import MAX_BODY_BYTES, MAX_GROUP, MAX_PRODUCTS_BYTES
-from p2pfl.crypto import products as module
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector
-from p2pfl.crypto.masks import Mask
-from p2pfl.crypto.products import PRODUCT_BYTES, PRODUCTS, add_up, pads, products, unmasked, words_of
-from p2pfl.crypto.ring import Ring
+from p2pfl.crypto.masking import products as module
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.crypto.masking.products import PRODUCT_BYTES, PRODUCTS, add_up, pads, products, unmasked, words_of
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE
 from p2pfl.crypto.suite import CipherSuite, suite
-from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE
 
 COUNT = 70_001
 

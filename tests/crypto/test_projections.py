@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.products import words_of
-from p2pfl.crypto.projections import PROJECTIONS, Words, length, project
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.products import words_of
+from p2pfl.crypto.masking.projections import PROJECTIONS, Words, length, project
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.sum_header import HEADER_BYTES
 
 LAYOUT = Layout(100_000, 3, 32)
 

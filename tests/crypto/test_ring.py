@@ -9,9 +9,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from p2pfl.core.errors import InvalidConfig, LocalError, RemoteError, RoundFailed
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.ring import Ring, decode_into, verify_clipped
-from p2pfl.crypto.sum_header import HEADER_BYTES, WEIGHT_ONE, Totals, header_of, read_header, weight_of
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.ring import Ring, decode_into, verify_clipped
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE, Totals, header_of, read_header, weight_of
 from tests.crypto.rounding import error_bound
 
 BITS = st.sampled_from([16, 32])

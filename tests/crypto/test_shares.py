@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import LocalError, Malformed, RemoteError
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.shares import (
+from p2pfl.crypto.masking.shares import (
     MAX_HOLDERS,
     PRIME,
     SHARE_BYTES,

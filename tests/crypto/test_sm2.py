@@ -12,11 +12,12 @@ from hypothesis import strategies as st
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import BadSignature, InvalidConfig, Malformed
-from p2pfl.crypto import sm2_curve, sm2_signature
 from p2pfl.crypto.identity import Identity
-from p2pfl.crypto.sm2_agreement import Party, Sm2Agreement, exchange, kdf
-from p2pfl.crypto.sm2_curve import PUBLIC_BYTES, decode_point, private_scalar, public_point, user_digest
-from p2pfl.crypto.sm2_signature import SIGNATURE_BYTES, Sm2SigningKey, verify_bare_signature, verify_sm2_signature
+from p2pfl.crypto.sm2 import curve as sm2_curve
+from p2pfl.crypto.sm2 import signature as sm2_signature
+from p2pfl.crypto.sm2.agreement import Party, Sm2Agreement, exchange, kdf
+from p2pfl.crypto.sm2.curve import PUBLIC_BYTES, decode_point, private_scalar, public_point, user_digest
+from p2pfl.crypto.sm2.signature import SIGNATURE_BYTES, Sm2SigningKey, verify_bare_signature, verify_sm2_signature
 from p2pfl.crypto.suite import Suite, suite
 from tests.crypto.cipher_tools import expand, seal, unseal, vectors
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from p2pfl.commands.live import LiveView
+from p2pfl.commands.text.live import LiveView
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Entry, PeerFinished, RoundEnded, State, StateChanged

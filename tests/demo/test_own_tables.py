@@ -7,10 +7,10 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.own_tables import divide_table
 from p2pfl.demo.run import DemoSettings, prepare_demo
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
-from p2pfl.learning.tabular.check import check_table
 from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.tables.check import check_table
 
 ROWS = 200
 

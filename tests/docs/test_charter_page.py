@@ -20,8 +20,8 @@ PEER, _, _ = REST.partition("\n## ")
 MESSAGES = PAGE.partition("\n## What an error means\n")[2]
 FILES = ("charter.toml", "peer.toml")
 SOURCES = (
-    "core/charter.py", "core/config.py", "core/terms.py", "core/table_terms.py", "crypto/charter_signatures.py",
-    "crypto/keyfile.py", "gossip/group/contribution.py", "gossip/group/feasibility.py", "learning/training_terms.py",
+    "core/charter.py", "core/config.py", "core/terms.py", "core/table_terms.py", "crypto/charter/signatures.py",
+    "crypto/keyfile.py", "gossip/contribution.py", "gossip/group/feasibility.py", "learning/training_terms.py",
     "node/disk/addresses.py", "node/disk/charter_file.py", "node/disk/federation.py", "node/disk/home.py",
     "node/disk/membership.py", "node/disk/store.py",
 )  # fmt: skip

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from p2pfl.commands.schedule_report import ScheduleReport
-from p2pfl.commands.topology_report import Mode
+from p2pfl.commands.topology.report import Mode
+from p2pfl.commands.topology.schedule_report import ScheduleReport
 from p2pfl.core.trace import Event, RoundEnded
-from p2pfl.crypto.charter_diff import Difference
+from p2pfl.crypto.charter.diff import Difference
 from p2pfl.node.disk.spending import Spending, Spendings
-from p2pfl.node.operations.findings import Finding
-from p2pfl.node.operations.progress import LastRound, Progress
-from p2pfl.node.operations.status import CharterStatus, DiskStatus, ModelStatus
+from p2pfl.node.doctor.findings import Finding
+from p2pfl.node.monitoring.status import CharterStatus, DiskStatus, ModelStatus
+from p2pfl.node.monitoring.status_file import LastRound, Progress
 from p2pfl.report.summary import PeerSummary, Summary
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "interfaces.md").read_text("utf-8")

@@ -7,7 +7,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.lab.asynchronous import _Pairs
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 

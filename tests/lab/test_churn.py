@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.lab.presence import Presence
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.exchange.presence import Presence
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.simulate import simulate
 
 ROUNDS, PEERS = 12, 8

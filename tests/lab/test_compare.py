@@ -7,10 +7,10 @@ import pytest
 from rich.console import Console
 
 from p2pfl.core.settings import validate
-from p2pfl.lab.compare import compare, cost_words
-from p2pfl.lab.figures import comparison_figure, png, run_figure, trend_figure
-from p2pfl.lab.labels import labels_of, trend_of
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.results.comparison import compare, cost_words
+from p2pfl.lab.results.figures import comparison_figure, png, run_figure, trend_figure
+from p2pfl.lab.results.labels import labels_of, trend_of
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.simulate import simulate
 
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.charter_terms import draft_terms
+from p2pfl.lab.settings.charter_terms import draft_terms
 from p2pfl.lab.simulate import simulate
 from tests.lab.test_engines_agree import MASKED, scenario
 

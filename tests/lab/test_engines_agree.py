@@ -15,8 +15,8 @@ from p2pfl.demo.launcher import Launcher, create_federation
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.lab.scenario import Scenario
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.peer import Peer

@@ -8,8 +8,8 @@ import pytest
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.lab.events import write_events
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.results.events import write_events
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.simulate import simulate
 
 

@@ -16,13 +16,13 @@ from p2pfl.gossip.theory.robust import (
     SelfCenteredClipping,
     TrimmedMean,
 )
-from p2pfl.lab import exchanges
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.dense.engine import Mixing
 from p2pfl.lab.dense.variants import SideBySide
-from p2pfl.lab.exchanges import Attacked, Compressed, Robust
-from p2pfl.lab.matrices import Relabeled, senders
-from p2pfl.lab.presence import Presence, Present
+from p2pfl.lab.exchange import exchanges
+from p2pfl.lab.exchange.exchanges import Attacked, Compressed, Robust
+from p2pfl.lab.exchange.matrices import Relabeled, senders
+from p2pfl.lab.exchange.presence import Presence, Present
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Block, Space
 from tests.lab.stand_ins import Fixed, Matrix, ring

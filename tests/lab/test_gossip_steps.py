@@ -6,8 +6,8 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.engine import Mixing
-from p2pfl.lab.gossip_steps import Global, Repeated
-from p2pfl.lab.presence import Presence, Present
+from p2pfl.lab.exchange.gossip_steps import Global, Repeated
+from p2pfl.lab.exchange.presence import Presence, Present
 from p2pfl.lab.simulate import simulate
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.partition import by_owner

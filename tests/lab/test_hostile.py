@@ -7,8 +7,8 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.gossip.theory.compress import Quantize, RandK, TopK
-from p2pfl.lab.scenario import Scenario
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import points

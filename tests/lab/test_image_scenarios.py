@@ -6,7 +6,7 @@ import pytest
 from sklearn.datasets import load_digits
 
 from p2pfl.lab.dense import evaluation
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 from tests.learning.image_files import write_cifar10

@@ -8,8 +8,8 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.lab.scenario import Scenario
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.learning.evaluation import forward
 from p2pfl.learning.task import Examples, load_task, make_model, read_data

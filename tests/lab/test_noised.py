@@ -10,13 +10,13 @@ import torch
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Budget
 from p2pfl.core.settings import validate
-from p2pfl.gossip.group.contribution import noise_of
+from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.theory.consensus import consensus_distance
-from p2pfl.lab import measuring
-from p2pfl.lab.charter_terms import charter_of, draft_terms
-from p2pfl.lab.noise import Noised, noise_of_scenario, with_noise
-from p2pfl.lab.scenario import Scenario
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.results import measuring
+from p2pfl.lab.settings.charter_terms import charter_of, draft_terms
+from p2pfl.lab.settings.noise import Noised, noise_of_scenario, with_noise
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import points
 from p2pfl.learning.algorithms import LocalSgd

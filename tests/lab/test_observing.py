@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.compare import compare, draw_run
+from p2pfl.lab.results.comparison import compare, draw_run
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
 from tests.lab.test_simulate import PARAMETERS, PEERS, scenario

@@ -16,16 +16,16 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.gossip.theory.robust import Rule
 from p2pfl.lab import backends
-from p2pfl.lab.labels import labels_of
-from p2pfl.lab.named_files import CLASSES
-from p2pfl.lab.own import OwnRule
-from p2pfl.lab.rates import Cosine, Steps
-from p2pfl.lab.scenario import Scenario
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.results.labels import labels_of
+from p2pfl.lab.settings.named_files import CLASSES
+from p2pfl.lab.settings.plugins import OwnRule
+from p2pfl.lab.settings.rates import Cosine, Steps
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
 from p2pfl.learning.algorithms import Algorithm
-from p2pfl.learning.class_files import ClassFile
+from p2pfl.learning.loading.class_files import ClassFile
 from tests.lab.stand_ins import Fixed, ring
 from tests.lab.test_engine import final, quadratics
 

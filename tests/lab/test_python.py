@@ -39,8 +39,8 @@ class Missing:
 
 sys.meta_path.insert(0, Missing())
 import p2pfl
-from p2pfl.lab.explain import explain
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.settings.explain import explain
+from p2pfl.lab.settings.scenario_files import load
 
 assert load("churn").peers and p2pfl.Scenario(peers=4).hash() and list(explain()) and p2pfl.Run
 try:

@@ -15,7 +15,7 @@ os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # All sockets are on the 
 import ray
 from ray.cluster_utils import Cluster
 
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.sweep import sweep, varied
 
 def node(state):

@@ -12,10 +12,10 @@ from p2pfl.gossip.theory.robust import RULES
 from p2pfl.gossip.theory.weights import WEIGHTS
 from p2pfl.lab import sweep as module
 from p2pfl.lab.attacks import ATTACKS
-from p2pfl.lab.dotted import put
-from p2pfl.lab.explain import CHARTER_TABLES, WITHOUT_EFFECT, documented, explain, tables
-from p2pfl.lab.scenario import NOT_SIMULATED, Scenario
-from p2pfl.lab.scenario_files import load, names
+from p2pfl.lab.settings.dotted import put
+from p2pfl.lab.settings.explain import CHARTER_TABLES, WITHOUT_EFFECT, documented, explain, tables
+from p2pfl.lab.settings.scenario import NOT_SIMULATED, Scenario
+from p2pfl.lab.settings.scenario_files import load, names
 from p2pfl.lab.sweep import points, varied
 from p2pfl.learning.algorithms import ALGORITHMS
 
@@ -173,7 +173,7 @@ def test_a_run_is_known_by_what_its_results_follow_from():
 
 def test_results_of_another_version_are_not_taken_for_those_of_this_one(monkeypatch):
     before = Scenario().hash()
-    monkeypatch.setattr("p2pfl.lab.scenario.version", lambda name: "9.9.9")
+    monkeypatch.setattr("p2pfl.lab.settings.scenario.version", lambda name: "9.9.9")
     assert Scenario().hash() != before
 
 

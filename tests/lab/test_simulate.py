@@ -14,11 +14,11 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import validate
 from p2pfl.gossip.theory.catalog import schedule
 from p2pfl.gossip.theory.matrix import to_dense
-from p2pfl.lab.costs import load_of
-from p2pfl.lab.presence import Presence, Present, among
-from p2pfl.lab.runs import ROUNDS_FILE, SUMMARY_FILE, is_complete, open_all, open_simulated, save
-from p2pfl.lab.scenario import Scenario
-from p2pfl.lab.scenario_files import load
+from p2pfl.lab.exchange.costs import load_of
+from p2pfl.lab.exchange.presence import Presence, Present, among
+from p2pfl.lab.results.runs import ROUNDS_FILE, SUMMARY_FILE, is_complete, open_all, open_simulated, save
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 

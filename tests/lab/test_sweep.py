@@ -11,10 +11,10 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.lab import backends
-from p2pfl.lab.compare import compare, draw_run, save_comparison
-from p2pfl.lab.labels import labels_of, trend_of
-from p2pfl.lab.runs import SUMMARY_FILE, open_simulated
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.results.comparison import compare, draw_run, save_comparison
+from p2pfl.lab.results.labels import labels_of, trend_of
+from p2pfl.lab.results.runs import SUMMARY_FILE, open_simulated
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import points, sweep
 

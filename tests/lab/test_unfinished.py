@@ -10,8 +10,8 @@ import pandas as pd
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab import unfinished
-from p2pfl.lab.runs import UNFINISHED_FILE
+from p2pfl.lab.results import unfinished
+from p2pfl.lab.results.runs import UNFINISHED_FILE
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
 from p2pfl.learning.tensor_codec import decode, encode

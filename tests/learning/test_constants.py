@@ -9,9 +9,10 @@ from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.core.errors import RoundFailed
-from p2pfl.learning.constants import constant_buffers, float_buffers, hold, huge_buffers
+from p2pfl.learning.constants import float_buffers, hold, huge_buffers
 from p2pfl.learning.task import Data, Examples, Task, make_model
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, initial, layout, load_model, save_model
 
 

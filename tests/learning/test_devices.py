@@ -9,8 +9,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning import devices
 from p2pfl.learning.devices import CPU, accelerators, device_of
-from p2pfl.learning.make_trainer import make_trainer
 from p2pfl.learning.task import Data, Examples, Task
+from p2pfl.learning.trainers.make_trainer import make_trainer
 from tests.lab.other_device import OtherDevice
 
 ALGORITHMS = {

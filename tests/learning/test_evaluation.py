@@ -9,7 +9,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning import evaluation
 from p2pfl.learning.evaluation import evaluate, forward, predict, ranking
 from p2pfl.learning.task import Examples, load_task, read_data
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 
 TASK = load_task("breast-cancer", Path()).task

@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.learning.own_curve import OwnCurve
-from p2pfl.learning.stopping_trainer import OBJECTS, VETO, VETOED, Stopping, StoppingTrainer
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.trainers.stopping_trainer import OBJECTS, VETO, VETOED, Stopping, StoppingTrainer
+from p2pfl.learning.trainers.validation_curve import ValidationCurve
 
 ROUNDS, PATIENCE, MEMBERS = 60, 5, 4
 BEST = 0.5
@@ -86,7 +86,7 @@ def notes(history, place=1):
 @pytest.mark.parametrize("lie", LIES)
 def test_false_losses_work_on_members_that_believe_them(lie, monkeypatch):
     monkeypatch.setattr(StoppingTrainer, "_objects", property(lambda _: False, lambda *_: None), raising=False)
-    monkeypatch.setattr(OwnCurve, "rejects", lambda *_: False)
+    monkeypatch.setattr(ValidationCurve, "rejects", lambda *_: False)
     assert abs(federate(LIES[lie])[0] - BEST) > 0.2
 
 
@@ -185,7 +185,7 @@ def test_a_classifier_is_not_rejected_for_a_bias_that_suits_other_members():
     def logits(slope, bias):
         return torch.stack([0 * scores, slope * scores + bias], 1)
 
-    curve = OwnCurve(Slope(), targets, PATIENCE)
+    curve = ValidationCurve(Slope(), targets, PATIENCE)
     curve.add(0, np.zeros(1, np.float32), logits(2, 0))
     assert not curve.rejects(logits(2, 1))
     assert all(curve.rejects(worse) for worse in (logits(0.5, 0), logits(2, 4), logits(float("nan"), 0)))
@@ -194,7 +194,7 @@ def test_a_classifier_is_not_rejected_for_a_bias_that_suits_other_members():
 def test_other_outputs_are_judged_by_the_loss_of_the_task():
     task, targets = Slope(), torch.arange(64.0) % 2
     task.loss = nn.functional.binary_cross_entropy_with_logits
-    curve = OwnCurve(task, targets, PATIENCE)
+    curve = ValidationCurve(task, targets, PATIENCE)
     curve.add(0, np.zeros(1, np.float32), 4 * targets - 2)
     assert curve.rejects(targets)
     assert not curve.rejects(8 * targets - 4)

@@ -9,7 +9,7 @@ from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.simulate import simulate
 from p2pfl.learning.task import load_task
 from p2pfl.learning.tasks.leaf import Femnist, Leaf, Lstm, Shakespeare

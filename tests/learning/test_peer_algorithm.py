@@ -7,10 +7,10 @@ from torch import nn
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
-from p2pfl.learning.algorithm_trainer import AlgorithmTrainer
-from p2pfl.learning.make_trainer import make_trainer
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
+from p2pfl.learning.trainers.make_trainer import make_trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import initial
 

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import AveragingTerms, ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.learning import private_trainer
-from p2pfl.learning.make_trainer import make_trainer
-from p2pfl.learning.private_trainer import ExampleNoise, PrivateTrainer
 from p2pfl.learning.task import Data, Examples, Task
+from p2pfl.learning.trainers import private_trainer
+from p2pfl.learning.trainers.make_trainer import make_trainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
 from p2pfl.learning.vector import Vector, flatten
 
 pytest.importorskip("opacus", reason="noise for examples needs it: pip install 'p2pfl-mesh[opacus]'")

@@ -9,11 +9,11 @@ from torch import nn
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
-from p2pfl.crypto.ring import Ring
-from p2pfl.learning.ranges import MaskedTrainer, Ranges, places_for
+from p2pfl.crypto.masking.ring import Ring
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.ranges import MaskedTrainer, Ranges, places_for
+from p2pfl.learning.trainers.trainer import Trainer
 
 TERMS = {32: AveragingTerms(), 16: AveragingTerms(bits=16)}
 MEMBERS = 8

@@ -27,13 +27,13 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.learning.baselines import Training, alone, central
 from p2pfl.learning.credit import TABLE
 from p2pfl.learning.evaluation import evaluate, forward
-from p2pfl.learning.tabular.check import check_table
 from p2pfl.learning.task import Data, Examples, Task, load_task, make_model, read_data
-from p2pfl.learning.tasks.tabular import LEAST_DEVIATION
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.tasks.tabular import MIN_DEVIATION
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, initial, layout, load_model, save_model
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.simnet import Network, PeerSpec, SimulatedKeyring
+from p2pfl.tables.check import check_table
 
 CLIP = 64.0
 PEERS = 4
@@ -85,7 +85,7 @@ def moments(data: Data) -> np.ndarray:
 
 def standards(of: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     weight, total, squares = of
-    return total / weight, np.sqrt(np.maximum(squares / weight - (total / weight) ** 2, LEAST_DEVIATION**2))
+    return total / weight, np.sqrt(np.maximum(squares / weight - (total / weight) ** 2, MIN_DEVIATION**2))
 
 
 # The simulated federation

@@ -44,7 +44,7 @@ def test_a_users_file_loads_with_its_hash(tmp_path):
     assert loaded.sha256 == hashlib.sha256(path.read_bytes()).hexdigest()
     assert len(read_data(loaded.task, {}).train) == 4
     assert load_task("mine.py:Mine", tmp_path, loaded.sha256.upper()).sha256 == loaded.sha256
-    assert type(loaded.task).__module__.startswith("p2pfl.learning.task_files.")
+    assert type(loaded.task).__module__.startswith("p2pfl.learning.loading.task_files.")
 
 
 @pytest.mark.parametrize("name", ["digits", "breast-cancer"])
@@ -195,7 +195,7 @@ def test_defaults_of_the_contract():
 
 
 def test_the_example_trains(tmp_path):
-    from p2pfl.learning.trainer import Trainer
+    from p2pfl.learning.trainers.trainer import Trainer
     from p2pfl.learning.vector import initial, notes
 
     source = Path(__file__).parents[2] / "examples" / "own_task.py"
@@ -212,7 +212,7 @@ def test_the_example_trains(tmp_path):
 
 
 def test_the_example_on_text_trains(tmp_path):
-    from p2pfl.learning.trainer import Trainer
+    from p2pfl.learning.trainers.trainer import Trainer
     from p2pfl.learning.vector import initial, notes
 
     task = load_task("next_character.py:NextCharacter", Path(__file__).parents[2] / "examples").task

@@ -8,7 +8,7 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.baselines import Training, alone, central
 from p2pfl.learning.task import Data, Examples, Task, load_task, read_data
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, flatten, initial
 
 

@@ -233,7 +233,7 @@ def make_federation(
 ) -> Path:
     """Create the members' folders and a signed charter; return its path."""
     from p2pfl.core.config import PeerConfig
-    from p2pfl.crypto.charter_signatures import sign_charter
+    from p2pfl.crypto.charter.signatures import sign_charter
     from p2pfl.node.disk.charter_file import save_charter
     from p2pfl.node.disk.draft import draft_charter
     from p2pfl.node.disk.home import create_home
@@ -317,7 +317,7 @@ def diagnose(folder: Path) -> list[dict[str, list[str]]]:
 
 def consult(folder: Path) -> dict[str, list[str]]:
     """Return what the banks' doctors say while the fifth member's one waits for them."""
-    from p2pfl.node.operations.doctor import examine
+    from p2pfl.node.doctor.examine import examine
 
     def ask(name: str) -> None:
         lines = [finding.line() for finding in examine(folder / name).findings]

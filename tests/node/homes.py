@@ -6,7 +6,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
-from p2pfl.crypto.charter_signatures import sign_charter
+from p2pfl.crypto.charter.signatures import sign_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
 from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.home import Home, create_home

@@ -8,14 +8,14 @@ import torch
 from torch import nn
 
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
-from p2pfl.learning.make_trainer import make_trainer
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.make_trainer import make_trainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 from p2pfl.node.disk.checkpoints import Checkpoints
-from p2pfl.node.local_training import LocalTraining
+from p2pfl.node.jobs.local_training import LocalTraining
 
 INPUTS = torch.randn(40, 6, generator=torch.Generator().manual_seed(1))
 EXAMPLES = Examples(INPUTS, INPUTS[:, :3].argmax(1))

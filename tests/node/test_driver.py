@@ -8,9 +8,9 @@ import trio
 
 from p2pfl.core.errors import P2pflError, RoundFailed, StoreFailed, StreamReset
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Record
 from p2pfl.core.machine import Trained, Vector
 from p2pfl.core.trace import Event, LinkChanged, PeerFinished, Refused, RoundEnded
+from p2pfl.core.upload_log import Record
 from p2pfl.core.wire import SPOKEN, Hello, Versions, encode_header
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan

@@ -15,7 +15,7 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Event, Note
 from p2pfl.node.disk.checkpoints import Checkpoints
-from p2pfl.node.local_training import SPENT, LocalTraining, pay_for_steps
+from p2pfl.node.jobs.local_training import SPENT, LocalTraining, pay_for_steps
 
 
 class Counting:

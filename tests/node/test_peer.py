@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.demo.launcher import create_federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.network.discovery import verify_whereabouts

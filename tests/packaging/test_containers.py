@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from p2pfl.core.config import PeerConfig
-from p2pfl.crypto.charter_signatures import charter_faults
+from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import open_home
 from tests.packaging.test_packaging import LEAVING, ROOT, instructions

@@ -17,7 +17,7 @@ from p2pfl.commands.service import unit_for
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.home import Home, create_home, open_home
-from p2pfl.node.operations.health import CLIENT_SECONDS
+from p2pfl.node.monitoring.health import CLIENT_SECONDS
 
 ROOT = Path(__file__).parents[2]
 CONTAINER = ROOT / "packaging/Containerfile"

@@ -1,6 +1,5 @@
 """Folders, programs and commands of released versions still work. README.md says what is stored here."""
 
-import hashlib
 import json
 import os
 import signal
@@ -21,7 +20,6 @@ from p2pfl import cli
 from p2pfl.core.trace import PeerStarted, RoundEnded
 from p2pfl.learning.baselines import Training, alone
 from p2pfl.learning.task import load_task, read_data
-from p2pfl.learning.tasks import BUILT_IN, FOLDER
 from p2pfl.learning.vector import initial
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.released.answers import answer, output, unpack
@@ -140,8 +138,7 @@ def test_tasks_train_unchanged(released: Path, source: str) -> None:
 @each_release
 def test_built_in_tasks_have_the_hashes_that_charters_contain(released: Path) -> None:
     for name, sha256 in json.loads((released / "tasks.json").read_text()).items():
-        file = FOLDER / BUILT_IN[name].partition(":")[0]
-        assert hashlib.sha256(file.read_bytes()).hexdigest() == sha256, f"restore {file.name}: members refuse another"
+        assert load_task(name, released, sha256).sha256 == sha256
 
 
 @each_release

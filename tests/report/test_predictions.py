@@ -11,12 +11,12 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import predict
-from p2pfl.learning.tabular.check import read_rows
 from p2pfl.report import table_files
 from p2pfl.report.cutoffs import Cutoff, choose_cutoff
 from p2pfl.report.predictions import predict_file
 from p2pfl.report.reasons import Reasons, score
 from p2pfl.report.table_files import as_csv, write_table
+from p2pfl.tables.check import read_rows
 from tests.report.trained import NUMBER, TERMS, trained_model, write_rows
 
 FAULTS = ["", "column 'visits': outside 0 to 50", "", "", "column 'city': a value that the charter does not have", ""]

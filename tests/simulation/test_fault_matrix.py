@@ -189,7 +189,7 @@ def test_a_second_reveal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
             mask = self.shared(sorted(self.accepted))[0]
             return replace(told, pairs=(*told.pairs, mask.key))
 
-    monkeypatch.setattr("p2pfl.gossip.round.enroll.Secrets", Careless)
+    monkeypatch.setattr("p2pfl.gossip.round.stages.enroll.Secrets", Careless)
     assert "reveals both kinds" in run_plan(Plan(1, 4, 0)).reason
 
 

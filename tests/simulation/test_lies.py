@@ -11,9 +11,9 @@ import pytest
 
 from p2pfl.core.errors import RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint, Uploading
 from p2pfl.core.machine import Disconnect, Effect, Emit, Finish, Persist, Started
 from p2pfl.core.trace import MemberConvicted, Refused, RoundEnded
+from p2pfl.core.upload_log import Checkpoint, Uploading
 from p2pfl.simulation.distance import NearHonestMean, Promise
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.hosts import stream

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.medians import MediansComputed

@@ -11,7 +11,6 @@ import pytest
 
 from p2pfl.core.errors import BadSignature, Malformed, RoundFailed
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Checkpoint, Uploading, Voted
 from p2pfl.core.machine import (
     AcceptBulk,
     Adopt,
@@ -42,6 +41,7 @@ from p2pfl.core.machine import (
     WorkFailed,
 )
 from p2pfl.core.statements import Statement, Vote, encode_body
+from p2pfl.core.upload_log import Checkpoint, Uploading, Voted
 from p2pfl.core.wire import Chunk, Hello, Part, Ping, StatementMessage, Update
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Seconds
-from p2pfl.core.ledger import Uploading, Voted
 from p2pfl.core.machine import Effect, Input, Persist, Persisted, Vector
 from p2pfl.core.trace import Entry, Evaluated, RoundEnded, encode_entry
+from p2pfl.core.upload_log import Uploading, Voted
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.round import session
 from p2pfl.gossip.round.chunks import averaged

@@ -12,16 +12,16 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Trained, Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.loops import magnitude
-from p2pfl.crypto.ring import MAX_CLIPPED
-from p2pfl.crypto.scales import within
-from p2pfl.crypto.sum_header import WEIGHT_ONE
-from p2pfl.gossip.group.carried import Carried
+from p2pfl.crypto.masking.ring import MAX_CLIPPED
+from p2pfl.crypto.masking.scales import within
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.limits.measured_limit import OwnSteps
+from p2pfl.gossip.limits.step_limit import STEPS, clipped, step_toward
+from p2pfl.gossip.limits.total_limit import Reach
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.own_steps import OwnSteps
-from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import STEPS, clipped, step_toward
 
 _INSIDE = 1.0 - 2.0**-20
 """The share of the range up to which no rounding leads out of it."""

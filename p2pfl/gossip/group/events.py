@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.ids import Round
 from p2pfl.core.trace import Note, RoundEnded, Waiting
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.membership import Standing

@@ -8,12 +8,13 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import AveragingTerms
-from p2pfl.crypto.private import verify_room
-from p2pfl.crypto.projections import PROJECTIONS
-from p2pfl.crypto.ring import Ring
-from p2pfl.gossip.group.contribution import min_survivors, noise_of
+from p2pfl.crypto.masking.noisy_words import verify_room
+from p2pfl.crypto.masking.projections import PROJECTIONS
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.group_median import MAX_GROUPS, MIN_GROUPS, tolerated
 from p2pfl.gossip.group.grouping import group_count, group_sizes, max_star_colluders, stops_together
+from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders
 
 MIN_MEASURED = 5
@@ -21,7 +22,7 @@ MIN_MEASURED = 5
 be able to prevent the sum of the four that are left."""
 MIN_ROOM = 16
 """How many times `training.clip_norm` must fit into `averaging.clip`, so that no projection overflows its words."""
-MOST_TOLD = 0.25
+MAX_TOLD = 0.25
 """The largest accepted `told_by_lengths`. A guess: from the sum of eight updates alone, the cosine is 0.35."""
 
 
@@ -83,10 +84,10 @@ def length_faults(charter: Charter) -> list[str]:
             "with task.table.scaling = session: there an update can be longer than clip_norm; change that, or remove "
             "defense"
         ]
-    if (told := told_by_lengths(charter)) > MOST_TOLD:
+    if (told := told_by_lengths(charter)) > MAX_TOLD:
         return [
             f"averaging.defense is norm-check, which would tell too much of an update that never changes: a vector "
-            f"with a cosine of {told:.2f} to it after {charter.rounds} rounds, above {MOST_TOLD}; take fewer "
+            f"with a cosine of {told:.2f} to it after {charter.rounds} rounds, above {MAX_TOLD}; take fewer "
             "rounds or a larger model, or remove defense"
         ]
     return []
@@ -187,3 +188,17 @@ def scaling_faults(members: int, all_member_rounds: int) -> list[str]:
             "charter, with the mean and deviation of each number"
         ]
     return []
+
+
+def topology_faults(charter: Charter) -> list[str]:
+    """Return why the members cannot average as the charter says, one line each."""
+    graph, members = None, len(charter.members)
+    if charter.averaging.topology != "groups" and members > 1:
+        try:
+            graph = overlay_of(charter)
+        except InvalidConfig as error:
+            return [str(error)]
+    faults = averaging_faults(members, charter.averaging, graph) if members > 1 else []
+    faults = faults or (privacy_faults(charter, graph) if members > 1 else [])
+    faults = faults or length_faults(charter)
+    return [*faults, *scaling_faults(members, charter.task.all_member_rounds)]

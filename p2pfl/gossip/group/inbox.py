@@ -20,7 +20,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.statements import MAX_GROUP, MAX_KEPT_BYTES, Adopted, Statement
 from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want, Withheld
-from p2pfl.crypto.sum_header import HEADER_BYTES
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.group.answers import ROUNDS_AHEAD
 from p2pfl.gossip.group.members import MESSAGE_BURST
 from p2pfl.gossip.group.state import GroupState

@@ -62,19 +62,19 @@ from p2pfl.core.trace import (
     State,
     Waiting,
 )
-from p2pfl.crypto.scales import write_ranges
-from p2pfl.crypto.sum_header import Metrics
+from p2pfl.crypto.masking.scales import write_ranges
+from p2pfl.crypto.masking.sum_header import Metrics
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import EarlyStatements
-from p2pfl.gossip.group.carried import Carried, SumResult, read_only
 from p2pfl.gossip.group.group_median import COMBINED, OPENED
 from p2pfl.gossip.group.inbox import Inbox
+from p2pfl.gossip.group.model_state import Carried, SumResult, read_only
 from p2pfl.gossip.group.part import after_part
 from p2pfl.gossip.group.presence import HEARTBEAT
+from p2pfl.gossip.limits.step_limit import FAR
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.conviction import convict
 from p2pfl.gossip.round.session import Outcome, Session
-from p2pfl.gossip.step_limit import FAR
 
 START, LEAVE, WAKE = "start", "leave", "wake"
 """The keys of this machine's timers, beside the heartbeat's."""

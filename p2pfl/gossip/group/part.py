@@ -6,7 +6,7 @@ error feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599): each value is 
 
 Unlike `p2pfl.gossip.theory.compress.sparse.RandK`, it draws without replacement: the k parts of a cycle of k rounds
 cover the vector, so no value waits more than 2k - 1 rounds, which the step limit relies on. And a part has one value of
-each run of k neighbors, so its values keep their ranges in words of 8 bits (`p2pfl.crypto.scales`).
+each run of k neighbors, so its values keep their ranges in words of 8 bits (`p2pfl.crypto.masking.scales`).
 
 Everybody knows the part from the beacon and the round's number. So the sum, its masks and its checks are those of a
 shorter vector. The drawing belongs to the protocol: another one needs another key in the charter. That is why charters
@@ -23,14 +23,14 @@ from numpy.typing import NDArray
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.machine import Vector
-from p2pfl.gossip.group.carried import Carried, SumResult, after_round, read_only
+from p2pfl.gossip.group.model_state import Carried, SumResult, after_round, read_only
 
 _RUNS = 1 << 16
 """How many runs are drawn from one hash, and indexed at a time. It belongs to the protocol."""
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class ModelPart:
     """The values of a vector that a round averages.
 
     Attributes:
@@ -48,7 +48,7 @@ class Part:
     seed: bytes | None = None
 
     @classmethod
-    def in_round(cls, round: int, size: int, parts: int, fixed: int, beacon: bytes | None) -> "Part":
+    def in_round(cls, round: int, size: int, parts: int, fixed: int, beacon: bytes | None) -> "ModelPart":
         """Return the part of a round: drawn from the beacon, or without one that of the fixed cycle."""
         cycle, turn = divmod(round, parts)
         return cls(size, turn, parts, fixed, None if beacon is None else canonical(["p2pfl/parts/1", beacon, cycle]))
@@ -123,7 +123,7 @@ def _drawn(seed: bytes, values: int, parts: int, turn: int) -> NDArray[np.uint8]
     return drawn
 
 
-def after_part(before: Carried, ended: SumResult, part: Part, trained: Vector | None) -> Carried:
+def after_part(before: Carried, ended: SumResult, part: ModelPart, trained: Vector | None) -> Carried:
     """Return what a peer carries on after a round that averaged a part; see `after_round`.
 
     Args:

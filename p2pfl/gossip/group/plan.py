@@ -9,9 +9,9 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import Deadlines
-from p2pfl.crypto.beacon import beacon_of
-from p2pfl.crypto.sum_header import WEIGHT_ONE
-from p2pfl.gossip.group.contribution import min_survivors, min_weight
+from p2pfl.crypto.charter.beacon import beacon_of
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.contribution import min_survivors, min_weight
 from p2pfl.gossip.group.grouping import (
     cohort_size,
     cohorts,
@@ -21,10 +21,10 @@ from p2pfl.gossip.group.grouping import (
     stars,
     stops_together,
 )
-from p2pfl.gossip.group.part import Part
+from p2pfl.gossip.group.part import ModelPart
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import Terms, max_colluders
-from p2pfl.gossip.step_limit import StepLimit
 
 
 @dataclass(frozen=True)
@@ -155,15 +155,17 @@ class GroupPlan:
             return tuple(other for other in range(len(self.roster)) if other != place)
         return tuple(sorted(self.graph[place]))
 
-    def part(self, round: Round) -> Part:
+    def part(self, round: Round) -> ModelPart:
         """Return the part of the vector that a round averages.
 
         It is the whole vector while members agree on the scaling of tables, in the last round with training, so that
         no update stays behind, and after it.
         """
         if self.parts == 1 or not self.all_member_rounds <= round < self.rounds - 1:
-            return Part(self.parameters)
-        return Part.in_round(round, self.parameters, self.parts, self.fixed, self.beacon if self.draws_parts else None)
+            return ModelPart(self.parameters)
+        return ModelPart.in_round(
+            round, self.parameters, self.parts, self.fixed, self.beacon if self.draws_parts else None
+        )
 
     def takes_median(self, round: Round) -> bool:
         """Return whether members take the median over all groups' averages in a round.
@@ -224,7 +226,7 @@ class GroupPlan:
             center=center,
             min_weight=self.min_weight,
             protection=self.protection,
-            lot=self.beacon if self.protection > 1 else b"",
+            leader_seed=self.beacon if self.protection > 1 else b"",
             max_update=self.max_step if self.are_measured and self.all_member_rounds <= round < self.rounds else 0.0,
             after_training=self.protection > 1 and self.graph is None and round >= self.rounds,
             checks_all=self.checks_all,

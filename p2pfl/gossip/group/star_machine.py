@@ -11,7 +11,6 @@ rounds. A peer that is still in its rounds keeps the vectors of neighbors that s
 from dataclasses import replace
 
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Checkpoint, Resume
 from p2pfl.core.machine import (
     AcceptBulk,
     Block,
@@ -36,8 +35,9 @@ from p2pfl.core.machine import (
     Vector,
     WorkFailed,
 )
+from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.core.wire import Bye, Hello, Ping, Update
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.machine import PeerMachine

@@ -9,7 +9,6 @@ from p2pfl.core.errors import (
     RoundFailed,
 )
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Resume
 from p2pfl.core.machine import (
     Adopt,
     Disconnect,
@@ -27,22 +26,24 @@ from p2pfl.core.trace import (
     State,
     StateChanged,
 )
+from p2pfl.core.upload_log import Resume
 from p2pfl.core.wire import StatementMessage
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.answers import Announcements, EarlyStatements, PastRounds
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.carried import Carried, read_only
 from p2pfl.gossip.group.catch_up import CatchUp, FallingBehind
 from p2pfl.gossip.group.ending import Ending
 from p2pfl.gossip.group.excluded import Excluded
 from p2pfl.gossip.group.group_median import GroupMedian
-from p2pfl.gossip.group.left_out import LeftOut
 from p2pfl.gossip.group.members import Members
+from p2pfl.gossip.group.model_state import Carried, read_only
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.star_pace import StarPace
+from p2pfl.gossip.group.suspension.left_out import LeftOut
 from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.deals import WrongKeys
@@ -51,7 +52,6 @@ from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
-from p2pfl.gossip.step_limit import StepLimit
 
 MIN_WAIT = 0.25
 """The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""

@@ -5,7 +5,7 @@ import math
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Train, Trained, Vector
-from p2pfl.gossip.group.carried import Carried
+from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.plan import GroupPlan
 
 SLACK = 2.0

@@ -8,12 +8,12 @@ import numpy as np
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
+from p2pfl.gossip.limits.measured_limit import OwnSteps
+from p2pfl.gossip.limits.step_limit import FAR, StepLimit, clipped, step_toward
+from p2pfl.gossip.limits.total_limit import Reach
 from p2pfl.gossip.overlay.average import Average, average
 from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.own_steps import OwnSteps
-from p2pfl.gossip.reach import Reach
-from p2pfl.gossip.step_limit import FAR, StepLimit, clipped, step_toward
 
 
 class Bounds:

@@ -28,7 +28,6 @@ from p2pfl.core.errors import (
     WrongCharter,
 )
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Checkpoint, Resume
 from p2pfl.core.machine import (
     AcceptBulk,
     Adopt,
@@ -70,8 +69,9 @@ from p2pfl.core.trace import (
     State,
     StateChanged,
 )
+from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.core.wire import Bye, Hello, Message, Ping, Update
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.bounds import Bounds

@@ -8,11 +8,11 @@ import networkx as nx
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
 from p2pfl.core.terms import Deadlines
-from p2pfl.crypto.sum_header import WEIGHT_ONE
-from p2pfl.gossip.group.contribution import min_weight
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.contribution import min_weight
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.topology import diameter, overlay_of
-from p2pfl.gossip.step_limit import StepLimit
 
 
 @dataclass(frozen=True)

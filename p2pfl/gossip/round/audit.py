@@ -10,7 +10,7 @@ These put the same masks on their own words instead of a pad, so nobody has to m
 In a star, a leaf takes the other holder's part (`Certificate.witness`). If the other holder did not survive, or there
 is none, the signer's own word has to do, and the verdict is `UNBOUND`.
 
-Only pure functions are here; `p2pfl.gossip.round.check` exchanges the statements.
+Only pure functions are here; `p2pfl.gossip.round.checks.check` exchanges the statements.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,10 +29,10 @@ from p2pfl.core.statements import (
     SecondProducts,
     SecondRecount,
 )
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector
-from p2pfl.crypto.masks import Mask
-from p2pfl.crypto.products import PRODUCT_BYTES, Source, add_up, pads, products, unmasked, words_of
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.crypto.masking.products import PRODUCT_BYTES, Source, add_up, pads, products, unmasked, words_of
 from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.round.plain_sum import add_up_to
 from p2pfl.gossip.round.statement_store import Statements

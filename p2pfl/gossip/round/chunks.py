@@ -3,7 +3,7 @@
 A session cuts vectors into as many chunks as it has aggregators. Each chunk has a header of 16 bytes, so that chunks
 can be averaged by weight. In the clear a chunk is float32 [4 + its values]: the weight, the loss, the number of local
 steps, 1 if loss and steps are given or else 0, and then the values. Under masks a chunk is ring words behind a header
-with the same content (`p2pfl.crypto.sum_header`).
+with the same content (`p2pfl.crypto.masking.sum_header`).
 """
 
 from collections.abc import Sequence
@@ -15,11 +15,20 @@ from blake3 import blake3
 from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Block, Bytes, Payload, Vector
-from p2pfl.crypto.layout import Layout
 from p2pfl.crypto.loops import compiled
-from p2pfl.crypto.ring import Ring, decode_into
-from p2pfl.crypto.scales import units
-from p2pfl.crypto.sum_header import HEADER_BYTES, MAX_LOSS, MAX_STEPS, WEIGHT_ONE, Metrics, Totals, bounded, read_header
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.ring import Ring, decode_into
+from p2pfl.crypto.masking.scales import units
+from p2pfl.crypto.masking.sum_header import (
+    HEADER_BYTES,
+    MAX_LOSS,
+    MAX_STEPS,
+    WEIGHT_ONE,
+    Metrics,
+    Totals,
+    bounded,
+    read_header,
+)
 from p2pfl.gossip.vectors import is_sane, squared_distance
 
 HEADER = HEADER_BYTES // 4
@@ -121,7 +130,7 @@ class Format:
         ring: the encoding in which words are summed; None if chunks are summed in the clear.
         min_weight: the smallest weight that a member may have, in units of 1 / WEIGHT_ONE.
         base: the digest of the base, if changes from it are summed; empty if whole models are summed.
-        ranges: how many values at the end of the base are the ranges of changes; see `p2pfl.crypto.scales`.
+        ranges: how many values at the end of the base are the ranges of changes; see `p2pfl.crypto.masking.scales`.
         cuts_off: whether words beyond the range of a sum are cut off. If such a result is refused instead, one wrong
             word in an upload costs its chunk, and nobody can tell whose it was.
     """

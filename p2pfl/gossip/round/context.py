@@ -23,10 +23,10 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.gossip.round.conviction import Conviction, convict
-from p2pfl.gossip.round.deadlines import REPEATS, Deadlines, Wait
+from p2pfl.gossip.round.deadlines import REPEATS, Timeouts, Wait
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release import Keyring
-from p2pfl.gossip.round.rules import ANY_BASES, Alike, Certificate, Enrolled, Terms
+from p2pfl.gossip.round.rules import ANY_BASES, AnonymitySets, Certificate, Enrolled, Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import Statements, said_as
 from p2pfl.gossip.round.traffic import MIN_RATE, MIN_WORK, Traffic
@@ -38,7 +38,7 @@ class Step(StrEnum):
     """The computations and records of a round, as `WorkKey` names them."""
 
     BASE = "base"
-    HIDE = "hide"
+    MASK = "hide"
     UPLOADING = "uploading"
     CUT = "cut"
     AGAIN = "again"
@@ -73,8 +73,8 @@ class Context:
         grounds: the statements that made them suspects, until they are passed on.
         convictions: those of them that are proven to have lied, in this round or before.
         resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
-        aside: who stands aside after a standstill; see `p2pfl.gossip.group.standstill`.
-        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready`.
+        aside: who stands aside after a standstill; see `p2pfl.gossip.group.suspension.standstill`.
+        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension.unready`.
         follows_failure: whether the last round of this peer gave it no whole average.
         paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
         linked: the members of the group that have a link to this peer, and this peer.
@@ -97,7 +97,7 @@ class Context:
         self.base_digest: bytes | None = b"" if self.named is None else None
         self.statements = Statements()
         self.traffic = Traffic(now)
-        self.deadlines = Deadlines(now, patience, self.traffic)
+        self.deadlines = Timeouts(now, patience, self.traffic)
         self.suspects: set[int] = set()
         self.grounds: list[Statement] = []
         self.convictions: dict[int, Conviction] = {}
@@ -152,7 +152,7 @@ class Context:
             self._sessions[enrollment] = Enrolled.of(self.terms, self.masks, enrollment)
         return self._sessions[enrollment]
 
-    def alike(self, enrolled: Enrolled) -> Alike:
+    def alike(self, enrolled: Enrolled) -> AnonymitySets:
         """Return whose updates hide each other in a session that this peer has joined."""
         if not self.terms.may_stop or self.terms.protection == 1:
             return ANY_BASES
@@ -160,7 +160,7 @@ class Context:
         by_base = dict[bytes, set[int]]()
         for who in enrolled.members:
             by_base.setdefault(adverts[who].base, set()).add(who)
-        return Alike(tuple(frozenset(each) for each in by_base.values() if len(each) >= least), least)
+        return AnonymitySets(tuple(frozenset(each) for each in by_base.values() if len(each) >= least), least)
 
     # Who leads, who is there
 

@@ -16,8 +16,9 @@ Two proofs would need whole vectors. They have the signatures of more witnesses 
     mismatch    updates were longer than their members said in so many sessions that only one member explains them all
 
 Only statements that no honest member signs twice, even after a crash, count as `twice`: those that follow the record
-that its update is spent (`p2pfl.gossip.round.upload`), and under masks also others of a session. A session is named by
-fresh keys of its members, which live in memory only. So whoever restarts is in none of its earlier sessions again.
+that its update is spent (`p2pfl.gossip.round.stages.upload`), and under masks also others of a session. A session is
+named by fresh keys of its members, which live in memory only. So whoever restarts is in none of its earlier sessions
+again.
 """
 
 from collections.abc import Sequence
@@ -54,13 +55,13 @@ from p2pfl.core.statements import (
     Vote,
 )
 from p2pfl.core.wire import fits_proof
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import Masker
-from p2pfl.crypto.masks import Mask, pair_masks
-from p2pfl.crypto.projections import add_up, length
-from p2pfl.crypto.session_keys import pair_mask_key, self_mask_key
-from p2pfl.crypto.shares import Share, recover, verified_shares
-from p2pfl.crypto.sum_header import HEADER_WORD, read_header
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import Masker
+from p2pfl.crypto.masking.masks import Mask, pair_masks
+from p2pfl.crypto.masking.projections import add_up, length
+from p2pfl.crypto.masking.session_keys import pair_mask_key, self_mask_key
+from p2pfl.crypto.masking.shares import Share, recover, verified_shares
+from p2pfl.crypto.masking.sum_header import HEADER_WORD, read_header
 from p2pfl.gossip.round.deals import Advertised, Setting, about_attempt
 from p2pfl.gossip.round.elimination import SIGNERS, suspects
 from p2pfl.gossip.round.longest_update import longest_projection

@@ -73,7 +73,7 @@ class Wait(StrEnum):
     BASES = "Enough members have the same base; the others had a stage to say theirs, too."
 
 
-class Deadlines:
+class Timeouts:
     """The deadlines of one round.
 
     A deadline is set once; setting it again changes nothing. Those of the check exist once for each of its runs.

@@ -11,9 +11,9 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import Malformed, RemoteError
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.statements import Deal
-from p2pfl.crypto.envelope import unseal
-from p2pfl.crypto.session_keys import header_mask_key
-from p2pfl.crypto.shares import SECRET_BYTES, SHARE_BYTES, Share, commit, verify_commitment, verify_share
+from p2pfl.crypto.masking.envelope import unseal
+from p2pfl.crypto.masking.session_keys import header_mask_key
+from p2pfl.crypto.masking.shares import SECRET_BYTES, SHARE_BYTES, Share, commit, verify_commitment, verify_share
 from p2pfl.crypto.suite import Suite
 
 SEED, PAIR = "self-mask", "pair"

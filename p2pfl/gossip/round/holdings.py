@@ -12,7 +12,7 @@ from p2pfl.core.errors import Malformed, TooLarge
 from p2pfl.core.machine import Block, Compute, Effect, Payload, Vector
 from p2pfl.core.statements import DIGEST_BYTES, Challenge, Commitments, Headers, Result, Statement
 from p2pfl.core.wire import Chunk, Part
-from p2pfl.crypto.sum_header import HEADER_BYTES
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.round.audit import Refuted, Verdict, is_named
 from p2pfl.gossip.round.chunks import digest, sane_digest
 from p2pfl.gossip.round.context import Context, Step
@@ -54,7 +54,7 @@ class Holdings:
         shown: by uploader, what the center of a star has shown as its upload, with the commitment. In a star, `asked`
             and `answered` have the uploader's number in the session in place of the chunk.
         are_held_back: whether results stay in `unchecked` after their check, because the lengths of the updates in them
-            are not known yet; see `p2pfl.gossip.round.lengths`.
+            are not known yet; see `p2pfl.gossip.round.checks.lengths`.
         withholders: members that did not give this peer an upload in time, for itself or to forward it.
         is_asking: whether third members may still forward an upload that this peer lacks for its acknowledgement.
         answered_at: when all honest members have answered requests to forward, whatever stages they have measured.

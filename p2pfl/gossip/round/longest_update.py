@@ -25,7 +25,10 @@ def shortened(vector: Vector, base: Vector, longest: float) -> Vector:
 
 
 def longest_projection(masks: MaskTerms, enrolled: Enrolled) -> float:
-    """Return how long the projection of an honest update can look, in words; see `p2pfl.crypto.projections.length`."""
+    """Return how long the projection of an honest update can look, in words.
+
+    See `p2pfl.crypto.masking.projections.length`.
+    """
     terms = enrolled.terms
     step = masks.ring(len(enrolled.members)).step
     return SLACK * (terms.max_update / step + math.sqrt(terms.parameters))  # each word is rounded by less than 1

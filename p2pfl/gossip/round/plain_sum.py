@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Payload, Vector
-from p2pfl.crypto.products import PRODUCT_BYTES
-from p2pfl.crypto.sum_header import MAX_LOSS, MAX_STEPS
+from p2pfl.crypto.masking.products import PRODUCT_BYTES
+from p2pfl.crypto.masking.sum_header import MAX_LOSS, MAX_STEPS
 from p2pfl.gossip.round.chunks import HEADER, Format, averaged
 from p2pfl.gossip.vectors import write_median
 

@@ -7,34 +7,34 @@ import math
 from collections.abc import Callable, Mapping
 
 from p2pfl.core.errors import OutOfTurn
-from p2pfl.core.ledger import SESSION_BYTES
 from p2pfl.core.machine import Bytes, Payload, Vector
 from p2pfl.core.statements import Acknowledged, Advert, Mismatch, Proposal, Statement
-from p2pfl.crypto.sum_header import WEIGHT_ONE, Totals
-from p2pfl.gossip.round.adopt import Adopt
-from p2pfl.gossip.round.agree import Agree
+from p2pfl.core.upload_log import SESSION_BYTES
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Totals
 from p2pfl.gossip.round.audit import Refuted, Verdict
-from p2pfl.gossip.round.check import Check
-from p2pfl.gossip.round.common_base import CommonBase
+from p2pfl.gossip.round.checks.adopt import Adoption
+from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.checks.headers import HeaderCheck
+from p2pfl.gossip.round.checks.lengths import Lengths
+from p2pfl.gossip.round.checks.recount import Recount
+from p2pfl.gossip.round.checks.star_recount import StarRecount
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import Conviction
-from p2pfl.gossip.round.enroll import Enroll
-from p2pfl.gossip.round.forward import Forward
-from p2pfl.gossip.round.headers import HeaderCheck
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.lengths import Lengths
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.pauses import causes_of_loss
-from p2pfl.gossip.round.pull import Pull
-from p2pfl.gossip.round.recount import Recount
-from p2pfl.gossip.round.reduce import Reduce
 from p2pfl.gossip.round.release import Keyring, Released, adopters, proof_of
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.star_recount import StarRecount
+from p2pfl.gossip.round.stages.agree import Agree
+from p2pfl.gossip.round.stages.common_base import CommonBase
+from p2pfl.gossip.round.stages.enroll import Enroll
+from p2pfl.gossip.round.stages.forward import Forward
+from p2pfl.gossip.round.stages.pull import Pull
+from p2pfl.gossip.round.stages.reduce import Reduce
+from p2pfl.gossip.round.stages.unmask import Unmask
+from p2pfl.gossip.round.stages.upload import Upload
 from p2pfl.gossip.round.survivors import absent
-from p2pfl.gossip.round.unmask import Unmask
-from p2pfl.gossip.round.upload import Upload
 
 NO_SESSION = bytes(SESSION_BYTES)
 """Stands for a session's id where there is no session."""
@@ -79,7 +79,7 @@ class Progress:
         self._reduce: Reduce | None = None
         self._check: Check | None = None
         self._recount: Recount | StarRecount | None = None
-        self._adopt: Adopt | None = None
+        self._adopt: Adoption | None = None
         self._lengths: Lengths | None = None
         self._common = CommonBase(self._context) if terms.after_training else None
 

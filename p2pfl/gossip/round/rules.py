@@ -30,7 +30,7 @@ from p2pfl.core.statements import (
     SecondVote,
     Vote,
 )
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.chunks import Format, pair
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
@@ -87,7 +87,7 @@ class Terms:
             member sums a chunk.
         min_weight: the smallest weight that a member may have, in units of 1 / WEIGHT_ONE.
         protection: which protections against dishonest members are in force; see `AveragingTerms`.
-        lot: from which the order of leaders is drawn: the beacon. Empty with the protections of the first release,
+        leader_seed: the beacon, from which the order of leaders is drawn. Empty in charters of the first release,
             which take the charter's hash. There, the last member to join can try addresses until the order suits it.
         max_update: the largest L2 norm of a member's update, if the members prove that theirs is not longer; else 0.
         may_stop: whether members read in their base if they still train; see `upload.Upload.begin`.
@@ -108,7 +108,7 @@ class Terms:
     center: int | None = None
     min_weight: int = WEIGHT_ONE
     protection: int = 1
-    lot: bytes = b""
+    leader_seed: bytes = b""
     after_training: bool = False
     max_update: float = 0.0
     checks_all: bool = False
@@ -121,7 +121,7 @@ class Terms:
 
     @property
     def forwards(self) -> bool:
-        """Whether members fetch uploads for each other; see `p2pfl.gossip.round.forward`."""
+        """Whether members fetch uploads for each other; see `p2pfl.gossip.round.stages.forward`."""
         return self.protection > 3 and self.center is None
 
     @property
@@ -149,7 +149,7 @@ class Terms:
     def leader_rank(self, about: bytes | int, place: int) -> bytes:
         """Return a member's place in the order of leaders, as a key to sort by.
 
-        The order is that of SHA-256(lot, round, about, place), so all members know it and nobody chooses it. In a
+        The order is that of SHA-256(seed, round, about, place), so all members know it and nobody chooses it. In a
         star the center comes first, because it passes on what the others say.
 
         Args:
@@ -158,7 +158,7 @@ class Terms:
         """
         if place == self.center:
             return b""
-        values: list[Value] = [self.lot or self.charter, self.round, about, place]
+        values: list[Value] = [self.leader_seed or self.charter, self.round, about, place]
         return hashlib.sha256(canonical(values)).digest()
 
 
@@ -256,7 +256,7 @@ class Enrolled:
 
 
 @dataclass(frozen=True, slots=True)
-class Alike:
+class AnonymitySets:
     """Who may have uploaded an update, where members may stop training; see `upload.Upload.begin`.
 
     Only the updates of members with the same base hide each other: all others may have contributed known models.
@@ -275,7 +275,7 @@ class Alike:
         return tuple(sorted(set(members).difference(*bare)))
 
 
-ANY_BASES = Alike()
+ANY_BASES = AnonymitySets()
 """For sessions in which each update hides each other one."""
 
 

@@ -12,12 +12,12 @@ from p2pfl.core.arrays import empty_bytes
 from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Bytes
 from p2pfl.core.privacy import Noise
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector, add_chunks, unmask
-from p2pfl.crypto.masks import Mask
-from p2pfl.crypto.ring import Ring
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector, add_chunks, unmask
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.crypto.masking.sum_header import read_header
 from p2pfl.crypto.suite import Suite
-from p2pfl.crypto.sum_header import read_header
 from p2pfl.gossip.round.chunks import digest
 
 CHANGE_BITS = 16
@@ -39,7 +39,7 @@ class MaskTerms:
         audit: whether sums are checked before anybody adopts them.
         noise: what each member adds to its update, whose L2 norm is then bounded; None for no noise.
         ranges: how many values at the end of a vector are the ranges of changes, which then are summed in words of 8
-            bits; see `p2pfl.crypto.scales`. 0 if `change_clip` is the range of all.
+            bits; see `p2pfl.crypto.masking.scales`. 0 if `change_clip` is the range of all.
     """
 
     suite: Suite

@@ -29,25 +29,25 @@ from p2pfl.core.errors import Malformed
 from p2pfl.core.machine import Block, Effect, Payload, Vector, WorkKey
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Enrollment, Ready, Result, SecondVote, Statement, Vote
 from p2pfl.core.wire import Chunk, Have, Part, Want, Withheld
-from p2pfl.crypto.masked_vector import MaskedVector
-from p2pfl.crypto.sum_header import Metrics
-from p2pfl.gossip.round.adopt import Adopt
-from p2pfl.gossip.round.agree import Agree
-from p2pfl.gossip.round.check import Check
+from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.sum_header import Metrics
+from p2pfl.gossip.round.checks.adopt import Adoption
+from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.checks.headers import HeaderCheck
+from p2pfl.gossip.round.checks.lengths import Lengths, are_measured
+from p2pfl.gossip.round.checks.recount import Recount
+from p2pfl.gossip.round.checks.star_recount import StarRecount
 from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.conviction import Conviction, signed_once
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.forward import Forward, say_withheld
-from p2pfl.gossip.round.headers import HeaderCheck
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.lengths import Lengths, are_measured
 from p2pfl.gossip.round.progress import Progress
-from p2pfl.gossip.round.recount import Recount
-from p2pfl.gossip.round.reduce import Reduce
 from p2pfl.gossip.round.rules import Certificate, Enrolled
-from p2pfl.gossip.round.star_recount import StarRecount
+from p2pfl.gossip.round.stages.agree import Agree
+from p2pfl.gossip.round.stages.forward import Forward, say_withheld
+from p2pfl.gossip.round.stages.reduce import Reduce
+from p2pfl.gossip.round.stages.unmask import Unmask
 from p2pfl.gossip.round.traffic import MIN_RATE, Transfer
-from p2pfl.gossip.round.unmask import Unmask
 
 
 class Outcome(StrEnum):
@@ -180,11 +180,11 @@ class Session(Progress):
         self._context.resting = members
 
     def set_aside(self, member: int | None) -> None:
-        """Go on without this member if enough others are here; see `p2pfl.gossip.group.standstill`."""
+        """Go on without this member if enough others are here; see `p2pfl.gossip.group.suspension.standstill`."""
         self._context.aside = member
 
     def leave_out(self, member: int | None) -> None:
-        """Try first to begin a session without this member; see `p2pfl.gossip.group.unready`."""
+        """Try first to begin a session without this member; see `p2pfl.gossip.group.suspension.unready`."""
         self._context.unready = member if self._context.remembers_unready else None
 
     def await_most(self) -> None:
@@ -238,7 +238,7 @@ class Session(Progress):
         chunk, holdings, has_begun = key.chunk or 0, self._holdings, self._enroll.began is not None
         if key.step == Step.BASE and isinstance(result, bytes):
             self._context.base_digest = result
-        elif key.step == Step.HIDE and isinstance(result, MaskedVector) and has_begun:
+        elif key.step == Step.MASK and isinstance(result, MaskedVector) and has_begun:
             return self._upload.hide(result, self.id)
         elif key.step == Step.DECODE and self._reduce is not None:
             self._reduce.decoded(chunk, result)
@@ -441,7 +441,7 @@ class Session(Progress):
         """Sum what the survivors uploaded, and check the results."""
         self._reduce = reduce = self._reduce or Reduce(self._context, holdings, certificate)
         if self.terms.protection > 1 and self._check is not None:
-            self._adopt = self._adopt or Adopt(self._context, holdings, self._check)
+            self._adopt = self._adopt or Adoption(self._context, holdings, self._check)
             self._adopt.settle()
         if self._lengths is None and self._context.masks is not None and self._are_measured(holdings):
             self._lengths = Lengths(self._context, self._context.masks, holdings, certificate, self._enroll.secrets)

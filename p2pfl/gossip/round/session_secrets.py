@@ -38,16 +38,16 @@ from p2pfl.core.statements import (
     SecondReveal,
 )
 from p2pfl.crypto.agreement import KeyPair, key_pair
-from p2pfl.crypto.envelope import seal
-from p2pfl.crypto.gaussian import Gaussian
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector
-from p2pfl.crypto.masks import Mask, leftover_masks, own_masks, pair_masks
-from p2pfl.crypto.private import private_words
-from p2pfl.crypto.ring import Ring, verify_clipped
-from p2pfl.crypto.scales import to_units
-from p2pfl.crypto.session_keys import pair_mask_key, self_mask_key
-from p2pfl.crypto.shares import (
+from p2pfl.crypto.masking.envelope import seal
+from p2pfl.crypto.masking.gaussian import Gaussian
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.masks import Mask, leftover_masks, own_masks, pair_masks
+from p2pfl.crypto.masking.noisy_words import private_words
+from p2pfl.crypto.masking.ring import Ring, verify_clipped
+from p2pfl.crypto.masking.scales import to_units
+from p2pfl.crypto.masking.session_keys import pair_mask_key, self_mask_key
+from p2pfl.crypto.masking.shares import (
     SECRET_BYTES,
     Share,
     commit,
@@ -55,7 +55,7 @@ from p2pfl.crypto.shares import (
     split,
     verified_shares,
 )
-from p2pfl.crypto.sum_header import WEIGHT_ONE, Metrics
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.round.deals import SEED, Advertised, Setting
 from p2pfl.gossip.round.rules import Certificate, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -195,7 +195,7 @@ class Secrets:
 
     # The vector
 
-    def hidden(
+    def mask(
         self, vector: Vector, weight: int, metrics: Metrics, count: int, named: bytes = b"", base: Vector | None = None
     ) -> MaskedVector:
         """Return the vector under this peer's masks. The masks are computed only when a chunk is read.

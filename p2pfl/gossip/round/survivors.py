@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from p2pfl.core.statements import Acknowledged, Advert, Commitments, Ready
 from p2pfl.gossip.round.chunks import pair
-from p2pfl.gossip.round.rules import ANY_BASES, Alike, Enrolled, threshold
+from p2pfl.gossip.round.rules import ANY_BASES, AnonymitySets, Enrolled, threshold
 from p2pfl.gossip.round.statement_store import Statements
 
 
@@ -17,7 +17,7 @@ def acknowledged(statements: Statements, session: bytes) -> dict[int, set[int]]:
 
 
 def shared(
-    lists: Mapping[int, set[int]], members: Sequence[int], aggregators: Sequence[int], alike: Alike = ANY_BASES
+    lists: Mapping[int, set[int]], members: Sequence[int], aggregators: Sequence[int], alike: AnonymitySets = ANY_BASES
 ) -> tuple[int, ...]:
     """Return the survivors that follow from these acknowledgements: the members that all of them name.
 
@@ -34,7 +34,7 @@ def largest(
     members: Sequence[int],
     aggregators: Sequence[int],
     here: frozenset[int],
-    alike: Alike = ANY_BASES,
+    alike: AnonymitySets = ANY_BASES,
     *,
     lot: Callable[[int], bytes] | None = None,
     withholders: Collection[int] = (),

@@ -16,7 +16,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.evaluation import Evaluation, Evaluator
 from p2pfl.lab.dense.kernels import OWN, Kernel, OwnOptimizer, Pulls, kernel_for
 from p2pfl.lab.dense.mix import Mixer, Rows
-from p2pfl.lab.dense.returned import called, verify_matrix, verify_numbers, verify_request, verify_state
+from p2pfl.lab.dense.plugin_checks import called, verify_matrix, verify_numbers, verify_request, verify_state
 from p2pfl.lab.dense.sampling import Sampler, derived
 from p2pfl.lab.dense.threads import one_thread_each
 from p2pfl.learning.algorithms.engine import LocalWork, Request, Steps

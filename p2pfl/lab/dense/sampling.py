@@ -2,7 +2,8 @@
 
 A minibatch is drawn uniformly, with replacement, from the peer's own examples, as convergence proofs assume (Lian et
 al. 2017, arXiv 1705.09056). So there is no state between rounds. Real peers shuffle their examples in each epoch
-(`p2pfl.learning.trainer`), which gives slightly less noise. To compare both exactly, use minibatches of all examples.
+(`p2pfl.learning.trainers.trainer`), which gives slightly less noise. To compare both exactly, use minibatches of all
+examples.
 """
 
 import hashlib

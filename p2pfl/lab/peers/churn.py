@@ -1,9 +1,9 @@
 """The faults of a scenario on the engine simnet: peers that leave and return, lost messages, and a split network.
 
-Which peers are away in a round is drawn as on the engine dense (`p2pfl.lab.presence`). A peer that leaves is killed at
-the end of its last round. When the first of the others reaches the round of its return, it is started again from its
-last checkpoint, so it is some rounds late, as real peers are. If too few peers are left to complete rounds, it returns
-after the time that these rounds would have taken.
+Which peers are away in a round is drawn as on the engine dense (`p2pfl.lab.exchange.presence`). A peer that leaves is
+killed at the end of its last round. When the first of the others reaches the round of its return, it is started again
+from its last checkpoint, so it is some rounds late, as real peers are. If too few peers are left to complete rounds, it
+returns after the time that these rounds would have taken.
 """
 
 import math
@@ -13,8 +13,8 @@ import numpy as np
 
 from p2pfl.core.machine import Effect, Emit, Input
 from p2pfl.core.trace import RoundEnded
-from p2pfl.lab.presence import Presence
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.exchange.presence import Presence
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.simulation.faults import Crash, Fault, Loss, Partition, Schedule
 from p2pfl.simulation.hosts import Host
 from p2pfl.simulation.simnet import Network

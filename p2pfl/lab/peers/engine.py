@@ -15,20 +15,20 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.machine import Vector
 from p2pfl.lab.attacks import LoneLiar
-from p2pfl.lab.charter_terms import charter_of, verify_peers
-from p2pfl.lab.curves import Curve
 from p2pfl.lab.dense.sampling import derived
-from p2pfl.lab.observing import Observer
 from p2pfl.lab.peers.churn import Churn
 from p2pfl.lab.peers.peer import CheckpointWatch, SimulatedPeer
 from p2pfl.lab.peers.recorder import Recorder
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.results.curves import Curve
+from p2pfl.lab.results.observing import Observer
+from p2pfl.lab.settings.charter_terms import charter_of, verify_peers
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
-from p2pfl.learning.honest_steps import honest_step
-from p2pfl.learning.make_trainer import largest_step, make_trainer
-from p2pfl.learning.ranges import MaskedTrainer, for_sums
 from p2pfl.learning.task import Data, Examples, Task, with_learning_rate
-from p2pfl.learning.trainer import Trainer
+from p2pfl.learning.trainers.make_trainer import largest_step, make_trainer
+from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
+from p2pfl.learning.trainers.step_size import honest_step
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 from p2pfl.simulation.hosts import Conditions
 from p2pfl.simulation.invariants import InvariantViolated

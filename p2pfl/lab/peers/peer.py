@@ -6,20 +6,20 @@ from dataclasses import replace
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint, Resume, resume
 from p2pfl.core.machine import Machine, Persist, Vector
+from p2pfl.core.upload_log import Checkpoint, Resume, resume
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.group.contribution import noise_of, weight_for
+from p2pfl.gossip.contribution import noise_of, weight_for
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.lab.attacks import LoneLiar
-from p2pfl.lab.scenario import Scenario
-from p2pfl.learning.ranges import MaskedTrainer
-from p2pfl.learning.trainer import Trainer
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.learning.trainers.ranges import MaskedTrainer
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.simulation.hosts import Disk, PeerSpec, SimulatedKeyring
 from p2pfl.simulation.invariants import Check, Step
 
@@ -42,7 +42,7 @@ class SimulatedPeer:
         max_step: the largest L2 norm of its update in a round; 0 for no limit.
         may_return: whether to keep the trainer's state, for a peer that leaves and returns.
         liar: makes what it sends in place of what it has trained; None: it is honest.
-        step: see `p2pfl.learning.honest_steps`.
+        step: see `p2pfl.learning.trainers.step_size`.
     """
 
     def __init__(

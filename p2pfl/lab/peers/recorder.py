@@ -11,10 +11,10 @@ from p2pfl.core.machine import Emit, Finish, Send, SendBulk, Vector
 from p2pfl.core.trace import RoundEnded
 from p2pfl.core.wire import encode_header
 from p2pfl.gossip.theory.consensus import consensus_distance
-from p2pfl.lab.curves import Curve, StoppingRule
-from p2pfl.lab.measuring import ModelEvaluator
-from p2pfl.lab.observing import Observer
-from p2pfl.lab.scenario import Scenario
+from p2pfl.lab.results.curves import Curve, StoppingRule
+from p2pfl.lab.results.measuring import ModelEvaluator
+from p2pfl.lab.results.observing import Observer
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
 from p2pfl.simulation.invariants import Check, Step
 from p2pfl.simulation.simnet import Network

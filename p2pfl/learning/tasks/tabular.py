@@ -31,7 +31,7 @@ LEARNING_RATE = 0.5
 """Of plain SGD. Measured on made-up credits (`p2pfl.simulation.credit`, 60 rounds of 2 steps on all of 4 banks' data):
 of 0.1, 0.3, 0.5 and 1.0, 0.1 was far behind at the end, 0.3 in the middle, and 1.0 overfitted a bank alone."""
 
-LEAST_DEVIATION = 0.01
+MIN_DEVIATION = 0.01
 """A number's deviation is taken for at least this, in halves of its range. Moments travel in float32 and in a fixed
 point as coarse: below, the variance would be mostly their rounding."""
 
@@ -75,7 +75,7 @@ class Scaling(nn.Module):
         known = weight > 0
         divisor = torch.where(known, weight, 1.0)
         mean = self.mean.double() / divisor
-        variance = (self.square.double() / divisor - mean**2).clamp(min=LEAST_DEVIATION**2)
+        variance = (self.square.double() / divisor - mean**2).clamp(min=MIN_DEVIATION**2)
         deviation = torch.where(known, variance.sqrt(), 1.0)
         return mean.float(), deviation.float()
 
@@ -250,5 +250,5 @@ def _constants(terms: TableTerms, layout: InputLayout) -> Tensor:
         column = terms.columns[name]
         low, high = column.low or 0.0, column.high or 0.0
         means.append(((column.mean or 0.0) - low) / (high - low) * 2 - 1)
-        deviations.append(max((column.deviation or 0.0) / (high - low) * 2, LEAST_DEVIATION))
+        deviations.append(max((column.deviation or 0.0) / (high - low) * 2, MIN_DEVIATION))
     return torch.tensor([means, deviations], dtype=torch.float32)

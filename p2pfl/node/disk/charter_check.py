@@ -13,9 +13,10 @@ from safetensors import SafetensorError, safe_open
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import ModelTerms, TaskTerms
-from p2pfl.gossip.group.feasibility import averaging_faults, length_faults, privacy_faults, scaling_faults
-from p2pfl.gossip.overlay.topology import overlay_of
-from p2pfl.learning.tasks import BUILT_IN, FOLDER
+from p2pfl.gossip.group.feasibility import (
+    topology_faults,
+)
+from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.store import sha256_of
 
 CREATED_FOR = "created_for"
@@ -42,20 +43,6 @@ def terms_faults(path: Path, charter: Charter) -> list[str]:
     return [*topology_faults(charter), *task_faults(path, charter)]
 
 
-def topology_faults(charter: Charter) -> list[str]:
-    """Return why the members cannot average as the charter says, one line each."""
-    graph, members = None, len(charter.members)
-    if charter.averaging.topology != "groups" and members > 1:
-        try:
-            graph = overlay_of(charter)
-        except InvalidConfig as error:
-            return [str(error)]
-    faults = averaging_faults(members, charter.averaging, graph) if members > 1 else []
-    faults = faults or (privacy_faults(charter, graph) if members > 1 else [])
-    faults = faults or length_faults(charter)
-    return [*faults, *scaling_faults(members, charter.task.all_member_rounds)]
-
-
 def _is_plain(charter: Charter) -> bool:
     """Tell whether the terms fit every built-in task: other algorithms and noise have conditions on the model."""
     plain = charter.training.algorithm == "d-psgd" and not charter.training.options
@@ -63,12 +50,12 @@ def _is_plain(charter: Charter) -> bool:
 
 
 def _is_unchanged(path: Path, task: TaskTerms, model: ModelTerms) -> bool:
-    """Tell whether the task is built in, its file and the model's are the charter's, and the model was made for it."""
-    if task.source not in BUILT_IN:
+    """Tell whether the task is built in, and the model's file is the charter's and was made for it."""
+    if task.sha256 not in BUILT_IN.get(task.source, ()):
         return False
-    file, model_path = BUILT_IN[task.source].rpartition(":")[0], path.parent / model.file
+    model_path = path.parent / model.file
     try:
-        if sha256_of(FOLDER / file, "the task") != task.sha256 or sha256_of(model_path, "the model") != model.sha256:
+        if sha256_of(model_path, "the model") != model.sha256:
             return False
         with safe_open(model_path, "numpy") as opened:
             return bool((opened.metadata() or {}).get(CREATED_FOR) == purpose_of(task, model.parameters))

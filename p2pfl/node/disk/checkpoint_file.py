@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.node.disk.state_file import FORMAT, INVALID_JSON_VALUE, Foreign, Owner, Unusable, verify_format
 from p2pfl.node.disk.store import store_failed
 

@@ -28,11 +28,11 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import SESSION_BYTES, Checkpoint, Record, Resume, Stepped, Uploading, resume
+from p2pfl.core.upload_log import SESSION_BYTES, Checkpoint, Record, Resume, Stepped, Uploading, resume
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint, encode_checkpoint, map_checkpoint, read_checkpoint
-from p2pfl.node.disk.ledger import LEDGER_FILE, Ledger, LedgerContents, LedgerRecord, read_ledger
 from p2pfl.node.disk.state_file import Foreign, Owner, Unusable, checkpoint_path, checkpoint_paths, recovery_advice
 from p2pfl.node.disk.store import make_folder, replace_durably, store_failed
+from p2pfl.node.disk.upload_log import LEDGER_FILE, Ledger, LedgerContents, LedgerRecord, read_ledger
 
 KEEP = 3
 """Checkpoints to keep: the current one and two spares, in case it is damaged. A guess."""

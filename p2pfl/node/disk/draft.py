@@ -12,20 +12,11 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.terms import ABSENT, MOST_WITH_PATIENCE, PROTECTION, WEIGHT_CLASSES, ModelTerms, TaskTerms
+from p2pfl.core.terms import ABSENT, MAX_WITH_PATIENCE, PROTECTION, WEIGHT_CLASSES, ModelTerms, TaskTerms
 from p2pfl.gossip.overlay.topology import TOPOLOGIES
 from p2pfl.gossip.theory.graphs import parse
-from p2pfl.learning.constants import (
-    constant_buffers,
-    float_buffers,
-    frozen_parameters,
-    hold_constants,
-    huge_buffers,
-    mark,
-)
-from p2pfl.learning.make_trainer import verify_task
-from p2pfl.learning.ranges import is_large
-from p2pfl.learning.tabular.draft import PATIENCE, training_for
+from p2pfl.learning.constants import float_buffers, frozen_parameters, hold_constants, huge_buffers, mark
+from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import (
     LoadedTask,
     Task,
@@ -34,12 +25,15 @@ from p2pfl.learning.task import (
     read_data,
     with_learning_rate,
 )
-from p2pfl.learning.tasks import BUILT_IN
+from p2pfl.learning.trainers.make_trainer import verify_task
+from p2pfl.learning.trainers.ranges import is_large
+from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
+from p2pfl.tables.draft import PATIENCE, training_for
 
 INITIAL_FILE = "initial.safetensors"
 
@@ -102,7 +96,7 @@ def _can_stop(values: Mapping[str, Any]) -> bool:
     training, averaging = values.get("training", {}), values.get("averaging", {})
     return (
         training.get("algorithm", "d-psgd") == "d-psgd"
-        and training.get("rounds", 0) <= MOST_WITH_PATIENCE
+        and training.get("rounds", 0) <= MAX_WITH_PATIENCE
         and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
         and not (averaging.get("defense") or values.get("privacy"))
     )

@@ -11,8 +11,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.invitation import Invitation, read_invitation
 from p2pfl.core.text import quoted
-from p2pfl.crypto.charter_merge import merge_charters
-from p2pfl.learning.tasks import BUILT_IN
+from p2pfl.crypto.charter.merge import merge_charters
+from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic
 

@@ -6,14 +6,14 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
-from p2pfl.crypto.charter_signatures import charter_faults
+from p2pfl.crypto.charter.signatures import charter_faults
+from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.learning.constants import hold_constants, mark
-from p2pfl.learning.make_trainer import verify_task
-from p2pfl.learning.private_trainer import verify_model
 from p2pfl.learning.task import LoadedTask, load_agreed_task, make_model
+from p2pfl.learning.trainers.make_trainer import verify_task
+from p2pfl.learning.trainers.private_trainer import verify_model
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import layout, load_model
-from p2pfl.node.disk.charter_check import topology_faults
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.store import sha256_of
 

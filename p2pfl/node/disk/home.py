@@ -14,10 +14,10 @@ from p2pfl.core.charter import Charter, Member
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
-from p2pfl.crypto.beacon import commitment_to
-from p2pfl.crypto.charter_signatures import charter_faults, salt_of
+from p2pfl.crypto.charter.beacon import commitment_to
+from p2pfl.crypto.charter.signatures import charter_faults, salt_of
 from p2pfl.crypto.identity import Identity
-from p2pfl.crypto.sm2_signature import Sm2SigningKey
+from p2pfl.crypto.sm2.signature import Sm2SigningKey
 from p2pfl.crypto.suite import SUITES
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.charter_file import load_charter

@@ -11,8 +11,8 @@ from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.text import quoted
-from p2pfl.crypto.beacon import drawn_from
-from p2pfl.crypto.charter_signatures import has_revealed
+from p2pfl.crypto.charter.beacon import drawn_from
+from p2pfl.crypto.charter.signatures import has_revealed
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.disk.home import Home, has_run
 from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic

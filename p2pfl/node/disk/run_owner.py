@@ -4,8 +4,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
-from p2pfl.node.disk.ledger import read_owner
 from p2pfl.node.disk.run_files import FINISHED_FILE, STATE_FOLDER
+from p2pfl.node.disk.upload_log import read_owner
 
 
 def owner_of(run: Path) -> str:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.crypto.charter_signatures import sign_charter
+from p2pfl.crypto.charter.signatures import sign_charter
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import Home

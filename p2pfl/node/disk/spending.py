@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.ledger import Spent, read_spent
 from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.upload_log import Spent, read_spent
 
 
 @dataclass(frozen=True)

@@ -6,13 +6,13 @@ import tomlkit
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
-from p2pfl.learning.tabular.summary import LEAST_COUNT, TableSummary
 from p2pfl.node.disk.store import read_text, write_atomic
+from p2pfl.tables.summary import MIN_COUNT, TableSummary
 
 SUFFIX = ".toml"
 _HEAD = f"""\
 What p2pfl data describe tells about a table, for p2pfl charter new. Read it before you send it.
-Ranges, sizes, values and shares come from at least {LEAST_COUNT} rows each. Of fewer it says only that there are some:
+Ranges, sizes, values and shares come from at least {MIN_COUNT} rows each. Of fewer it says only that there are some:
 beyond = true for numbers outside the range, rare = true for more values."""
 
 

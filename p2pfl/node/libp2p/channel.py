@@ -30,12 +30,12 @@ from libp2p.security.noise.messages import NoiseHandshakePayload
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import BadSignature, InvalidConfig, Malformed, NotAMember, RemoteError, TooLarge, WrongCharter
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.noise import KEY_BYTES, Handshake
+from p2pfl.crypto.handshake import KEY_BYTES, Handshake
 from p2pfl.crypto.suite import Suite
 from p2pfl.node.libp2p.buffers import ReceiveBuffer
 from p2pfl.node.libp2p.records import Channel, RekeyPolicy
 from p2pfl.node.libp2p.tcp import SocketConnection
-from p2pfl.node.libp2p.web import WebConnection
+from p2pfl.node.libp2p.websocket import WebConnection
 from p2pfl.node.network.transport import RefusalHandler
 
 PROTOCOLS = {name: TProtocol(f"/p2pfl/noise-{name}/1.0.0") for name in ("aes", "sm4", "gm")}

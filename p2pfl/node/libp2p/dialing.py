@@ -17,7 +17,7 @@ from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.node.libp2p.circuits import Needs, expect_circuits, open_circuit, reserve
 from p2pfl.node.libp2p.reasons import errno_in, explain, objection_in
 from p2pfl.node.libp2p.tcp import TcpTransport
-from p2pfl.node.libp2p.web import connect
+from p2pfl.node.libp2p.websocket import connect
 from p2pfl.node.network.addresses import Address, parse
 from p2pfl.node.network.interfaces import own_addresses
 from p2pfl.node.network.racing import NO_WAY, NoRoute, Race

@@ -44,7 +44,7 @@ from p2pfl.node.libp2p.tcp import (
     is_address_in_use,
     is_family_missing,
 )
-from p2pfl.node.libp2p.web import accept
+from p2pfl.node.libp2p.websocket import accept
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network.addresses import Address, parse
 from p2pfl.node.network.site import Site

@@ -27,10 +27,10 @@ from multiaddr import Multiaddr
 
 from p2pfl.core.errors import BadTag, Malformed, OutOfTurn, RemoteError, TooLarge
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.noise import CipherState, Session
+from p2pfl.crypto.handshake import ChannelKeys, CipherState
 from p2pfl.crypto.suite import TAG_BYTES, Buffer
 from p2pfl.node.libp2p.buffers import HEADER_BYTES, IDLE_BUFFER, OVERHEAD, UNYIELDED, ReceiveBuffer, WorkBuffer
-from p2pfl.node.libp2p.turn import Turn
+from p2pfl.node.libp2p.write_lock import Turn
 
 REKEY = 1 << 31
 
@@ -92,7 +92,7 @@ class Channel(BaseSession):
         self,
         connection: IRawConnection,
         received: ReceiveBuffer,
-        session: Session,
+        session: ChannelKeys,
         rekey: RekeyPolicy,
         *,
         local_peer: ID,

@@ -13,7 +13,7 @@ from libp2p.stream_muxer.exceptions import MuxedStreamReset
 
 from p2pfl.node.libp2p.frames import DATA, Limits, Pace, encode
 from p2pfl.node.libp2p.streams import YamuxStream
-from p2pfl.node.libp2p.turn import Turn
+from p2pfl.node.libp2p.write_lock import Turn
 
 OWN_RECORD = 192 * 1024
 """Size from which a frame's data is a record of its own, in bytes. Measured: with 256 KiB that saves 8 % of the CPU

@@ -5,10 +5,10 @@ from dataclasses import replace
 from p2pfl.core.machine import Effect, Send, SendBulk, WorkKey
 from p2pfl.core.statements import Acknowledged, Content, Proposal, Vote
 from p2pfl.core.wire import Chunk, Part, StatementMessage, Want
-from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import acknowledged, shared
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
 

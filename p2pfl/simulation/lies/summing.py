@@ -20,8 +20,8 @@ from p2pfl.core.statements import (
     Result,
 )
 from p2pfl.core.wire import Chunk, Part, StatementMessage
-from p2pfl.crypto.products import add_up, products, words_of
-from p2pfl.crypto.sum_header import HEADER_BYTES
+from p2pfl.crypto.masking.products import add_up, products, words_of
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.round.audit import multiply
 from p2pfl.gossip.round.chunks import HEADER, digest
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from p2pfl.core.machine import Vector
-from p2pfl.crypto.ring import Ring
-from p2pfl.crypto.sum_header import WEIGHT_ONE
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.simulation.standard import CLIP
 
 LEVELS = ("Ready", "Acknowledged", "Vote", "Reveal")
@@ -163,8 +163,8 @@ def chunk_may_be_lost(members: Sequence[int], survivors: Sequence[int], chunk: i
 def integer_average(contributions: Sequence[Vector], members: int, added: int = 0) -> Vector:
     """Return the average of vectors as masked sums compute it, float32 [parameters].
 
-    Each vector is rounded to the ring's integers (Bonawitz et al., CCS 2017; `p2pfl.crypto.ring`). Their sum is formed
-    in int64 and divided.
+    Each vector is rounded to the ring's integers (Bonawitz et al., CCS 2017; `p2pfl.crypto.masking.ring`). Their sum is
+    formed in int64 and divided.
 
     Args:
         contributions: float32 [parameters] each.

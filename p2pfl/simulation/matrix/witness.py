@@ -6,10 +6,10 @@ Except for the vectors that peers contribute, which masks hide, it does not look
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from p2pfl.core.ledger import Uploading
 from p2pfl.core.machine import Effect, Emit, Input, Persist, Received, Send, Vector
 from p2pfl.core.statements import Enrollment, SecondVote, Statement, Vote
 from p2pfl.core.trace import RoundEnded
+from p2pfl.core.upload_log import Uploading
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.rules import session_id
 from p2pfl.simulation.hosts import Host

@@ -7,16 +7,16 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Resume
 from p2pfl.core.machine import Vector
 from p2pfl.core.privacy import Noise
 from p2pfl.core.trace import Note, PeerFinished
+from p2pfl.core.upload_log import Resume
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.limits.total_limit import Reach
 from p2pfl.gossip.overlay.machine import PeerMachine
-from p2pfl.gossip.reach import Reach
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome
 from tests.pump import GroupPump, OverlayPump, charter_for

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Bytes, Effect, Received, Send, SendBulk, Vector
 from p2pfl.core.statements import Enrollment, Result, decode_statement, encode_body
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
-from p2pfl.crypto.ring import Ring
-from p2pfl.crypto.sum_header import HEADER_BYTES
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import verified_release
 from p2pfl.gossip.round.session import Outcome

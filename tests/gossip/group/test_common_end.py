@@ -7,11 +7,11 @@ import pytest
 
 from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
+from p2pfl.gossip.group.feasibility import topology_faults
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.session import Session
-from p2pfl.gossip.round.upload import Upload
-from p2pfl.gossip.step_limit import StepLimit
-from p2pfl.learning.stopping_trainer import VETO
-from p2pfl.node.disk.charter_check import topology_faults
+from p2pfl.gossip.round.stages.upload import Upload
+from p2pfl.learning.trainers.stopping_trainer import VETO
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_blame import LIAR, send_wrong_header
 from tests.gossip.round.test_one_liar import is_upload

@@ -7,17 +7,17 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint, resume
 from p2pfl.core.machine import Vector
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.trace import Note
-from p2pfl.crypto.scales import FIRST, ranges_for, to_units, units, write_ranges
-from p2pfl.crypto.sum_header import HEADER_BYTES
-from p2pfl.gossip.group.carried import Carried, SumResult, after_round
-from p2pfl.gossip.group.part import Part, after_part
+from p2pfl.core.upload_log import Checkpoint, resume
+from p2pfl.crypto.masking.scales import FIRST, ranges_for, to_units, units, write_ranges
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES
+from p2pfl.gossip.group.model_state import Carried, SumResult, after_round
+from p2pfl.gossip.group.part import ModelPart, after_part
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.session import Outcome
-from p2pfl.gossip.step_limit import StepLimit
 from tests.gossip.group.test_changes import Changing, checkpoint, outcomes
 from tests.pump import Node, charter_for
 
@@ -64,7 +64,7 @@ class Cycling(Compressed):
     draws_parts = False
 
 
-def places(part: Part) -> list[int]:
+def places(part: ModelPart) -> list[int]:
     return part.of(np.arange(part.size, dtype=np.float32)).astype(int).tolist()
 
 
@@ -149,7 +149,7 @@ def test_a_part_fares_as_a_whole_model_does_and_the_rest_waits(
 ) -> None:
     draw = np.random.default_rng(1)
     base, trained, average, left_over = draw.normal(size=(4, 23)).astype(np.float32)
-    part = Part(23, 1, 4, 2, seed)
+    part = ModelPart(23, 1, 4, 2, seed)
     ended = SumResult(
         Round(5), outcome, is_training=True, is_still_training=False, contribution=trained, has_left=has_left,
         average=average if outcome in (Outcome.FULL, Outcome.LATE) else None,
@@ -172,7 +172,7 @@ def test_a_part_fares_as_a_whole_model_does_and_the_rest_waits(
 def test_the_parts_of_a_cycle_cover_the_vector(size: int, parts: int, fixed: int, beacon: bytes | None) -> None:
     turns = np.zeros(size, np.float32)
     for round in range(parts, 2 * parts):
-        part = Part.in_round(round, size, parts, fixed, beacon)
+        part = ModelPart.in_round(round, size, parts, fixed, beacon)
         turns = part.put(turns, part.of(turns) + 1)
         indices = [*range(5), size // 2, *range(size - 4, size + 1)]
         assert [*map(part.count_below, indices)] == np.searchsorted(places(part), indices).tolist()
@@ -184,14 +184,14 @@ def test_the_parts_of_a_cycle_cover_the_vector(size: int, parts: int, fixed: int
 def test_a_random_part_has_its_share_of_any_update() -> None:
     """The fixed cycle has all or nothing of a column of a matrix."""
     column = np.tile(np.float32([1, 0, 0, 0]), 10_000)
-    drawn = [Part.in_round(round, len(column), 4, 0, beacon) for round in range(8) for beacon in (b"a", b"b")]
+    drawn = [ModelPart.in_round(round, len(column), 4, 0, beacon) for round in range(8) for beacon in (b"a", b"b")]
     assert [part.of(column).mean() for part in drawn] == pytest.approx([0.25] * 16, abs=0.02)
     assert len({tuple(places(part)) for part in drawn}) == 16
 
 
 def test_all_versions_draw_the_same_parts() -> None:
     """Never change these numbers: members would sum different values, and no check would notice."""
-    found = places(Part.in_round(7, 400_000, 5, 0, bytes(32)))
+    found = places(ModelPart.in_round(7, 400_000, 5, 0, bytes(32)))
     assert (found[:4], found[-4:], sum(found)) == ([2, 9, 12, 17], [399982, 399987, 399990, 399996], 15999960563)
 
 
@@ -210,7 +210,7 @@ def test_drawing_takes_a_byte_for_each_value_of_the_part() -> None:
     vector = np.zeros(8_000_000, np.float32)
     tracemalloc.start()
     try:
-        part = Part.in_round(0, len(vector), 4, 0, b"memory").of(vector)
+        part = ModelPart.in_round(0, len(vector), 4, 0, b"memory").of(vector)
         assert tracemalloc.get_traced_memory()[1] < part.nbytes + len(part) + 2**21
     finally:
         tracemalloc.stop()

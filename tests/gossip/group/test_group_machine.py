@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint, Resume, Uploading, Voted
 from p2pfl.core.machine import Trained, Vector
 from p2pfl.core.statements import Acknowledged, Commitments, Ready, Result, Vote
+from p2pfl.core.upload_log import Checkpoint, Resume, Uploading, Voted
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.gossip.round import secure_sum
 from p2pfl.gossip.round.session import Outcome

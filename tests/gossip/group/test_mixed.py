@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Trained
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.session import Outcome

@@ -7,15 +7,15 @@ import pytest
 
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint, Uploading
 from p2pfl.core.machine import Vector
 from p2pfl.core.privacy import Noise, rho_of
 from p2pfl.core.terms import PrivacyTerms
 from p2pfl.core.trace import Note
+from p2pfl.core.upload_log import Checkpoint, Uploading
 from p2pfl.core.wire import Chunk, Message, Part
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.sum_header import WEIGHT_ONE, Metrics
-from p2pfl.gossip.group.contribution import noise_of
+from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.group.feasibility import privacy_faults
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk
 from p2pfl.gossip.round.session import Outcome
@@ -163,13 +163,13 @@ def test_noise_is_used_for_one_vector_only() -> None:
     terms = MaskTerms(suite("aes"), 32, 8.0, np.random.default_rng(1).bytes, noise=Noise(1.0, 1.0, 2))
     secrets = begun(terms)
     base = np.zeros(50, np.float32)
-    first = secrets.hidden(base + 0.1, WEIGHT_ONE, Metrics(0.7, 3), 3, base=base)
+    first = secrets.mask(base + 0.1, WEIGHT_ONE, Metrics(0.7, 3), 3, base=base)
     assert first.metrics == Metrics(), "a mean loss would be told without noise"
     masked_chunk(first, 0)
     with pytest.raises(OutOfTurn, match="a second vector under the same noise"):
-        secrets.hidden(base + 0.2, WEIGHT_ONE, Metrics(), 3, base=base)
+        secrets.mask(base + 0.2, WEIGHT_ONE, Metrics(), 3, base=base)
     with pytest.raises(OutOfTurn, match="without a base"):
-        begun(terms).hidden(base, WEIGHT_ONE, Metrics(), 3)
+        begun(terms).mask(base, WEIGHT_ONE, Metrics(), 3)
 
 
 def begun(terms: MaskTerms) -> Secrets:

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Trained
 from p2pfl.core.trace import Note
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.demo.run import DemoSettings, prepare_demo
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.own_steps import OwnSteps
-from p2pfl.gossip.step_limit import StepLimit
+from p2pfl.gossip.limits.measured_limit import OwnSteps
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.vectors import rough_distance, squared_distance
 from p2pfl.node.peer import Peer
 from tests.pump import GroupPump, Pump

@@ -8,16 +8,16 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Compute
 from p2pfl.core.trace import Note, PeerFinished, RoundEnded
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.carried import Carried
-from p2pfl.gossip.group.common_cause import CommonCause
+from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.suspension.common_cause import CommonCause
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.bounds import Bounds as OverlayBounds
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.step_limit import StepLimit
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.standard import Case, plans_of, standard_network
 from tests.pump import GroupPump, OverlayPump, charter_for
@@ -41,7 +41,7 @@ def events(peer, kind):
 )
 def test_a_late_lie_moves_the_model_by_four_steps(settings, monkeypatch):
     """By then, the bound for the whole run allows for far more. No average counts as far here."""
-    monkeypatch.setattr("p2pfl.gossip.step_limit.FAR", np.inf)
+    monkeypatch.setattr("p2pfl.gossip.limits.step_limit.FAR", np.inf)
     for peer in run(Lie(8.5, 1, "clip"), rounds=10, clip_norm=4.0, **settings):
         models = np.stack([model for round, model in peer.adopted if round < 10])
         longest = np.linalg.norm(np.diff(models, axis=0), axis=1).max()

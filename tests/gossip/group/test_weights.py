@@ -11,8 +11,8 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import BulkOffered, Compute, Disconnect, Effect, SendBulk, Vector
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.wire import Chunk, Message, Part, Update, encode_header
-from p2pfl.crypto.sum_header import MAX_LOSS, WEIGHT_ONE, Metrics, header_of, read_header
-from p2pfl.gossip.group.contribution import weight_for
+from p2pfl.crypto.masking.sum_header import MAX_LOSS, WEIGHT_ONE, Metrics, header_of, read_header
+from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.session import Outcome
 from tests.gossip.group.test_group_machine import mean

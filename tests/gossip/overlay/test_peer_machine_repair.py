@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import Checkpoint, Resume
 from p2pfl.core.machine import (
     BulkOffered,
     Effect,
@@ -25,6 +24,7 @@ from p2pfl.core.machine import (
     Vector,
 )
 from p2pfl.core.trace import MemberChanged, Note, PeerFinished
+from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.core.wire import Hello, Message, Ping, Update
 from p2pfl.gossip.overlay.machine import LOOKAHEAD, PeerMachine
 from p2pfl.gossip.overlay.neighborhood import MAX_SOUGHT

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.gossip.step_limit import StepLimit
+from p2pfl.gossip.limits.step_limit import StepLimit
 from tests.pump import OverlayPump, charter_for
 
 

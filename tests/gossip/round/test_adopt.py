@@ -6,7 +6,6 @@ import pytest
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Effect, Send, Vector
 from p2pfl.core.statements import (
     Adopted,
@@ -20,6 +19,7 @@ from p2pfl.core.statements import (
     decode_statement,
     encode_body,
 )
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, StatementMessage, encode_header
 from p2pfl.gossip.round.release import proof_of, results_digest, verified_release
 from p2pfl.gossip.round.rules import Certificate, Enrolled, session_id

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.core.statements import Adopted, Commitments, Products, Recount, Reveal
 from p2pfl.core.trace import MemberConvicted, RoundEnded
-from p2pfl.crypto.sum_header import WEIGHT_ONE, Metrics
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.chunks import Format, averaged, cut
 from p2pfl.gossip.round.plain_sum import add_up_to, multiply

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Resume
 from p2pfl.core.machine import Bytes, Compute, Effect, Send, SendBulk
 from p2pfl.core.statements import (
     Challenge,
@@ -21,14 +20,15 @@ from p2pfl.core.statements import (
     encode_body,
 )
 from p2pfl.core.trace import Note
+from p2pfl.core.upload_log import Resume
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
-from p2pfl.crypto.layout import Layout
-from p2pfl.crypto.masked_vector import MaskedVector
-from p2pfl.crypto.masks import Mask, pair_masks
-from p2pfl.crypto.products import PRODUCT_BYTES, add_up, products, words_of
-from p2pfl.crypto.ring import Ring
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.masks import Mask, pair_masks
+from p2pfl.crypto.masking.products import PRODUCT_BYTES, add_up, products, words_of
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.round.audit import Own, Verdict, Vouched, multiply, verdict_of
 from p2pfl.gossip.round.chunks import digest

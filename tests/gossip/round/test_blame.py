@@ -33,16 +33,16 @@ from p2pfl.core.statements import (
 from p2pfl.core.trace import MemberConvicted
 from p2pfl.core.wire import Proof
 from p2pfl.crypto.agreement import KeyPair
-from p2pfl.crypto.masked_vector import MaskedVector
-from p2pfl.crypto.session_keys import pair_mask_key
-from p2pfl.crypto.sum_header import HEADER_BYTES, HEADER_WORD
+from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.session_keys import pair_mask_key
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.conviction import Lie
-from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.rules import session_id
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
+from p2pfl.gossip.round.stages.enroll import Enroll
 from tests.gossip.group.test_group_machine import chain, die_at, says
 from tests.gossip.round.test_audit import Star
 from tests.gossip.round.test_one_liar import Federation, is_upload
@@ -108,7 +108,7 @@ def test_without_a_lie_nothing_is_opened(members: int, dead: int | None) -> None
 
 def send_wrong_header(patch: pytest.MonkeyPatch, word: int, chunks: Callable[[int], bool], liar: int = LIAR) -> None:
     """Let the liar add one to a word of the masked headers of some chunks."""
-    liars, hide = list[object](), Secrets.hidden
+    liars, hide = list[object](), Secrets.mask
 
     def hidden(self: Secrets, *arguments: Any) -> MaskedVector:
         made = hide(self, *arguments)
@@ -122,8 +122,8 @@ def send_wrong_header(patch: pytest.MonkeyPatch, word: int, chunks: Callable[[in
             made[:HEADER_BYTES].view(HEADER_WORD)[word] += 1
         return made
 
-    patch.setattr(Secrets, "hidden", hidden)
-    patch.setattr("p2pfl.gossip.round.upload.masked_chunk", chunk)
+    patch.setattr(Secrets, "mask", hidden)
+    patch.setattr("p2pfl.gossip.round.stages.upload.masked_chunk", chunk)
 
 
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)

@@ -27,21 +27,21 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.trace import MemberConvicted, Note, RoundEnded
 from p2pfl.core.wire import Chunk, Message, Part
-from p2pfl.crypto.products import words_of
-from p2pfl.crypto.projections import Words, add_up, project
+from p2pfl.crypto.masking.products import words_of
+from p2pfl.crypto.masking.projections import Words, add_up, project
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.conviction import Lie as Found
 from p2pfl.gossip.round.conviction import convict
 from p2pfl.gossip.round.elimination import Elimination
-from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.longest_update import shortened
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
-from p2pfl.gossip.step_limit import StepLimit
+from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.simulation.faults import Crash, Fault, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.enrolling import OfFew

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.ledger import Checkpoint, Record
 from p2pfl.core.machine import Compute, Effect, Input, Key, Persisted, Vector
+from p2pfl.core.upload_log import Checkpoint, Record
 from p2pfl.gossip.round.session import Outcome
 from tests.pump import GroupPump, Node
 

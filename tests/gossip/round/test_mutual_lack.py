@@ -10,11 +10,11 @@ import pytest
 from p2pfl.core.machine import BulkReceived, Received
 from p2pfl.core.statements import Acknowledged, Commitments, Proposal, Vote
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage, Want, Withheld
-from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.deadlines import Deadlines
+from p2pfl.gossip.round.deadlines import Timeouts
 from p2pfl.gossip.round.holdings import MAX_COPIES
 from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import largest
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_one_liar import is_upload
@@ -159,7 +159,7 @@ def test_no_timing_keeps_the_victim_out(monkeypatch, what, late, slow):
     def is_time(receiver):
         return receiver == 3 and pump.now >= began.setdefault(pump.round_of(LIAR), pump.now - 1) + late
 
-    monkeypatch.setattr(Deadlines, "stage", property(stage))
+    monkeypatch.setattr(Timeouts, "stage", property(stage))
     withhold(pump, ITS_DEPUTY, is_time)
     if what == "commitments":
         tell_apart(pump, lambda to, said: None if isinstance(said, Commitments) and not is_time(to) else said)
@@ -180,7 +180,7 @@ def test_members_wait_for_the_vote_of_one_that_asked_in_vain_and_has_the_longest
         is_agreeing = any(says(message, kind) for kind in (Acknowledged, Proposal, Vote))
         return sender == LIAR and (is_agreeing or (is_upload(message) and message.chunk == slow))
 
-    monkeypatch.setattr(Deadlines, "stage", property(stage))
+    monkeypatch.setattr(Timeouts, "stage", property(stage))
     chain(pump, is_withheld)
     assert set(letters(pump, 2).values()) == {"ff"}
 

@@ -5,11 +5,11 @@ from collections import Counter
 import pytest
 
 from p2pfl.core.statements import Advert, Deal, Enrollment, Ready
-from p2pfl.gossip.group.unready import Unready
-from p2pfl.gossip.round.enroll import Enroll
+from p2pfl.gossip.group.suspension.unready import Unready
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.simulation.lies.enrolling import _Omits, _ProposesFew
 from tests.gossip.group.test_group_machine import chain, says
 from tests.pump import GroupPump

@@ -30,12 +30,12 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.round.agree import Agree
-from p2pfl.gossip.round.enroll import Enroll
 from p2pfl.gossip.round.rules import Certificate, Enrolled, Terms, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
+from p2pfl.gossip.round.stages.agree import Agree
+from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.survivors import acknowledged, shared
 from tests.gossip.group.test_group_machine import chain, die_at, mean, says
 from tests.gossip.round.test_audit import Audited, Star, added

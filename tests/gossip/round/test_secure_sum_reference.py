@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint
 from p2pfl.core.machine import Effect, SendBulk, Vector
+from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -71,7 +71,7 @@ class Drawn(Secrets):
 def _drawn_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     Drawn.of.clear()
     Drawn.made.clear()
-    monkeypatch.setattr("p2pfl.gossip.round.enroll.Secrets", Drawn)
+    monkeypatch.setattr("p2pfl.gossip.round.stages.enroll.Secrets", Drawn)
 
 
 class Watched(GroupPump):

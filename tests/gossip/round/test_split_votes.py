@@ -3,7 +3,7 @@
 from p2pfl.core.machine import Send
 from p2pfl.core.statements import Acknowledged, Proposal, Vote
 from p2pfl.core.wire import Ping
-from p2pfl.gossip.round.agree import Agree
+from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
 from p2pfl.simulation.lies.agreeing import Selecting

@@ -8,11 +8,11 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Proposal, Ready, Vote
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.round.agree import Agree
 from p2pfl.gossip.round.rules import Began, Certificate, Enrolled, Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
+from p2pfl.gossip.round.stages.agree import Agree
 from tests.pump import GroupPump
 
 MEMBERS = (0, 1, 2, 3)

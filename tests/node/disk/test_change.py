@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.crypto.charter_signatures import charter_faults, sign_charter
+from p2pfl.crypto.charter.signatures import charter_faults, sign_charter
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.change import begin_change, continues, keep_change, pending
 from p2pfl.node.disk.charter_file import load_charter, save_charter

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint, Uploading, Voted
+from p2pfl.core.upload_log import Checkpoint, Uploading, Voted
 from p2pfl.node.disk.checkpoint_file import SLICE
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 

@@ -17,7 +17,7 @@ import pytest
 
 from p2pfl.core.errors import StoreFailed
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.ledger import Checkpoint, Record, Resume, Uploading, Voted
+from p2pfl.core.upload_log import Checkpoint, Record, Resume, Uploading, Voted
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 
 CHARTER, PEER = bytes(32), PeerId("12D3KooWone")

@@ -18,10 +18,10 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.core.terms import ModelTerms, SecurityTerms, TaskTerms
-from p2pfl.crypto import sm2_curve
-from p2pfl.crypto.beacon import beacon_of
-from p2pfl.crypto.charter_signatures import charter_faults, sign_charter
+from p2pfl.crypto.charter.beacon import beacon_of
+from p2pfl.crypto.charter.signatures import charter_faults, sign_charter
 from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.sm2 import curve as sm2_curve
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import flatten, initial, load_model, save_model
 from p2pfl.node.disk import home as home_module

@@ -18,7 +18,7 @@ from libp2p.peer.id import ID
 from libp2p.security.exceptions import HandshakeFailure
 
 from p2pfl.core.errors import BadTag, InvalidConfig, Malformed, NotAMember, TooLarge, WrongCharter
-from p2pfl.crypto.noise import CipherState, Handshake, Session
+from p2pfl.crypto.handshake import ChannelKeys, CipherState, Handshake
 from p2pfl.crypto.suite import TAG_BYTES, suite
 from p2pfl.node.libp2p.buffers import IDLE_AFTER, IDLE_BUFFER, UNYIELDED, ReceiveBuffer, WorkBuffer
 from p2pfl.node.libp2p.channel import (
@@ -452,7 +452,7 @@ def channel(
     made = Channel(
         tape,
         ReceiveBuffer(tape),
-        Session(sending, receiving, b""),
+        ChannelKeys(sending, receiving, b""),
         rekey or RekeyPolicy(),
         local_peer=PEER,
         local_private_key=KEY_PAIR.private_key,

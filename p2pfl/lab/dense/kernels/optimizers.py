@@ -1,7 +1,7 @@
 """A task's own optimizer, for the local steps of many peers at once.
 
 An optimizer that updates each parameter separately gives the same result for stacked peers as for each peer alone. Its
-state is stacked, too, and kept between rounds, as in `p2pfl.learning.trainer`.
+state is stacked, too, and kept between rounds, as in `p2pfl.learning.trainers.trainer`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -12,8 +12,6 @@ from p2pfl.learning.space import Block
 from p2pfl.learning.task import Examples, Task, blame, make_model
 from p2pfl.learning.vector import layout
 
-Outputs = Callable[[tuple[Tensor, ...], Tensor], Tensor]
-
 UNMAPPED = "Batching rule not implemented"
 """How torch's error begins for a layer that `vmap` does not support, such as `nn.LSTM`."""
 

@@ -1,0 +1,256 @@
+"""What `p2pfl charter show` prints: a charter's settings, and what they mean for its members."""
+
+from collections.abc import Iterator
+
+from p2pfl.commands.common import UNMASKED, counted
+from p2pfl.commands.text.privacy import describe_noise
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ids import Round
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import WEIGHT_CLASSES, AveragingTerms
+from p2pfl.core.text import size_text
+from p2pfl.crypto.charter.signatures import charter_faults
+from p2pfl.crypto.masking.projections import PROJECTIONS
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.crypto.suite import SUITES
+from p2pfl.gossip.contribution import class_weights
+from p2pfl.gossip.group.feasibility import told_by_lengths
+from p2pfl.gossip.group.group_median import enough, tolerated
+from p2pfl.gossip.group.grouping import cohort_size, group_count, group_sizes, stops_together
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.overlay.topology import diameter, overlay_of
+from p2pfl.gossip.round.longest_update import SLACK
+from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
+from p2pfl.gossip.theory.consensus import metropolis_hastings, spectral_gap
+from p2pfl.learning.training_terms import algorithm_of, vectors_of
+
+
+def describe_charter(charter: Charter) -> Iterator[str]:
+    """Yield lines: the charter's settings, what they mean for this number of members, and who has signed."""
+    training, averaging, deadlines = charter.training, charter.averaging, charter.deadlines
+    if averaging.masks == "off":
+        yield UNMASKED
+    yield f"{charter.name}, version {charter.version}, {charter.hash().hex()}"
+    yield f"task      {charter.task.source} ({charter.task.sha256[:16]}…)"
+    if charter.task.table is not None:
+        yield from _describe_table(charter.task.table)
+    model = charter.model
+    yield f"model     {model.parameters} parameters, initial values in {model.file} ({model.sha256[:16]}…)"
+    rate = f" at a learning rate of {training.learning_rate:g}" if training.learning_rate is not None else ""
+    clip = f"; updates clipped to norm {training.clip_norm:g}" if training.clip_norm else "; updates not clipped"
+    yield (
+        f"training  {training.rounds} rounds of {training.algorithm}: {training.local_steps} local steps of "
+        f"{training.batch_size} examples each{rate}{clip}"
+    )
+    if training.patience is not None:
+        yield f"          training ends after {training.patience} rounds without a lower held-out loss of all members"
+    yield from _describe_algorithm(charter)
+    sm2 = "; members sign with SM2 and with Ed25519" if SUITES[charter.security.suite].sm2_signatures else ""
+    yield f"suite     {charter.security.suite} (p2pfl suites explains it){sm2}"
+    if averaging.masks == "on":
+        yield f"masks     on: only sums are revealed; no value of an update may be above {averaging.clip:g}"
+        if (limit := averaging.max_change) is not None:
+            most = f", up to {limit:g}" if averaging.bits == 16 else ""
+            yield f"          changes of a model that all members have are sent in {averaging.bits} bits a value{most}"
+        checked = "are checked before members use them" if averaging.audit == "full" else "are NOT CHECKED"
+        yield f"audit     {averaging.audit}: sums {checked}"
+    else:
+        yield f"masks     off: {UNMASKED}"
+    yield from describe_noise(charter)
+    yield from (f"weights   {line}" for line in describe_weights(charter))
+    yield f"topology  {averaging.topology}{_facts(charter)}"
+    yield from _describe_parts(averaging)
+    if averaging.masks == "on":
+        yield from (f"sums      {line}" for line in describe_sums(charter))
+    yield from (f"defense   {line}" for line in describe_defense(charter))
+    if averaging.topology == "groups":
+        yield "end       all members average once more, and then have the same model"
+    else:
+        yield (
+            f"end       members average without training until the consensus distance is at most "
+            f"{averaging.tolerance:g}, for at most {averaging.settle_rounds} rounds"
+        )
+    yield (
+        f"deadlines {deadlines.start:g} s for all to start, {deadlines.round:g} s for a round; a heartbeat every "
+        f"{deadlines.heartbeat:g} s, and a member counts as gone after {deadlines.silence:g} s without one"
+    )
+    for member in sorted(charter.members, key=lambda member: member.name):
+        signed = "signed" if member.name in charter.signatures else "not signed"
+        yield f"member    {member.name}  {member.peer_id}  {', '.join(member.addresses)}  {signed}"
+        if member.sm2_public_key is not None:
+            yield f"          {member.name}  SM2 {member.sm2_public_key}"
+    faults = charter_faults(charter)
+    yield "state     in force" if not faults else f"state     not in force: {'; '.join(faults)}"
+
+
+def _describe_parts(averaging: AveragingTerms) -> Iterator[str]:
+    if count := averaging.random_parts or averaging.parts:
+        kind = "random parts" if averaging.random_parts else "parts"
+        yield f"parts     each round averages one of {count} {kind} of the model, and the last one all"
+
+
+def _describe_algorithm(charter: Charter) -> Iterator[str]:
+    """Yield lines about an algorithm other than d-psgd: its options, and what peers send."""
+    try:
+        algorithm = algorithm_of(charter.training, charter.averaging)
+    except InvalidConfig as error:
+        yield f"          {error}"
+        return
+    if algorithm is None:
+        return
+    options = ", ".join(f"{name} {_option_text(value)}" for name, value in algorithm.options().items())
+    yield f"          {algorithm.name}{f': {options}' if options else ''}"
+    if algorithm.vectors > 1:
+        yield f"          each round averages {algorithm.vectors} vectors of the model's size"
+    if algorithm.plain:
+        yield "          the task's optimizer must be plain SGD, because the algorithm uses its learning rate"
+
+
+def _option_text(value: object) -> str:
+    return f"{value:g}" if isinstance(value, float) else ", ".join(value) if isinstance(value, tuple) else str(value)
+
+
+def _describe_table(table: TableTerms) -> Iterator[str]:
+    target = table.target
+    what = f"a number from {target.low} to {target.high}"
+    if target.classes is not None:
+        what = ", ".join(f"{place} {value!r}" for place, value in enumerate(target.classes))
+    yield f"target    {target.column}: {what}"
+    for name in sorted(table.columns):
+        column = table.columns[name]
+        if column.kind == "number":
+            holds = f"{column.low} to {column.high}"
+        else:
+            holds = ", ".join(map(repr, column.values or ())) + (", or other" if column.other else "")
+        yield f"column    {name}: {holds}{'; may be empty' if column.missing == 'zero' else ''}"
+    agreed = "the charter" if table.scaling == "charter" else "round 0, which averages the members' statistics"
+    layers = ", ".join(map(str, table.hidden))
+    yield f"scaling   from {agreed}; {f'hidden layers of {layers}' if layers else 'a linear model'}"
+
+
+def _facts(charter: Charter) -> str:
+    members = len(charter.members)
+    if members < 2:
+        return ""
+    if charter.averaging.topology == "groups":
+        return _group_facts(charter)
+    try:
+        graph = overlay_of(charter)
+    except InvalidConfig as error:
+        return f": {error}"
+    degrees = sorted(degree for _, degree in graph.degree)
+    low, high = degrees[0], degrees[-1]
+    neighbors = f"{low} to {high} neighbors" if low != high else f"{low} neighbor{'s' if low > 1 else ''} each"
+    gap = spectral_gap(metropolis_hastings(graph))
+    sent = max(degrees) * 4 * charter.model.parameters * _vectors(charter)
+    return (
+        f": {neighbors}, diameter {diameter(graph)}, spectral gap {gap:.3f}, "
+        f"each peer sends up to {size_text(sent)} per round"
+    )
+
+
+def _vectors(charter: Charter) -> int:
+    """Return how many vectors of the model's size the algorithm averages in a round."""
+    if charter.training.algorithm == "d-psgd":
+        return 1
+    return vectors_of(charter.training, charter.averaging)
+
+
+def _group_facts(charter: Charter) -> str:
+    """Describe the groups."""
+    averaging = charter.averaging
+    count = len(GroupPlan.for_peer(charter, charter.roster()[0]).groups(Round(0)))
+    if averaging.regroup == "never":
+        together = f", within fixed cohorts of at least {cohort_size(averaging)} members"
+    else:
+        together = ""
+    drawn = f"{count} groups, newly drawn in each round" if count > 1 else "one group of all members"
+    if stops_together(charter) and group_count(len(charter.members), averaging) > 1:
+        return f": {drawn}, because of training.patience"
+    return f": {drawn}{together}"
+
+
+def describe_sums(charter: Charter) -> Iterator[str]:
+    """Yield lines: how many members a masked sum can lose, and against how many colluding members it is private."""
+    members = len(charter.members)
+    if members < MIN_MASKED:
+        return
+    if charter.averaging.topology == "groups":
+        smallest, largest = (members, members) if stops_together(charter) else group_sizes(members, charter.averaging)
+        kind = "group"
+    else:
+        try:
+            graph = overlay_of(charter)
+        except InvalidConfig:
+            return
+        fit = [1 + degree for _, degree in graph.degree if tolerates(1 + degree, charter.averaging.colluders)]
+        if not fit:
+            return
+        smallest, largest, kind = min(fit), max(fit), "star"
+    for size in range(smallest, largest + 1):
+        if size in (smallest, largest):
+            yield f"{kind} of {size}: {_lose(size)}; {_private(size)}"
+    if kind == "star":
+        yield "a star skips the round if its center is absent; members that are in no star wait for the next round"
+
+
+def describe_defense(charter: Charter) -> Iterator[str]:
+    """Yield lines: what the defense against false updates guarantees, what it reveals, and what it costs."""
+    members, averaging = len(charter.members), charter.averaging
+    if members < MIN_MASKED:
+        return
+    if averaging.defense is None:
+        if vectors_of(charter.training, averaging) > 1:
+            yield "one false update stays in the corrections of this training.algorithm, and can spoil the model"
+        elif not charter.training.clip_norm:
+            yield "a liar can spoil the model within the step limit; see training.clip_norm and averaging.defense"
+        return
+    if averaging.defense == "norm-check":
+        norm, told = charter.training.clip_norm, told_by_lengths(charter)
+        yield (
+            f"norm check: a liar moves an average by about {2 * SLACK * norm / members:.3g} at most, and an honest "
+            f"member by {norm / members:.3g}; whoever hides a longer update is found within {members} lost rounds"
+        )
+        yield (
+            f"members see {PROJECTIONS * members} random sums of each update; what is the same in all rounds can "
+            f"be estimated from them with a cosine of {told:.2f}"
+        )
+        return
+    groups = group_count(members, averaging)
+    received = (groups - 1) * 4 * charter.model.parameters
+    yield (
+        f"median over {groups} groups: liars in up to {tolerated(groups)} of them cannot lead it away from the others' "
+        f"averages; it needs {enough(groups)} groups"
+    )
+    yield (
+        "each group announces to all members, in each round: its average, who is in it, and their total weight, mean "
+        "loss and mean number of steps"
+    )
+    yield f"each peer receives {size_text(received)} more per round, and a round takes as long as its slowest group"
+
+
+def describe_weights(charter: Charter) -> Iterator[str]:
+    """Yield a line: how members weigh if not equally, and what others learn from it."""
+    averaging = charter.averaging
+    if averaging.samples_max is None:
+        return
+    classes = ", ".join(f"{weight / WEIGHT_ONE:.2g}" for weight in class_weights(averaging))
+    if classes:
+        yield f"by number of examples, rounded to {classes}; after some rounds members know each other's weight"
+    else:
+        yield (
+            f"by number of examples: 1 for {averaging.samples_max}, less for fewer, but at least "
+            f"{averaging.alpha_min:g}; after some rounds members know EACH OTHER'S NUMBER OF EXAMPLES; "
+            f"averaging.weight_classes = {WEIGHT_CLASSES} hides it"
+        )
+
+
+def _lose(size: int) -> str:
+    spare = size - threshold(size)
+    return f"{counted(spare, 'member') if spare else 'no member'} may drop out"
+
+
+def _private(size: int) -> str:
+    colluders = max_colluders(size)
+    return f"private against {counted(colluders, 'colluding member')}" if colluders else "not private against colluders"

@@ -1,0 +1,149 @@
+"""What `p2pfl privacy` prints: the noise that a charter adds, what it protects and costs, and what is spent."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Any
+
+from p2pfl.commands.common import counted
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.privacy import Budget, epsilon_of, noise_for
+from p2pfl.gossip.contribution import min_survivors, noise_of
+from p2pfl.gossip.group.grouping import group_sizes
+from p2pfl.gossip.overlay.topology import overlay_of
+from p2pfl.node.disk.spending import Spendings
+
+NO_NOISE = "no [privacy] in the charter: sums have no noise, and nothing limits what many sums reveal about a member"
+
+
+def describe_noise(charter: Charter) -> Iterator[str]:
+    """Yield lines: the noise, whom it protects against, how many rounds the budget allows, and what it costs."""
+    yield from _describe_members(charter)
+    yield from _describe_examples(charter)
+
+
+def _describe_members(charter: Charter) -> Iterator[str]:
+    noise, budget, agreed = noise_of(charter), charter.budget, charter.training.rounds
+    if noise is None or budget is None:
+        return
+    colluders, min_members = charter.averaging.colluders, min_survivors(charter)
+    yield (
+        f"noise     {noise.multiplier:g} times the largest norm of an update ({noise.clip:g}), added by {noise.honest} "
+        f"honest of at least {min_members} members in a sum; each adds {noise.deviation:.3g} to every parameter"
+    )
+    yield f"protects  against everybody who sees the averages, and against {counted(colluders, 'colluding member')}"
+    yield (
+        f"budget    epsilon {budget.epsilon:g} at delta {budget.delta:g} for all data of one member: enough for "
+        f"{counted(budget.max_rounds, 'round')} of {agreed}"
+    )
+    if not budget.allows(agreed):
+        yield f"          training stops then; all {agreed} rounds need {_enough(budget, agreed)}"
+    yield from _price(charter)
+
+
+def _describe_examples(charter: Charter) -> Iterator[str]:
+    terms = None if charter.privacy is None else charter.privacy.examples
+    budget, training = charter.example_budget, charter.training
+    if terms is None or budget is None:
+        return
+    yield (
+        f"examples  the gradient of each example is clipped to norm {terms.clip:g}, and each local step adds noise of "
+        f"{terms.noise:g} times that"
+    )
+    yield (
+        f"sampling  a step uses each example with a probability of at most {budget.rate:.3g}: on average "
+        f"{training.batch_size} of at least {terms.samples_min} examples of a member"
+    )
+    yield "protects  against everybody who sees what the member sends, even without masks"
+    yield (
+        f"budget    epsilon {budget.epsilon:g} at delta {budget.delta:g} for one example: enough for "
+        f"{counted(budget.max_rounds, 'round')} of {training.rounds}, with {counted(budget.steps, 'step')} each"
+    )
+    if not budget.allows(training.rounds * budget.steps):
+        epsilon = budget.spent(training.rounds * budget.steps)
+        yield f"          training stops then; all {training.rounds} rounds need epsilon = {epsilon:.4g}"
+
+
+def _enough(budget: Budget, rounds: int) -> str:
+    noise = noise_for(rounds, budget.epsilon, budget.delta)
+    epsilon = epsilon_of(rounds * budget.rho, budget.delta)
+    return f"noise = {noise:g}, or epsilon = {epsilon:.4g}"
+
+
+def _price(charter: Charter) -> Iterator[str]:
+    """Yield a line for the smallest and the largest group: how much of the average is noise."""
+    noise, size, sizes = noise_of(charter), charter.model.parameters, _sizes(charter)
+    if noise is None or sizes is None:
+        return
+    for members in dict.fromkeys(sizes):
+        each = noise.deviation / math.sqrt(members)
+        ratio = noise.clip / (each * math.sqrt(size))
+        yield (
+            f"accuracy  an average of {members} members has noise of {each:.3g} in each parameter, with a norm of "
+            f"{each * math.sqrt(size):.3g}; the norm of an update is at most {noise.clip:g}, {ratio:.2g} times that"
+        )
+
+
+def _sizes(charter: Charter) -> tuple[int, int] | None:
+    """Return the sizes of the smallest and the largest group or star; None where there can be none."""
+    if len(charter.members) < 2:
+        return None
+    if charter.averaging.topology == "groups":
+        return group_sizes(len(charter.members), charter.averaging)
+    try:
+        degrees = [degree for _, degree in overlay_of(charter).degree]
+    except InvalidConfig:
+        return None
+    return 1 + min(degrees), 1 + max(degrees)
+
+
+def describe_spent(spent: Spendings) -> Iterator[str]:
+    """Yield lines: what a member has spent of its budgets, and what is left."""
+    if (member := spent.member) is not None:
+        rounds = counted(member.steps, "round")
+        yield f"spent     epsilon {member.epsilon:.4g} of {member.budget:g} (rho {spent.rho:.4g}) in {rounds}"
+        yield f"          hides whether its data was used; epsilon {spent.any_member:.4g} hides what the data was"
+        yield f"left      {counted(member.rounds_left, 'round')}"
+    if (example := spent.example) is not None:
+        steps = counted(example.steps, "local step")
+        yield f"spent     epsilon {example.epsilon:.4g} of {example.budget:g} for one example, in {steps}"
+        yield f"left      {counted(example.rounds_left, 'round')}"
+
+
+def privacy_values(charter: Charter, spent: Spendings | None) -> dict[str, Any]:
+    """Return the values behind `describe_noise` and `describe_spent`, for JSON."""
+    noise, budget, examples = noise_of(charter), charter.budget, charter.example_budget
+    terms = None if charter.privacy is None else charter.privacy.examples
+    of_members = of_examples = None
+    if noise is not None and budget is not None:
+        of_members = {
+            "noise": noise.multiplier,
+            "clip": noise.clip,
+            "deviation": noise.deviation,
+            "colluders": charter.averaging.colluders,
+            "survivors": min_survivors(charter),
+            "epsilon": budget.epsilon,
+            "delta": budget.delta,
+            "bears": budget.max_rounds,
+        }
+    if terms is not None and examples is not None:
+        of_examples = {
+            "noise": terms.noise,
+            "clip": terms.clip,
+            "rate": examples.rate,
+            "steps": examples.steps,
+            "epsilon": examples.epsilon,
+            "delta": examples.delta,
+            "bears": examples.max_rounds,
+        }
+    return {
+        "federation": charter.name,
+        "version": charter.version,
+        "hash": charter.hash().hex(),
+        "agreed": charter.training.rounds,
+        "rounds": charter.rounds,
+        "members": of_members,
+        "examples": of_examples,
+        "spent": None if spent is None else asdict(spent),
+    }

@@ -1,0 +1,98 @@
+"""What `p2pfl status` prints."""
+
+from collections.abc import Iterator
+
+from p2pfl.commands.common import PHASES, counted
+from p2pfl.core.text import elapsed_text, printable, size_text
+from p2pfl.node.disk.spending import Spending, Spendings
+from p2pfl.node.monitoring.status import Status
+from p2pfl.node.monitoring.status_file import LastRound, Progress
+
+PROTECTIONS = {
+    1: "one can cost rounds; the next charter can exclude them, with averaging.protection = 4",
+    2: "excluded by proof (averaging.protection = 2); with 4 in the next charter, also for false sums",
+    3: "excluded by proof (averaging.protection = 3); with 4 in the next charter, all kinds of sums are checked",
+    4: "excluded by proof (averaging.protection = 4)",
+}
+"""What happens to members that lie, by `averaging.protection`."""
+
+
+def describe_status(status: Status, now: float) -> Iterator[str]:
+    """Yield a member's status line by line.
+
+    Args:
+        status: of a member.
+        now: seconds since 1970.
+    """
+    peer, charter = status.peer, status.charter
+    stands = "running" if status.running else "finished" if status.finished else "not running"
+    yield f"member    {status.member} in {status.folder}: {stands}"
+    if charter is None:
+        yield f"charter   none: {status.charter_fault}"
+    else:
+        state = "in force" if charter.in_force else "not in force"
+        yield f"charter   {charter.federation}, version {charter.version}, {charter.hash[:16]}: {state}"
+        yield f"signed    {', '.join(charter.signed) or 'nobody yet'}"
+        if charter.unsigned:
+            yield f"unsigned  {', '.join(charter.unsigned)}"
+        if status.charter_fault:
+            yield f"problem   {status.charter_fault}"
+        yield f"liars     {PROTECTIONS[charter.protection]}"
+    if status.following is not None:
+        coming = status.following
+        yield f"next      {coming.federation}, version {coming.version}: {'; '.join(coming.faults) or 'in force'}"
+    for standing in dict.fromkeys(sorted(status.members.values())):
+        names = [name for name, seems in status.members.items() if seems == standing]
+        yield f"members   {standing}: {', '.join(names)}{'' if status.running else ' (this peer is not running)'}"
+    for name, lie in {} if peer is None else peer.excluded.items():
+        yield f"excluded  {name}: {printable(lie)}, which its own signatures prove"
+    if peer is not None:
+        yield from _describe_peer(status, peer, now)
+    if status.first_round:
+        yield f"trace     starts at round {status.first_round}; logging.trace_bytes limits its size, and p2pfl report"
+        yield "          has no earlier rounds either"
+    if status.model is not None:
+        after = "" if status.model.rounds is None else f", after {status.model.rounds} rounds"
+        yield f"model     {status.model.path}: {size_text(status.model.bytes)}{after}"
+    else:
+        yield "model     none yet; the peer writes it when it stops"
+    for what, spent in () if status.privacy is None else _budgets(status.privacy):
+        left = counted(spent.rounds_left, "round")
+        yield f"privacy   epsilon {spent.epsilon:.4g} of {spent.budget:g} spent for {what}; {left} left"
+    yield f"disk      {size_text(status.disk.free_bytes)} free, {size_text(status.disk.run_bytes)} used by this run"
+
+
+def _budgets(privacy: Spendings) -> Iterator[tuple[str, Spending]]:
+    for what, spent in (("all data of this member", privacy.member), ("one example", privacy.example)):
+        if spent is not None:
+            yield what, spent
+
+
+def _describe_peer(status: Status, peer: Progress, now: float) -> Iterator[str]:
+    rounds = status.rounds or 0
+    further = f", and {peer.rounds - rounds} without training" if peer.rounds > rounds else ""
+    ago = elapsed_text(max(0.0, now - peer.written_at))
+    done = f"{min(peer.rounds, rounds)} of {rounds} completed{further}"
+    yield f"round     {done}; {_state(status, peer)}; updated {ago} ago"
+    if peer.reason:
+        yield f"failed    {printable(peer.reason)}"
+    if peer.last is not None:
+        yield f"last      {_record(peer.last)}"
+    metrics = ", ".join(f"{name} {value:.4g}" for name, value in peer.metrics.items() if value is not None)
+    if metrics:
+        yield f"measured  {printable(metrics)} on this member's held-out data"
+
+
+def _state(status: Status, peer: Progress) -> str:
+    if status.running:
+        return PHASES.get(peer.state, peer.state)
+    return peer.outcome or f"ended unexpectedly while {PHASES.get(peer.state, peer.state)}"
+
+
+def _record(last: LastRound) -> str:
+    outcome = f" {last.outcome}," if last.outcome else ""
+    absent = f" (absent: {', '.join(last.absent)})" if last.absent else ""
+    loss = "" if last.loss is None else f", loss {last.loss:.4g}"
+    reason = f"; {printable(last.reason)}" if last.reason else ""
+    others = counted(last.heard, "other member")
+    return f"round {last.round}:{outcome} averaged with {others}{absent}, {last.seconds:.2g} s{loss}{reason}"

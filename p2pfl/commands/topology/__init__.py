@@ -1,0 +1,1 @@
+"""`p2pfl topology`: its reports, tables and pictures."""

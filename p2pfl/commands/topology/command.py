@@ -1,0 +1,103 @@
+"""`p2pfl topology`: what a topology costs, how fast it mixes, and how many colluders learn one member's update."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from p2pfl.commands.common import page, say, show
+from p2pfl.core.errors import InvalidConfig
+
+topology_app = typer.Typer()
+
+
+@topology_app.command(
+    epilog=f"Next: p2pfl charter new --topology NAME. {page('secure-averaging.md')} explains the numbers."
+)
+def topology(
+    name: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="NAME|FILE",
+            help="A topology, your own as FILE.py:CLASS, or a graph's file: GraphML (.graphml), or a line with two "
+            "names for each link. Default: list the topologies.",
+        ),
+    ] = None,
+    peers: Annotated[
+        int | None, typer.Option(help="Number of peers. Default: 20; a file determines it by itself.")
+    ] = None,
+    weights: Annotated[
+        str | None,
+        typer.Option(
+            help="Weights of a graph's links: metropolis-hastings (default), max-degree, uniform, optimal or file."
+        ),
+    ] = None,
+    options: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="An option of the topology, e.g. degree=3. Repeatable."),
+    ] = None,
+    seed: Annotated[int, typer.Option(help="Seed of random graphs and groups.")] = 0,
+    group_size: Annotated[int | None, typer.Option(help="Intended number of members in a group. Default: 8.")] = None,
+    colluders: Annotated[int, typer.Option(help="Number of members that may collude, as in the charter.")] = 1,
+    alpha_min: Annotated[
+        float | None,
+        typer.Option(help="The smallest weight of a member in a sum, relative to the largest. Default: all are equal."),
+    ] = None,
+    parameters: Annotated[
+        int | None, typer.Option(help="Number of the model's parameters; results are then in bytes, not in |x|.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of tables.")] = False,
+    plot: Annotated[
+        Path | None,
+        typer.Option(help="Draw the graph or the first rounds to this PNG file. Needs the extra `report`."),
+    ] = None,
+) -> None:
+    """Show what a topology costs, how fast it mixes, and how many colluders can learn one member's update.
+
+    |x| is the length of the model. "colluders needed" is how many peers at the right places can compute another peer's
+    update exactly, if they follow the protocol and combine what they receive; "5 to 9" means that 9 suffice and fewer
+    than 5 do not. The cosine compares the best estimate by c colluders with the update: 1 is the update itself, 0 means
+    that they learn nothing.
+    """
+    from p2pfl.commands.topology.report import analyze, topologies, verify_weights
+    from p2pfl.commands.topology.schedule_report import analyze_schedule, is_schedule
+    from p2pfl.commands.topology.text import render_schedule, render_topology
+    from p2pfl.lab.settings.scenario_files import parse_change
+
+    if name is None:
+        for known, what in topologies():
+            say(f"{known:<22}{what}")
+        return
+    chosen = dict(map(parse_change, options or ()))
+    if is_schedule(name):
+        if weights is not None:
+            verify_weights(name, weights)
+        for option, value in (("--group-size", group_size), ("--alpha-min", alpha_min)):
+            if value is not None:
+                raise InvalidConfig(f"{option}: applies to masked groups and stars only; leave it out for {name}")
+        schedule = analyze_schedule(
+            name, peers, seed=seed, colluders=colluders, parameters=parameters, options=chosen
+        )  # fmt: skip
+        report_json, table = schedule.to_json(), render_schedule(schedule)
+    else:
+        graph = analyze(
+            name,
+            peers,
+            seed=seed,
+            group_size=8 if group_size is None else group_size,
+            colluders=colluders,
+            alpha_min=1.0 if alpha_min is None else alpha_min,
+            parameters=parameters,
+            weights=weights,
+            options=chosen,
+        )
+        report_json, table = graph.to_json(), render_topology(graph)
+    if plot is not None:
+        from p2pfl.commands.topology.figures import schedule_figure, topology_figure
+        from p2pfl.report.drawing import png
+
+        plot.write_bytes(png(schedule_figure(schedule) if is_schedule(name) else topology_figure(graph)))
+    if as_json:
+        typer.echo(report_json)
+    else:
+        show(table)

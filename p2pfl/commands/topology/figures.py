@@ -1,0 +1,152 @@
+"""The pictures of `p2pfl topology`: who could isolate whose update, and who hears whom. Needs the extra `report`."""
+
+import math
+from collections.abc import Collection, Sequence
+from itertools import combinations
+
+import networkx as nx
+import numpy as np
+from matplotlib.collections import LineCollection
+from matplotlib.figure import Figure
+
+from p2pfl.commands.topology.report import TopologyReport, first_groups
+from p2pfl.commands.topology.schedule_report import ScheduleReport
+from p2pfl.commands.topology.text import title_of
+from p2pfl.report.drawing import (
+    BLACK,
+    BLUE,
+    GREY,
+    INCHES,
+    MAX_NAMES,
+    ORANGE,
+    VERMILION,
+    circle,
+    dot_area,
+    draw_links,
+    legend_below,
+    line_width,
+    new_figure,
+)
+
+
+def topology_figure(report: TopologyReport) -> Figure:
+    """Draw the graph, and an example of who learns whose update if neighborhoods were summed.
+
+    Of groups, draw those of round 0, and who learns an update in the smallest of them.
+    """
+    graph = nx.Graph()
+    graph.add_nodes_from(range(len(report.names)))
+    modes = {mode.name: mode for mode in report.modes}
+    if report.name != "groups":
+        graph.add_edges_from(report.links)
+        example = modes["neighborhoods"]
+        title = title_of(report.name, report.options)
+        return leakage_figure(graph, report.names, title, example.colluders, example.victim, report.places)
+    drawn = first_groups(report)
+    for group in drawn:
+        graph.add_edges_from(combinations(group, 2))
+    *others, victim = (report.names[peer] for peer in min(drawn, key=len))
+    title, places = "groups of round 0", group_places(drawn)
+    if modes["groups"].refused:
+        return leakage_figure(graph, report.names, title, (), None, places)
+    return leakage_figure(graph, report.names, title, others, victim, places)
+
+
+def schedule_figure(report: ScheduleReport) -> Figure:
+    """Draw who receives from whom in each of the first rounds."""
+    title = f"{title_of(report.name, report.options)}: {report.peers} peers"
+    return rounds_figure(title, report.peers, report.first_rounds)
+
+
+def leakage_figure(
+    graph: nx.Graph,
+    names: Sequence[str],
+    title: str,
+    colluders: Collection[str],
+    victim: str | None,
+    at: Sequence[tuple[float, float]] | None = None,
+) -> Figure:
+    """Draw a graph, and the peers who together learn another peer's update.
+
+    Args:
+        graph: on nodes 0 to n-1.
+        names: of the nodes.
+        title: what the graph is.
+        colluders: names of the colluding peers.
+        victim: the peer whose update they learn; None: nobody.
+        at: the nodes' positions; None: nodes that form a ring in their order are put on a circle, others where springs
+            pull.
+    """
+    figure, axes = new_figure(f"{title}: {len(graph)} peers, {graph.number_of_edges()} links")
+    axes.set_axis_off()
+    axes.set_aspect("equal")
+    if at is not None:
+        places = np.array(at)
+    elif all(graph.has_edge(node, (node + 1) % len(graph)) for node in graph):
+        places = circle(len(graph))
+    else:
+        places = np.array([*nx.spring_layout(graph, seed=0).values()])
+    axes.add_collection(
+        LineCollection([places[[i, j]] for i, j in graph.edges], colors=GREY, linewidths=line_width(graph))
+    )
+    kinds = (
+        ("other peers", BLUE, "o", [name not in colluders and name != victim for name in names]),
+        (f"{len(colluders)} colluding peers", VERMILION, "s", [name in colluders for name in names]),
+        ("the peer whose update they learn", ORANGE, "*", [name == victim for name in names]),
+    )
+    for label, color, marker, chosen in kinds:
+        if any(chosen):
+            x, y = places[np.array(chosen)].T
+            axes.scatter(x, y, s=dot_area(len(graph)) * (2 if marker == "*" else 1), c=color, marker=marker,
+                         edgecolors="white", zorder=3, label=label)  # fmt: skip
+    if len(graph) <= MAX_NAMES:
+        for place, name in zip(places, names, strict=True):
+            axes.annotate(name, place, (0, 10), textcoords="offset points", ha="center", fontsize=9)
+    legend_below(figure)
+    return figure
+
+
+def group_places(groups: Sequence[Sequence[int]]) -> list[tuple[float, float]]:
+    """Return positions by node, so that each group lies on a circle of its own, and these in rows."""
+    across = math.isqrt(len(groups) - 1) + 1
+    places = {}
+    for number, group in enumerate(groups):
+        row, column = divmod(number, across)
+        for node, (x, y) in zip(group, circle(len(group)), strict=True):
+            places[node] = (float(x) + 2.8 * column, float(y) - 2.8 * row)
+    return [places[node] for node in sorted(places)]
+
+
+def rounds_figure(title: str, peers: int, rounds: Sequence[Sequence[tuple[int, int]]]) -> Figure:
+    """Draw who receives from whom, a small picture for each round.
+
+    Args:
+        title: of the figure.
+        peers: how many; put on a circle, clockwise from the top.
+        rounds: at most `ROUNDS_DRAWN`, each of pairs (sender, receiver).
+    """
+    figure = Figure(figsize=INCHES, layout="constrained")
+    figure.suptitle(title, fontsize=14, x=0.01, ha="left")
+    places = circle(peers)
+    across = len(rounds) if len(rounds) < 4 else -(-len(rounds) // 2)
+    for number, pairs in enumerate(rounds):
+        axes = figure.add_subplot(-(-len(rounds) // across), across, number + 1)
+        axes.set_axis_off()
+        axes.set_aspect("equal")
+        axes.set_xlim(-1.25, 1.25)
+        axes.set_ylim(-1.25, 1.25)
+        axes.set_title(f"round {number}", fontsize=11)
+        links = set(pairs)
+        mutual = [(one, other) for one, other in links if one < other and (other, one) in links]
+        draw_links(axes, places, mutual, BLUE, max(0.3, min(1.4, 60.0 / max(1, len(links)))))
+        single = np.array([pair for pair in pairs if pair[::-1] not in links], dtype=np.int64).reshape(-1, 2)
+        if len(single):
+            start, way = places[single[:, 0]], places[single[:, 1]] - places[single[:, 0]]
+            axes.quiver(*start.T, *way.T, angles="xy", scale_units="xy", scale=1, color=ORANGE,
+                        width=0.004 if len(single) > 2 * peers else 0.008)  # fmt: skip
+        met = np.isin(np.arange(peers), np.array(list(links), dtype=np.int64))
+        axes.scatter(places[:, 0], places[:, 1], s=dot_area(peers) / 6, c=np.where(met, BLACK, "white"),
+                     edgecolors=BLACK, linewidths=0.6, zorder=3)  # fmt: skip
+    legend = "lines: both receive from each other; arrows point to the receiver; white: takes no part"
+    figure.text(0.01, 0.005, legend, fontsize=11)
+    return figure

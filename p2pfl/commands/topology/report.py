@@ -1,0 +1,390 @@
+"""What a fixed graph, or groups, cost and how many colluders learn one member's update: `p2pfl topology`."""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+import networkx as nx
+
+from p2pfl.commands.common import counted
+from p2pfl.commands.topology.schedule_report import BYTES_PER_PARAMETER, CHANGING
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ids import Round
+from p2pfl.core.text import size_text
+from p2pfl.gossip.group.grouping import groups
+from p2pfl.gossip.overlay.topology import diameter
+from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, min_masked
+from p2pfl.gossip.theory.catalog import describe, verify_options
+from p2pfl.gossip.theory.consensus import consensus_rounds, spectral_gap
+from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS, draw, parse
+from p2pfl.gossip.theory.leakage import (
+    Isolation,
+    best_estimate,
+    group_sums,
+    isolating_set,
+    lying_colluders,
+    neighborhood_sums,
+    rounds_until_isolated,
+    worst_cosine,
+)
+from p2pfl.gossip.theory.matrix import Stochastic, to_dense
+from p2pfl.gossip.theory.weights import WEIGHTS, matrix_of_graph, rule_of
+
+MAX_BYTES = 16 << 20
+"""The largest file of a graph that is read. A list of all edges between 1000 nodes takes 4 MB."""
+MAX_SOLVED = 128
+"""The most peers for which rounds of groups are solved as equations, which takes some seconds."""
+
+
+@dataclass(frozen=True)
+class Mode:
+    """What a way of averaging reveals on this graph, and what it costs.
+
+    Attributes:
+        name: neighbors, neighborhoods, stars or groups.
+        offered: whether a charter can choose it. It cannot choose masked neighborhoods; the other values show why.
+        refused: why it is not possible with this number of peers and colluders; the values below are then None.
+        isolating: the smallest known number of colluders that learn one member's update, if all members take part and
+            follow the protocol.
+        at_least: a proven lower bound of that number.
+        colluders: names of such colluders as an example; empty for groups, where it can be any members, and where
+            models are public.
+        victim: the name of the member whose update they learn; None for groups.
+        lying: as `isolating`, if the colluders lie so that two sets of survivors are certified; None without votes.
+        after_dropouts: as `isolating`, in a round with the fewest survivors that a sum allows.
+        cosine: between an update and the best estimate of it by the declared number of colluders, if all take part.
+        cosine_exact: whether no other colluders have a better estimate.
+        cosine_after_dropouts: as `cosine`, for the smallest sum that the charter allows.
+        sent_mean: the mean of what a peer sends in a round, in lengths of the model.
+        sent_most: the most that one peer sends, in the same unit.
+        meaning: one sentence for people.
+    """
+
+    name: str
+    offered: bool
+    meaning: str
+    refused: str | None = None
+    isolating: int | None = None
+    at_least: int | None = None
+    colluders: tuple[str, ...] = ()
+    victim: str | None = None
+    lying: int | None = None
+    after_dropouts: int | None = None
+    cosine: float | None = None
+    cosine_exact: bool = True
+    cosine_after_dropouts: float | None = None
+    sent_mean: float | None = None
+    sent_most: float | None = None
+
+
+@dataclass(frozen=True)
+class TopologyReport:
+    """The numbers of a fixed graph, or of groups.
+
+    Attributes:
+        name: of the topology, or the file.
+        options: of the topology, as given.
+        names: of the peers, in the order of the graph's nodes.
+        links: pairs of nodes.
+        degrees: the smallest, the mean and the largest number of neighbors.
+        diameter: the largest number of hops between two peers.
+        weights: of the links, a key of `p2pfl.gossip.theory.weights.WEIGHTS`.
+        kind: whether the rows, the columns or both of the mixing matrix sum to 1.
+        spectral_gap: of the mixing matrix.
+        consensus_rounds: rounds of averaging with neighbors until the consensus distance is a thousandth of the first;
+            where only rows sum to 1, the distance weighs each peer by 1 + its number of neighbors.
+        group_consensus_rounds: the same with groups, on average over the random draws.
+        group_size: intended number of members in a group.
+        declared: the number of colluders that the charter assumes.
+        alpha_min: the smallest weight of a contribution, relative to the largest.
+        parameters: number of the model's parameters; None: results are in lengths of the model, not in bytes.
+        solved_after: the number of rounds of newly drawn groups after which the declared colluders, who know all
+            averages, can compute a contribution that never changes; None: never, or not computed.
+        modes: the ways of averaging.
+        seed: of random graphs and groups.
+        places: the nodes' positions in the unit square; None: the topology has none.
+    """
+
+    name: str
+    options: Mapping[str, Any]
+    names: tuple[str, ...]
+    links: tuple[tuple[int, int], ...]
+    degrees: tuple[int, float, int]
+    diameter: int
+    weights: str
+    kind: Stochastic
+    spectral_gap: float
+    consensus_rounds: int | None
+    group_consensus_rounds: int | None
+    group_size: int
+    declared: int
+    alpha_min: float
+    parameters: int | None
+    solved_after: int | None
+    modes: tuple[Mode, ...]
+    seed: int
+    places: tuple[tuple[float, float], ...] | None
+
+    def to_json(self) -> str:
+        """Return everything as JSON, with `bytes_mean` and `bytes_most` of each mode if parameters are known."""
+        values = asdict(self)
+        if self.parameters is not None:
+            for mode in values["modes"]:
+                for which in ("mean", "most"):
+                    sent = mode[f"sent_{which}"]
+                    count = None if sent is None else round(sent * BYTES_PER_PARAMETER * self.parameters)
+                    mode[f"bytes_{which}"] = count
+        return json.dumps(values, indent=2)
+
+
+def analyze(
+    source: str,
+    peers: int | None = None,
+    *,
+    seed: int = 0,
+    group_size: int = 8,
+    colluders: int = 1,
+    alpha_min: float = 1.0,
+    parameters: int | None = None,
+    weights: str | None = None,
+    options: Mapping[str, Any] = MappingProxyType({}),
+) -> TopologyReport:
+    """Analyze a named topology, or a graph's file.
+
+    Args:
+        source: a name, or a file's path: GraphML if it ends in .graphml, else a line with two names for each link.
+        peers: how many; None with a file.
+        seed: of random graphs and groups.
+        group_size: intended number of members in a group.
+        colluders: how many members may collude.
+        alpha_min: the smallest weight of a contribution, relative to the largest.
+        parameters: how many values the model has.
+        weights: of the links, a key of `p2pfl.gossip.theory.weights.WEIGHTS` but push; by default
+            metropolis-hastings.
+        options: of a named graph, see `p2pfl.gossip.theory.catalog.options_of`; weights have an argument of their own.
+
+    Raises:
+        InvalidConfig: there is no such graph, it does not take these weights or options, or a number is out of range.
+    """
+    if weights is not None:
+        verify_weights(source, weights)
+    graph, names = _load(source, peers, seed, options)
+    weights = rule_of(graph, weights, "--weights")
+    if group_size < MIN_MASKED:
+        raise InvalidConfig(f"--group-size: must be at least {MIN_MASKED}, not {group_size}")
+    if not 0 <= colluders <= len(graph) - 2:
+        raise InvalidConfig(f"--colluders: must be 0 to {len(graph) - 2} (all peers but two), not {colluders}")
+    if parameters is not None and parameters < 1:
+        raise InvalidConfig(f"--parameters: must be at least 1, not {parameters}")
+    degrees = [int(degree) for _, degree in graph.degree]
+    mixing, kind = matrix_of_graph(graph, weights)
+    gap = spectral_gap(to_dense(mixing))
+    positions = nx.get_node_attributes(graph, "pos")
+    size = min(group_size, len(graph))
+    count = max(1, len(graph) // size)
+    return TopologyReport(
+        name=source,
+        options=dict(options),
+        names=names,
+        links=tuple((int(one), int(other)) for one, other in graph.edges),
+        degrees=(min(degrees), sum(degrees) / len(degrees), max(degrees)),
+        diameter=diameter(graph),
+        weights=weights,
+        kind=kind,
+        spectral_gap=gap,
+        consensus_rounds=consensus_rounds((1 - gap) ** 2),
+        group_consensus_rounds=consensus_rounds((count - 1) / (len(graph) - 1)),
+        group_size=size,
+        declared=colluders,
+        alpha_min=alpha_min,
+        parameters=parameters,
+        solved_after=_solved_after(len(graph), size, colluders, seed),
+        modes=(
+            _neighbors(graph, names),
+            _neighborhoods(graph, names, colluders),
+            _stars(graph, names, colluders, alpha_min),
+            _groups(len(graph), size, colluders, alpha_min),
+        ),
+        seed=seed,
+        places=tuple((float(x), float(y)) for x, y in positions.values()) or None,
+    )
+
+
+def verify_weights(source: str, weights: str) -> None:
+    """Check that the weights exist, fit links in both directions, and that the topology takes any.
+
+    Raises:
+        InvalidConfig: they do not.
+    """
+    known = [name for name in WEIGHTS if name != "push"]
+    if weights == "push":
+        raise InvalidConfig(f"--weights: push is for one-way links; choose one of {', '.join(known)}")
+    if weights not in known:
+        raise InvalidConfig(f"--weights: {weights!r} is unknown; choose one of {', '.join(known)}")
+    if source in {"groups", *CHANGING}:
+        raise InvalidConfig(
+            f"--weights: {source} has weights of its own; leave this option out, or use one of {', '.join(GRAPHS)}"
+        )
+
+
+def _load(source: str, peers: int | None, seed: int, options: Mapping[str, Any]) -> tuple[nx.Graph, tuple[str, ...]]:
+    path = Path(source)
+    if options and source not in GRAPHS:
+        raise InvalidConfig(
+            f"--set: {source} has no options here; p2pfl scenario explain lists the options of named graphs"
+        )
+    if source not in {"groups", *GRAPHS} and path.is_file():
+        if peers is not None:
+            raise InvalidConfig(f"{source}: the file determines the number of peers; leave out --peers")
+        if path.stat().st_size > MAX_BYTES:
+            raise InvalidConfig(f"{source}: larger than {size_text(MAX_BYTES)}; a graph has at most {MAX_PEERS} nodes")
+        try:
+            return parse(path.read_text(encoding="utf-8-sig"), graphml=path.suffix.lower() == ".graphml")
+        except InvalidConfig as error:
+            raise InvalidConfig(f"{source}: {error}") from error
+        except UnicodeDecodeError as error:
+            raise InvalidConfig(f"{source}: not UTF-8 text; save it as UTF-8") from error
+    if source != "groups" and source not in GRAPHS:
+        raise InvalidConfig(
+            f"topology: {source!r} is neither a file nor one of {', '.join(name for name, _ in topologies())}"
+        )
+    if "weights" in options:
+        raise InvalidConfig("--set weights: use the option --weights")
+    verify_options(source, options)
+    graph = draw(source, 20 if peers is None else peers, seed, **options)
+    return graph, tuple(str(node) for node in graph)
+
+
+def _neighbors(graph: nx.Graph, names: Sequence[str]) -> Mode:
+    degrees = [degree for _, degree in graph.degree]
+    found = Isolation(frozenset([0]), min(graph[0]), at_least=1)
+    return Mode(
+        name="neighbors",
+        offered=True,
+        meaning="UNMASKED: each neighbor reads the update; if models are published, everybody does",
+        cosine=1.0,
+        sent_mean=sum(degrees) / len(degrees),
+        sent_most=max(degrees),
+        **_isolation(found, names),
+    )
+
+
+def _neighborhoods(graph: nx.Graph, names: Sequence[str], colluders: int) -> Mode:
+    degrees = [degree for _, degree in graph.degree]
+    sums = neighborhood_sums(graph)
+    found, estimate = isolating_set(sums), best_estimate(sums, colluders)
+    count = 0 if found is None else len(found.colluders)
+    return Mode(
+        name="neighborhoods",
+        offered=False,
+        meaning="not offered: the sums of overlapping neighborhoods can be solved as equations; in one round "
+        f"{counted(count, 'peer')} can compute another peer's update, even with masks",
+        cosine=None if estimate is None else estimate.cosine,
+        cosine_exact=estimate is None or estimate.exact,
+        sent_mean=sum(degrees) / len(degrees),
+        sent_most=max(degrees),
+        **_isolation(found, names),
+    )
+
+
+def _stars(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: float) -> Mode:
+    survivors = min_masked(colluders)
+    sizes = {node: 1 + int(degree) for node, degree in graph.degree}
+    centers = [node for node, size in sizes.items() if size >= survivors and max_colluders(size) >= colluders]
+    if not centers:
+        tolerated = max(max_colluders(size) for size in sizes.values())
+        text = f"no star is private against {colluders} colluders; the largest, with {max(sizes.values())} members, is "
+        text += f"private against {tolerated}"
+        return Mode(name="stars", offered=True, meaning=text, refused=text)
+    smallest = min(centers, key=lambda node: (sizes[node], node))
+    members = sizes[smallest]
+    others = frozenset(graph[smallest])
+    found = Isolation(others - {max(others)} | {smallest}, max(others), at_least=members - 1)
+    return Mode(
+        name="stars",
+        offered=True,
+        meaning=_one_sum("the smallest allowed star", members, survivors),
+        lying=lying_colluders(members),
+        after_dropouts=survivors - 1,
+        cosine=worst_cosine(members, colluders, alpha_min),
+        cosine_after_dropouts=worst_cosine(survivors, colluders, alpha_min),
+        sent_mean=2 * (members - 1) / members,
+        sent_most=max(sizes[node] for node in centers) - 1,
+        **_isolation(found, names),
+    )
+
+
+def _groups(peers: int, size: int, colluders: int, alpha_min: float) -> Mode:
+    survivors = min_masked(colluders)
+    count = max(1, peers // size)
+    members = peers // count
+    tolerated = max_colluders(members) if members >= MIN_MASKED else 0
+    if members < survivors or tolerated < colluders:
+        text = f"groups of {members} are private against {counted(tolerated, 'colluder')}, not {colluders}"
+        return Mode(name="groups", offered=True, meaning=text, refused=text)
+    largest = -(-peers // count)
+    return Mode(
+        name="groups",
+        offered=True,
+        meaning=_one_sum("a group", members, survivors),
+        isolating=members - 1,
+        at_least=members - 1,
+        lying=lying_colluders(members),
+        after_dropouts=survivors - 1,
+        cosine=worst_cosine(members, colluders, alpha_min),
+        cosine_after_dropouts=worst_cosine(survivors, colluders, alpha_min),
+        sent_mean=(2 * members - 1) / members,
+        sent_most=(2 * largest - 1) / largest,
+    )
+
+
+def _one_sum(what: str, members: int, survivors: int) -> str:
+    return (
+        f"each update enters one sum only; in {what}, with {members} members, all others must collude to learn it; "
+        f"{lying_colluders(members)} suffice if they lie and split the votes, {survivors - 1} in a round with only "
+        f"{survivors} survivors"
+    )
+
+
+def _isolation(found: Isolation | None, names: Sequence[str]) -> dict[str, Any]:
+    if found is None:
+        return {}
+    return {
+        "isolating": len(found.colluders),
+        "at_least": found.at_least,
+        "colluders": tuple(names[peer] for peer in sorted(found.colluders)),
+        "victim": names[found.victim],
+    }
+
+
+def _solved_after(peers: int, size: int, colluders: int, seed: int) -> int | None:
+    """Return after how many rounds of groups the first peers can compute a contribution that never changes, if ever.
+
+    Of a round's k equations at most k - 1 are new, since their total is always the same; with one group there is none.
+    """
+    if peers > MAX_SOLVED or peers // size < 2:
+        return None
+    beacon = _beacon(seed)
+    rounds = range(10 * peers)
+    drawn = (group_sums(groups(beacon, Round(number), range(peers), size), released=True) for number in rounds)
+    found = rounds_until_isolated(drawn, range(colluders))
+    return None if found is None else found[0]
+
+
+def first_groups(report: TopologyReport) -> Sequence[Sequence[int]]:
+    """Return the groups of round 0, as numbers of peers."""
+    return groups(_beacon(report.seed), Round(0), range(len(report.names)), report.group_size)
+
+
+def _beacon(seed: int) -> bytes:
+    return f"p2pfl topology {seed}".encode()
+
+
+def topologies() -> Iterator[tuple[str, str]]:
+    """Yield the name of each topology with a description."""
+    yield "groups", "Groups that are drawn at random in each round; any two peers can meet."
+    for name in (*GRAPHS, *CHANGING):
+        yield name, describe(name)

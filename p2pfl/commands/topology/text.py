@@ -1,0 +1,155 @@
+"""The tables that `p2pfl topology` prints."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from p2pfl.commands.common import counted
+from p2pfl.commands.topology.report import MAX_SOLVED, Mode, TopologyReport
+from p2pfl.commands.topology.schedule_report import BYTES_PER_PARAMETER, ScheduleReport
+from p2pfl.core.text import size_text
+from p2pfl.gossip.theory.catalog import SCHEDULES, describe
+from p2pfl.gossip.theory.matrix import Stochastic
+
+KINDS: Mapping[Stochastic, str] = {
+    "doubly": "rows and columns sum to 1: peers agree on the exact mean",
+    "row": "only rows sum to 1: peers agree, but not exactly on the mean",
+    "column": "only columns sum to 1: peers agree on the exact mean if the algorithm is push-sum",
+}
+
+
+def render_topology(report: TopologyReport) -> Group:
+    """Return the tables for a fixed graph, or for groups."""
+    modes = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
+    for title in ("averaging", "colluders needed", "for example", f"cosine, c = {report.declared}", "sent per round"):
+        modes.add_column(title)
+    for mode in report.modes:
+        modes.add_row(*_row(mode, report))
+    notes = [Text(f"{mode.name}: {mode.meaning}") for mode in report.modes]
+    return Group(_two_columns(_facts(report)), Text(), modes, Text(), *notes, Text(f"many rounds: {_solved(report)}"))
+
+
+def render_schedule(report: ScheduleReport) -> Group:
+    """Return the table for a topology that changes from round to round, or whose links go one way."""
+    if report.name == "stars":
+        overlay = report.options.get("overlay", "exponential")
+        leakage = f"see the row stars of p2pfl topology {overlay}, the graph on which these stars are drawn"
+    else:
+        leakage = "not computed: only the convergence lab has this topology, and no charter can choose it"
+    return Group(
+        _two_columns(_schedule_facts(report)),
+        Text(),
+        Text(describe(report.name) if report.name in SCHEDULES else "A topology of your own."),
+        Text(f"colluders needed to learn an update: {leakage}"),
+    )
+
+
+def title_of(name: str, options: Mapping[str, Any]) -> str:
+    """Return a topology's name with its options."""
+    return ", ".join([name, *(f"{option} = {value}" for option, value in options.items())])
+
+
+def _two_columns(facts: Iterator[tuple[str, str]]) -> Table:
+    table = Table(box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
+    for title, value in facts:
+        table.add_row(title, value)
+    return table
+
+
+# A fixed graph, or groups
+
+
+def _facts(report: TopologyReport) -> Iterator[tuple[str, str]]:
+    low, mean, high = report.degrees
+    yield "topology", title_of(report.name, report.options)
+    yield "peers, links", f"{len(report.names)}, {len(report.links)}"
+    yield "neighbors", f"{low}" if low == high else f"{low} to {high}, {mean:.1f} on average"
+    yield "diameter", counted(report.diameter, "hop")
+    if report.name != "groups":
+        yield "weights", report.weights if report.kind == "doubly" else f"{report.weights}; {KINDS[report.kind]}"
+    rounds = "never" if report.consensus_rounds is None else f"after {counted(report.consensus_rounds, 'round')}"
+    yield "spectral gap", f"{report.spectral_gap:.4f}; the consensus distance falls to 1/1000 {rounds}"
+    if report.group_consensus_rounds is not None:
+        rounds = counted(report.group_consensus_rounds, "round")
+        yield "in groups", f"of about {report.group_size}, drawn in each round: to 1/1000 after {rounds}"
+
+
+def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
+    if mode.refused is not None:
+        return mode.name, "not possible", "", "", ""
+    example = "all others in a group" if mode.victim is None else f"{_listed(mode.colluders)} -> {mode.victim}"
+    cosine = "" if mode.cosine is None else f"{'' if mode.cosine_exact else '>= '}{mode.cosine:.3f}"
+    if mode.cosine_after_dropouts is not None and mode.cosine is not None:
+        cosine += f" to {mode.cosine_after_dropouts:.3f}"
+    sent = ""
+    if mode.sent_mean is not None and mode.sent_most is not None:
+        mean, largest = (_length(value, report.parameters) for value in (mode.sent_mean, mode.sent_most))
+        sent = mean if mean == largest else f"{mean}, at most {largest}"
+    return mode.name, _needed(mode), example, cosine, sent
+
+
+def _needed(mode: Mode) -> str:
+    if mode.isolating is None:
+        return "not possible"
+    count = f"{mode.isolating}" if mode.isolating == mode.at_least else f"{mode.at_least} to {mode.isolating}"
+    return count if mode.lying is None else f"{count}; {mode.lying} if they lie"
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names) if len(names) <= 5 else f"{', '.join(names[:4])}, ... ({len(names)})"
+
+
+def _solved(report: TopologyReport) -> str:
+    """Say whether colluders who know the averages of many rounds can solve for one member's contribution."""
+    if len(report.names) > MAX_SOLVED:
+        return f"not computed for more than {MAX_SOLVED} peers"
+    who = counted(report.declared, "colluder")
+    if report.solved_after is None:
+        return f"from all averages, {who} cannot compute a member's contribution, even if it never changes"
+    return (
+        f"from all averages, {who} can compute a member's contribution that never changes after "
+        f"{counted(report.solved_after, 'round')} of newly drawn groups; with fixed groups or cohorts, they "
+        "learn no more than a cohort's sum"
+    )
+
+
+# A schedule
+
+
+def _schedule_facts(report: ScheduleReport) -> Iterator[tuple[str, str]]:
+    yield "topology", title_of(report.name, report.options)
+    yield "peers", f"{report.peers}"
+    yield "matrices", KINDS[report.kind]
+    if report.period == 1:
+        yield "rounds", "all the same"
+    else:
+        yield "rounds", "drawn at random" if report.period is None else f"repeat after {report.period}"
+    low, mean, high = report.heard
+    yield "received from", counted(low, "peer") if low == high else f"{low} to {high} peers, {mean:.3g} on average"
+    mean_sent, largest_sent = (_length(value, report.parameters) for value in (report.sent_mean, report.sent_most))
+    more = "" if mean_sent == largest_sent else f" on average; a peer sends or receives at most {largest_sent}"
+    yield "sent per round", f"{mean_sent}{more}"
+    yield "contraction", _contraction(report)
+    yield "to 1/1000", _after(report.contraction.rounds)
+    yield "to exactly 0", _after(report.contraction.exact_after)
+
+
+def _contraction(report: ScheduleReport) -> str:
+    if report.contraction.exact_after is not None:
+        return f"the consensus distance is 0 after {counted(report.contraction.exact_after, 'round')}"
+    left = f"each round multiplies the consensus distance by {report.contraction.kept:.4f}"
+    if report.period is None:
+        return f"{left} on average"
+    return f"{left} or less" if report.period == 1 else f"{left} or less, as the mean over {report.period} rounds"
+
+
+def _after(rounds: int | None) -> str:
+    return "never" if rounds is None else counted(rounds, "round")
+
+
+def _length(vectors: float, parameters: int | None) -> str:
+    """Write an amount that is given in lengths of the model: in bytes, if the number of parameters is known."""
+    return f"{vectors:.3g} |x|" if parameters is None else size_text(vectors * BYTES_PER_PARAMETER * parameters)

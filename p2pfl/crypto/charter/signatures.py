@@ -1,0 +1,142 @@
+"""How members sign a charter, and what keeps a charter from being in force.
+
+A signature covers the charter's hash. Beside it, each member reveals the salt to which its entry commits; see
+`p2pfl.crypto.charter.beacon`.
+"""
+
+import base64
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from p2pfl.core.canonical import canonical
+from p2pfl.core.charter import Charter, Member
+from p2pfl.core.errors import BadSignature, InvalidConfig
+from p2pfl.crypto.charter.beacon import commitment_to
+from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.keyring import Signer, verify_member_keys, verify_statement
+from p2pfl.crypto.sm2.curve import verify_installed
+from p2pfl.crypto.sm2.signature import Sm2SigningKey
+from p2pfl.crypto.suite import SUITES
+
+SALT_BYTES = 32
+_CHARTER_DOMAIN = "p2pfl/charter-signature/1"
+_SALT_DOMAIN = "p2pfl/salt/1"
+
+
+def salt_of(identity: Identity, federation: str, version: int) -> bytes:
+    """Return the 32-byte salt that a member contributes to the beacon of one version of a charter.
+
+    The salt is derived from the identity, so it need not be stored. It is HKDF (RFC 5869, with SHA-256) over an Ed25519
+    signature that has no other use and is never published. Ed25519 is deterministic, so the salt is always the same.
+    """
+    signature = identity.sign(_SALT_DOMAIN, canonical([federation, version]))
+    return HKDF(hashes.SHA256(), SALT_BYTES, salt=None, info=_SALT_DOMAIN.encode()).derive(signature)
+
+
+def sign_charter(
+    charter: Charter,
+    name: str,
+    identity: Identity,
+    sm2_key: Sm2SigningKey | None = None,
+    salt: bytes | None = None,
+) -> Charter:
+    """Return the charter with the signature and the salt of the member `name`.
+
+    Args:
+        charter: the draft.
+        name: the member that signs.
+        identity: the member's identity.
+        sm2_key: the member's SM2 key, if the suite requires one.
+        salt: the salt to which the member's entry commits; by default `salt_of` the identity.
+
+    Raises:
+        InvalidConfig: there is no such member, or its entry has other keys or commits to another salt.
+    """
+    member = charter.member(name)
+    if member is None:
+        raise InvalidConfig(f"{name} is not a member of {charter.name}; run `p2pfl charter join` first")
+    if member.peer_id != identity.peer_id:
+        raise InvalidConfig(
+            f"{name} has peer id {member.peer_id} in the charter, but the key here has {identity.peer_id}; "
+            "use the key that joined, or join again"
+        )
+    try:
+        verify_member_keys(charter.security.suite, member)
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{name}: {error}") from error
+    if member.sm2_public_key != (None if sm2_key is None else sm2_key.public.hex()):
+        raise InvalidConfig(
+            f"{name} has another SM2 key in the charter than here; use the key that joined, or join again"
+        )
+    salt = salt_of(identity, charter.name, charter.version) if salt is None else salt
+    if member.salt_commitment != commitment_to(salt, charter.name, charter.version, member.peer_id):
+        raise InvalidConfig(
+            f"{name} has not committed to a salt for version {charter.version} of {charter.name}; "
+            "each version needs a new one: run `p2pfl charter join` again"
+        )
+    if charter.awaited():
+        raise InvalidConfig(
+            f"not signed: {', '.join(charter.awaited())} has not joined, and a signature covers all members; sign when "
+            "all have joined"
+        )
+    signature = Signer(identity, sm2_key).sign(_CHARTER_DOMAIN, charter.hash())
+    text = base64.b64encode(signature).decode()
+    added = {"signatures": {**charter.signatures, name: text}, "salts": {**charter.salts, name: salt.hex()}}
+    return charter.model_copy(update=added)
+
+
+def charter_faults(charter: Charter) -> list[str]:
+    """Return what keeps the charter from being in force, one line for each fault; an empty list if nothing does."""
+    faults = [] if len(charter.members) > 1 else ["a federation needs at least two members"]
+    if SUITES[charter.security.suite].sm2_signatures:
+        try:
+            verify_installed()
+        except InvalidConfig as error:  # would be reported for every member
+            return [*faults, str(error)]
+    faults += [f"{name} has not joined" for name in charter.awaited()]
+    return [*faults, *member_faults(charter).values()]
+
+
+def member_faults(charter: Charter) -> dict[str, str]:
+    """Return what is wrong with members' signatures and salts, by name. Valid entries are left out."""
+    digest, faults = charter.hash(), {}
+    for member in charter.members:
+        fault = _signature_fault(charter.security.suite, member, digest, charter.signatures.get(member.name))
+        fault = fault or ("" if has_revealed(charter, member) else _salt_fault(charter, member))
+        if fault:
+            faults[member.name] = fault
+    return faults
+
+
+def has_revealed(charter: Charter, member: Member) -> bool:
+    """Return whether the charter has the member's salt, and the salt matches the member's commitment."""
+    salt = charter.salts.get(member.name)
+    if salt is None:
+        return False
+    return member.salt_commitment == commitment_to(bytes.fromhex(salt), charter.name, charter.version, member.peer_id)
+
+
+def _salt_fault(charter: Charter, member: Member) -> str:
+    if member.salt_commitment is None:
+        return f"{member.name} has not committed to a salt; run `p2pfl charter join` again"
+    if member.name not in charter.salts:
+        return f"{member.name} has not revealed its salt; sign again"
+    return f"{member.name}'s salt does not match its commitment for version {charter.version}; sign again"
+
+
+def _signature_fault(suite: str, member: Member, digest: bytes, text: str | None) -> str:
+    try:
+        verify_member_keys(suite, member)
+        if text is None:
+            return f"{member.name} has not signed"
+        verify_statement(suite, member, _CHARTER_DOMAIN, digest, base64.b64decode(text, validate=True))
+    except InvalidConfig as error:
+        return f"{member.name}: {error}"
+    except BadSignature as error:
+        reason = error.reason
+    except ValueError:  # also raised for text that is not ASCII
+        reason = "not base64"
+    else:
+        return ""
+    return f"{member.name}'s signature does not match this charter: it was changed after signing; sign again ({reason})"

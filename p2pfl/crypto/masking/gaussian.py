@@ -1,0 +1,186 @@
+"""Discrete Gaussian noise from a keystream, with a proven bound on its error.
+
+The discrete Gaussian with parameter s gives the integer x with a probability proportional to exp(-x^2 / (2 s^2))
+(Canonne, Kamath and Steinke 2020, arXiv 2004.00010, definition 1). Their algorithm 3 uses rejection. This module uses
+tables instead: a value takes 10 bytes of keystream for each table and no loop, so whole vectors are drawn at once.
+
+**One table**, for s up to `_MAX_TABLE`. This is Walker's alias method with 2^k columns. The weights are
+integers of 576 bits, and the thresholds have 384 bits. The first 64 bits of a threshold nearly always decide; the
+others are compared only if they do not. Each threshold is off by less than 2^-384, and so is the distribution, in total
+variation. Values beyond 22 s are left out. Their probability is below 2 exp(-22^2 / 2) < 2^-348. The error must be this
+small because privacy multiplies it by e^epsilon.
+
+**Several tables**, for larger s. The value is X + 128 Y, where X has the deviation 1024 and Y the deviation
+s_Y = sqrt(s^2 - 1024^2) / 128. Y may again consist of two parts. For a given x = X + 128 Y, the exponents of X and Y
+add up to the exponent of x under s, plus the exponent of a Gaussian in y around a multiple of x. That Gaussian has the
+deviation t, where 1 / t^2 = 128^2 / 1024^2 + 1 / s_Y^2. By Poisson's summation formula its sum over all integers y is
+the same for every x, up to a factor within 1 +- 3 exp(-2 pi^2 t^2). Because s_Y >= 8, t^2 >= 32, and the error is below
+2^-909. Micciancio and Walter (CRYPTO 2017) combine samples in the same way.
+
+With up to four tables, a value's total variation distance from the discrete Gaussian is below 2^-340, which is
+`p2pfl.core.privacy.SAMPLING_ERROR`. Table look-ups depend on the noise, so this is not constant time.
+
+Skellam noise (Agarwal et al. 2021, arXiv 2110.04995) has exact sums: they are Skellam again. But such large samples of
+it need Poisson draws, whose error would have to be bounded, and sums of discrete Gaussians are close enough to one.
+"""
+
+from dataclasses import dataclass, field
+from decimal import Context, Decimal
+from functools import cache
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.canonical import canonical
+from p2pfl.core.errors import InvalidConfig, LocalError
+from p2pfl.crypto.masking.session_keys import SEED_BYTES
+from p2pfl.crypto.suite import BLOCK_BYTES, Suite
+
+TAIL = 22
+"""The largest value in a table, in deviations; see above."""
+MAX_DEVIATION = 2.0**26
+"""In units of the ring. A larger deviation fits no ring."""
+_BASE, _DIGIT = 128, 1024
+_MAX_TABLE = float(np.sqrt(_DIGIT**2 + (8 * _BASE) ** 2))
+_BITS, _DECIMALS = 576, 200
+_FIRST_BITS, _REST = 64, 40
+"""The bits of a threshold that are always compared, and the bytes of the rest."""
+_BLOCK = 1 << 15
+"""Values that are drawn at a time, so that their buffers stay in the second-level cache."""
+
+Integers = NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Table:
+    """Walker's tables for one deviation. Column c gives the value c - tail, or alias[c] - tail.
+
+    Attributes:
+        tail: the largest absolute value.
+        high: uint64 [columns], the first 64 bits of the thresholds. Below its threshold a column gives its own value.
+        low: the rest of the thresholds, `_REST` bytes for each column, big endian.
+        alias: uint16 [columns], the columns that give the value otherwise.
+    """
+
+    tail: int
+    high: NDArray[np.uint64]
+    low: bytes
+    alias: NDArray[np.uint16]
+
+
+def _weights(deviation: float, tail: int) -> list[int]:
+    """Return exp(-x^2 / (2 deviation^2)) for x = 0 to tail, in units of 2^-_BITS.
+
+    Each weight is computed from the one before. The rounding errors add up to less than tail^2 units.
+    """
+    context = Context(prec=_DECIMALS)
+    square = context.multiply(Decimal(deviation), Decimal(deviation))
+    one = 1 << _BITS
+    ratio, change = (int(context.multiply(context.exp(context.divide(Decimal(x), square)), Decimal(one)))
+                     for x in (Decimal("-0.5"), Decimal(-1)))  # fmt: skip
+    found = [one]
+    for _ in range(tail):
+        found.append(found[-1] * ratio >> _BITS)
+        ratio = ratio * change >> _BITS
+    return found
+
+
+@cache
+def _table(deviation: float) -> _Table:
+    """Return the tables for one deviation (Walker 1977; Vose 1991), computed with integers only."""
+    tail = int(np.ceil(TAIL * deviation))
+    half = _weights(deviation, tail)
+    weights = [*reversed(half[1:]), *half]
+    columns = 1 << (len(weights) - 1).bit_length()
+    total = sum(weights)
+    shares = [weight * columns for weight in weights] + [0] * (columns - len(weights))
+    bits = _FIRST_BITS + 8 * _REST
+    thresholds, alias = [(1 << bits) - 1] * columns, list(range(columns))
+    small = [column for column, share in enumerate(shares) if share < total]
+    large = [column for column, share in enumerate(shares) if share >= total]
+    while small and large:
+        column, other = small.pop(), large[-1]
+        thresholds[column], alias[column] = (shares[column] << bits) // total, other
+        shares[other] -= total - shares[column]
+        if shares[other] < total:
+            small.append(large.pop())
+    whole = [threshold.to_bytes(bits // 8) for threshold in thresholds]
+    high = np.array([threshold >> 8 * _REST for threshold in thresholds], np.uint64)
+    return _Table(tail, high, b"".join(each[-_REST:] for each in whole), np.array(alias, np.uint16))
+
+
+def _digits(deviation: float) -> list[float]:
+    """Return the deviation of each table, beginning with the lowest digit to base 128."""
+    found = []
+    while deviation > _MAX_TABLE:
+        found.append(float(_DIGIT))
+        deviation = float(np.sqrt(deviation**2 - _DIGIT**2)) / _BASE
+    return [*found, deviation]
+
+
+@dataclass(slots=True)
+class Gaussian:
+    """A stream of discrete Gaussian integers. Its `repr` shows no secrets.
+
+    Args:
+        suite: the charter's suite.
+        seed: 32 unpredictable bytes, used for this stream only.
+        context: 32 bytes that identify the purpose.
+        deviation: the standard deviation, 1 to `MAX_DEVIATION`.
+
+    Raises:
+        LocalError: the seed or the context has the wrong length.
+        InvalidConfig: the deviation is out of range.
+    """
+
+    suite: Suite = field(repr=False)
+    seed: bytes = field(repr=False)
+    context: bytes = field(repr=False)
+    deviation: float
+    _stream: Any = field(init=False, repr=False)
+    _position: int = field(init=False, repr=False, default=0)
+    _tables: list[_Table] = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if len(self.seed) != SEED_BYTES or len(self.context) != SEED_BYTES:
+            raise LocalError(f"the seed and the context of noise must have {SEED_BYTES} bytes each")
+        if not 1 <= self.deviation <= MAX_DEVIATION:
+            raise InvalidConfig(f"the deviation of noise must lie between 1 and 2^26 units, got {self.deviation:g}")
+        info = canonical(["p2pfl/gaussian/1", self.suite.name])
+        key = self.suite.hkdf(self.seed, self.context, info, self.suite.key_bytes)
+        self._stream = self.suite.keystream(key)
+        self._tables = [_table(each) for each in _digits(self.deviation)]
+
+    @property
+    def largest(self) -> int:
+        """The largest absolute value that can be drawn. It is always below 32 deviations."""
+        return sum(table.tail * _BASE**place for place, table in enumerate(self._tables))
+
+    def take(self, count: int) -> Integers:
+        """Return the next values, int64 [count]."""
+        values: Integers = np.empty(count, np.int64)
+        for begin in range(0, count, _BLOCK):
+            part = values[begin : begin + _BLOCK]
+            part[:] = 0
+            for table in reversed(self._tables):
+                part *= _BASE
+                part += self._draw(table, part.size)
+        return values
+
+    def _draw(self, table: _Table, count: int) -> NDArray[Any]:
+        columns = self._bytes(2 * count).view("<u2") & np.uint16(len(table.alias) - 1)
+        tried = self._bytes(8 * count).view("<u8")
+        threshold = table.high[columns]
+        kept = tried < threshold
+        for place in np.flatnonzero(tried == threshold):
+            column = int(columns[place])
+            kept[place] = self._bytes(_REST).tobytes() < table.low[column * _REST : (column + 1) * _REST]
+        return np.where(kept, columns, table.alias[columns]).astype(np.int64) - table.tail
+
+    def _bytes(self, count: int) -> NDArray[np.uint8]:
+        """Return the next bytes of the stream, uint8 [count], and skip to the next cipher block."""
+        data = np.empty(count, np.uint8)
+        self._stream.expand_into(self._position, data.data)
+        self._position += -(-count // BLOCK_BYTES) * BLOCK_BYTES
+        return data

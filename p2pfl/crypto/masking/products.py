@@ -1,0 +1,200 @@
+"""Random linear checks of a sum: they detect a wrong sum of vectors without revealing the vectors.
+
+**Method.** The words x of a chunk, modulo 2^b, are padded with zeros and arranged as a matrix X with rows of W words.
+They are multiplied by two random matrices, modulo 2^b:
+
+    Y = A X            A: PRODUCTS x rows, entries of 8 bits
+    P = B vec(Y)       B: PRODUCTS x (PRODUCTS W), entries of 32 bits
+
+P is linear in x. So the sum of the members' products must equal the product of the sum.
+
+**Probability of missing an error.** Let E be the difference between the claimed and the correct sum, and 2^k the
+highest power of two that divides all its entries. Then E_ij / 2^k is odd for some i, j. If (row E)_j = 0 modulo 2^b for
+a row of A, the other entries of the row determine the lowest min(8, b - k) bits of its entry i. The rows are
+independent, so Y(E) = 0 with probability at most 2^(-PRODUCTS min(8, b - k)). The same argument holds for B. Together
+the probability is at most 2^(1 - PRODUCTS). That is the worst case, an error only in the highest bit of the words,
+which a single row misses half of the time. An odd error in words of 32 bits is missed with a probability of about
+2^-128.
+
+**Speed.** A single matrix with a random word for each word of x would cost more than everything else. With two
+matrices, x is read once and A is small. `p2pfl.crypto.loops` computes Y. Without these loops the linear algebra library
+under numpy does, exactly, in float64: A has entries of 8 bits, |x| <= 2^31, and the sum over 2^13 rows is below 2^53.
+
+The header's four words are sent as they are.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.canonical import canonical
+from p2pfl.core.errors import LocalError
+from p2pfl.core.machine import Bytes
+from p2pfl.crypto.loops import LINE_BYTES, aligned, compiled
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import Masker
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD
+from p2pfl.crypto.suite import Suite
+
+PRODUCTS = 16
+"""With 16 rows, each wrong sum goes unnoticed with a probability of at most 2^-15."""
+PRODUCT_BYTES = HEADER_BYTES + 4 * PRODUCTS
+"""The length of what `products` returns for a chunk."""
+_MIN_WIDTH, _USUAL_WIDTH = 16, 512
+"""The words in a row. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
+much larger than the chunk."""
+_PIECE_WORDS = 3 << 16
+"""The words that are read at a time: few enough for sums that are exact in float64, and for the C library to keep
+their memory (see `p2pfl.node.memory.LARGE`)."""
+_BLOCK_ROWS, _BLOCK_WORDS = 1 << 8, 1 << 14
+"""What numpy multiplies at a time. For larger blocks OpenBLAS starts more threads, which mostly wait and take six times
+the CPU time."""
+
+Source = Callable[[int, memoryview], None]
+"""A function that writes a chunk's bytes from an offset on, a multiple of 16, into a buffer."""
+
+
+def products(suite: Suite, layout: Layout, index: int, challenge: bytes, sources: Sequence[Source]) -> list[bytes]:
+    """Return the headers and products of several versions of one chunk, with the same random matrices.
+
+    Args:
+        suite: the charter's suite.
+        layout: how the vector is cut.
+        index: the number of the chunk.
+        challenge: the cipher key from which the matrices are expanded, `suite.key_bytes` long; for this chunk only.
+        sources: the versions of the chunk, for example one for each member.
+
+    Returns:
+        `PRODUCT_BYTES` for each source: the header, then the products as little-endian 32-bit words.
+    """
+    place, size = layout.chunk(index), layout.bits // 8
+    count = (place.size - HEADER_BYTES) // size
+    width = _width(count)
+    right_bytes = PRODUCTS * PRODUCTS * width * 4
+    random = np.empty(right_bytes + -(-count // width) * PRODUCTS, np.uint8)
+    suite.keystream(challenge).expand_into(0, random.data)
+    right, left = random[:right_bytes].view("<u4").reshape(PRODUCTS, -1), random[right_bytes:].reshape(-1, PRODUCTS)
+    mixed = [_mixed(source, left, count, size).astype(np.uint32).reshape(-1) for source in sources]
+    results = np.array([np.einsum("ij,j->i", right, each) for each in mixed], "<u4") & _mask(layout.bits)
+    return [_header(source) + each.tobytes() for source, each in zip(sources, results, strict=True)]
+
+
+def _mixed(source: Source, left: Bytes, count: int, size: int) -> NDArray[Any]:
+    """Return Y, [PRODUCTS, W], for `count` words of `size` bytes. `left` is the transpose of A."""
+    loops, width = compiled(), _width(count)
+    wide = 4 if loops is None else max(2, size)
+    # Rows that are a power of two apart would compete for the same places in the cache.
+    total = aligned(PRODUCTS, width + LINE_BYTES // wide, np.dtype(f"u{wide}"))
+    total.fill(0)
+    if loops is not None and isinstance(source, _Stored) and wide == size:
+        loops.multiply(size, total, left, source.chunk[HEADER_BYTES:], width)
+        return total[:, :width]
+    height = max(1, min(_PIECE_WORDS // width, len(left)))
+    data: Bytes = aligned(1, height * width * size, np.dtype(np.uint8))[0]
+    for first in range(0, len(left), height):
+        piece, rows = data[: (count - first * width) * size], left[first : first + height]
+        source(HEADER_BYTES + first * width * size, piece.data)
+        if loops is None:
+            _multiply(total[:, :width], rows, piece.view(f"<i{size}"))
+        else:
+            loops.multiply(wide, total, rows, piece if wide == size else piece.astype(np.uint16), width)
+    return total[:, :width]
+
+
+def _multiply(total: NDArray[np.uint32], left: Bytes, words: NDArray[Any]) -> None:
+    """Do what `Loops.multiply` does, with numpy, for signed words of any size."""
+    width = total.shape[1]
+    floats = np.empty((min(_BLOCK_ROWS, len(left)), width))
+    exact, scratch = np.zeros(total.shape), np.empty(total.shape)
+    for first in range(0, len(left), _BLOCK_ROWS):
+        factors = left[first : first + _BLOCK_ROWS].T.astype(np.float64)
+        rows, block = floats[: factors.shape[1]], words[first * width : (first + _BLOCK_ROWS) * width]
+        flat, strip = rows.reshape(-1), _BLOCK_WORDS // len(rows)
+        flat[: block.size], flat[block.size :] = block, 0
+        for low in range(0, width, strip):
+            np.matmul(factors, rows[:, low : low + strip], out=scratch[:, low : low + strip])
+        exact += scratch
+    total += exact.astype(np.int64).astype(np.uint32)  # `np.mod` is slow, because it divides
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class _Stored:
+    """A source whose bytes are in memory, so that they can be read without a copy."""
+
+    chunk: Bytes
+
+    def __call__(self, offset: int, out: memoryview) -> None:
+        out[:] = self.chunk[offset : offset + len(out)].data
+
+
+def _header(source: Source) -> bytes:
+    header = bytearray(HEADER_BYTES)
+    source(0, memoryview(header))
+    return bytes(header)
+
+
+def _width(count: int) -> int:
+    """Return the words in a row for a chunk of `count` words: a multiple of 4, so B's rows begin at cipher blocks."""
+    return max(_MIN_WIDTH, min(_USUAL_WIDTH, count // 64 // 4 * 4))
+
+
+def words_of(chunk: Bytes) -> Source:
+    """Return a source for the bytes of a chunk, uint8 [size]."""
+    return _Stored(np.ascontiguousarray(chunk))
+
+
+def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequence[Mask]) -> Source:
+    """Return a source for the bytes of a chunk, uint8 [size], to which `masks` are added.
+
+    Raises:
+        LocalError: the chunk has the wrong length.
+    """
+    place = layout.chunk(index)
+    if len(chunk) != place.size:
+        raise LocalError(f"chunk {index} must have {place.size} bytes, got {len(chunk)}")
+    masker, word = Masker(suite, masks), np.dtype(f"<u{layout.bits // 8}")
+
+    def write(offset: int, out: memoryview) -> None:
+        out[:] = chunk[offset : offset + len(out)].data
+        if offset:
+            masker.add(np.frombuffer(out, word), place.position + offset)
+        else:
+            masker.add_to_header(np.frombuffer(out, HEADER_WORD), place.position)
+
+    return write
+
+
+def pads(suite: Suite, challenge: bytes, masks: Sequence[Mask]) -> bytes:
+    """Return what a member adds to its products to hide them: a short mask for each pair of members.
+
+    Args:
+        suite: the charter's suite.
+        challenge: the key that `products` used; it must never be used again.
+        masks: the member's pair masks, with its signs.
+
+    Returns:
+        `PRODUCT_BYTES`. In the sum over all members the pads cancel.
+    """
+    total: NDArray[Any] = np.zeros(PRODUCT_BYTES // 4, "<u4")
+    info = canonical(["p2pfl/audit-pad/1", suite.name])
+    for mask in masks:
+        pad = np.frombuffer(suite.hkdf(mask.key, challenge, info, PRODUCT_BYTES), "<u4")
+        (np.add if mask.sign > 0 else np.subtract)(total, pad, out=total)
+    return total.tobytes()
+
+
+def add_up(bits: int, parts: Sequence[bytes]) -> bytes:
+    """Return the sum of members' products or pads, for a ring of `bits` bits."""
+    total: NDArray[Any] = np.zeros(PRODUCT_BYTES // 4, "<u4")
+    for each in parts:
+        total += np.frombuffer(each, "<u4")
+    total[HEADER_BYTES // 4 :] &= _mask(bits)
+    return total.tobytes()
+
+
+def _mask(bits: int) -> np.uint32:
+    return np.uint32((1 << bits) - 1)

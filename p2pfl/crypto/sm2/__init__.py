@@ -1,0 +1,1 @@
+"""The SM2 curve, its key exchange and its signatures, for the suite `gm`."""

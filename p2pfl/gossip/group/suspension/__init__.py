@@ -1,0 +1,1 @@
+"""Suspends members from some sums, without proof and without an accusation."""

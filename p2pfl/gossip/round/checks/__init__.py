@@ -1,0 +1,1 @@
+"""The checks that a sum passes before anybody adopts it."""

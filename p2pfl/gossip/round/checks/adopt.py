@@ -1,0 +1,116 @@
+"""Adopt: sign what this peer adopted, and let the signatures of enough others settle what it could not.
+
+A dishonest member can tell one member other products than the rest. That member then refutes a result which all others
+adopt. So each member signs what it adopted (`Adopted`). If more members than may collude have checked or computed the
+same result, one of them is honest, and the result counts for everybody. The same signatures prove the average to
+members that catch up. Charters of the first release do without this stage.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from p2pfl.core.machine import Effect
+from p2pfl.core.statements import DIGEST_BYTES, Adopted, Result
+from p2pfl.gossip.round.audit import CHALLENGES, RECOUNTS, Verdict
+from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.release import adopters, results_digest
+from p2pfl.gossip.round.statement_store import said_as
+
+
+class Adoption:
+    """The last stage of a round.
+
+    Attributes:
+        is_signed: whether this peer has found out what it can about each chunk, and signed that if it is a member.
+    """
+
+    def __init__(self, context: Context, holdings: Holdings, check: Check) -> None:
+        self.context = context
+        self.holdings = holdings
+        self.enrolled = holdings.enrolled
+        self.is_signed = False
+        self._check = check
+
+    # What others adopted
+
+    def settle(self) -> None:
+        """Adopt results that enough others have checked, where this peer has none or has refuted it."""
+        lacking = [chunk for chunk in self.holdings.chunks if self._lacks(chunk)]
+        if not lacking or not self.context.is_checked or self.context.lacks_base(self.enrolled):
+            return
+        signed = self.context.statements.of(Adopted, self.enrolled.id)
+        backed = {(who, each) for who, said in signed.items() for each in self._checked_by(who, said)}
+        # Only who adopts a sum vouches for the length of the updates in it.
+        if self.context.is_recounted and not self.context.terms.max_update:
+            backed |= {each for chunk in lacking for each in self._computed(chunk)}
+        for (chunk, digest), count in sorted(Counter(each for _, each in backed).items()):
+            if count > self.context.terms.colluders and chunk in lacking and self._lacks(chunk):
+                self._check.settle(chunk, digest)
+
+    def _computed(self, chunk: int) -> Iterator[tuple[int, tuple[int, bytes]]]:
+        """Yield who has added up the uploads of a chunk, each with the chunk and the digest of its sum."""
+        for each in self._check.results_of(chunk):
+            yield each.signer, (chunk, said_as(Result, each).digest)
+        # What others found of a result in doubt is the business of `recount`.
+        doubted = self.holdings.result_digests()[chunk], self._check.doubts.get(chunk, (None, None))[1]
+        for run, kind in enumerate(RECOUNTS):
+            for who, said in self.context.statements.of(kind, self.enrolled.id).items():
+                right = (each for each in said.digests[chunk : chunk + 1] if any(each) and (each, run) != doubted)
+                yield from ((who, (chunk, each)) for each in right)
+
+    def _lacks(self, chunk: int) -> bool:
+        holdings = self.holdings
+        is_overdue = not holdings.has_result(chunk) and chunk in holdings.spare
+        is_open = self.is_signed or is_overdue or chunk in holdings.refuted or chunk in self._check.doubts
+        # A false challenge for this peer alone would hold up its check until the others are rounds ahead.
+        is_open = is_open or self._check.lacks_challenges(chunk)
+        verdict = holdings.verdicts.get(chunk, Verdict.LOST if is_open else None)
+        return verdict is Verdict.LOST and chunk not in holdings.results and chunk not in holdings.decoding
+
+    def _checked_by(self, who: int, said: Adopted) -> list[tuple[int, bytes]]:
+        """Return the chunks that a member has checked and adopted, each with the digest of its result.
+
+        Its challenges name the results. The signature is only over their common digest, so that a proof stays short.
+        """
+        for kind in reversed(CHALLENGES):
+            challenge = self.context.statements.of(kind, self.enrolled.id).get(who)
+            if challenge is not None and results_digest(challenge.digests) == said.results:
+                named = enumerate(challenge.digests)
+                return [each for each in named if any(each[1]) and not said.unchecked >> each[0] & 1]
+        return []
+
+    # What this peer adopted
+
+    @property
+    def _digests(self) -> tuple[bytes, ...]:
+        """The digest of each result that this peer has adopted; zeros where there is none."""
+        held = enumerate(self.holdings.result_digests())
+        return tuple(each if chunk in self.holdings.results else bytes(DIGEST_BYTES) for chunk, each in held)
+
+    def sign(self) -> list[Effect]:
+        """Sign what this peer has adopted, once it cannot find out more by itself."""
+        context, holdings = self.context, self.holdings
+        if self.is_signed:
+            return []
+        self.is_signed = True
+        if not holdings.is_member:
+            return []
+        # An honest member stands behind a settled result, too. Others may not have seen the signatures that settled it.
+        unchecked = sum(1 << chunk for chunk, verdict in holdings.verdicts.items() if verdict is Verdict.INCOMPLETE)
+        return context.state(Adopted(context.terms.round, self.enrolled.id, results_digest(self._digests), unchecked))
+
+    def may_end(self) -> bool:
+        """Return whether the round may end: enough others have adopted the same, or nobody will say more."""
+        context, deadlines, session = self.context, self.context.deadlines, self.enrolled.id
+        adopted = adopters(context.statements, session, results_digest(self._digests))
+        equal = [each for each in adopted if each.signer in self.enrolled.members]
+        is_whole = len(self.holdings.results) == len(self.holdings.chunks)
+        if (is_whole and len(equal) > context.terms.colluders) or context.lacks_base(self.enrolled):
+            return True
+        deadlines.set(Wait.ADOPTED, 2 * deadlines.stage)
+        signed = context.statements.of(Adopted, session)
+        silent = [who for who in self.enrolled.members if who not in signed and who != context.terms.me]
+        return not silent or deadlines.is_due(Wait.ADOPTED) or context.are_gone(silent, Wait.ADOPTERS_GONE)

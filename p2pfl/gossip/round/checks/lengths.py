@@ -1,0 +1,244 @@
+"""Lengths: make sure that no update in the sum is much longer than `training.clip_norm` allows.
+
+Masks hide how long an update is, so a dishonest member could move the average as far as it likes. Here each survivor
+tells a random projection of its update, 32 numbers for each chunk, from which everybody computes the update's length
+(`p2pfl.crypto.masking.projections`). Updates are measured from the base that the adverts of all members name.
+
+    key         The random numbers follow from the seeds of all survivors' self masks. Each was committed to before the
+                uploads, and shown after them, so nobody can fit an update to them.
+    too long    A member whose projection is too long has signed the proof against itself, and is convicted.
+    sum         Projections are linear. Those of the survivors must add up to that of the sum. If they do not, somebody
+                has lied, and nobody adopts anything. The members sign who took part (`Mismatch`), and
+                `p2pfl.gossip.round.elimination` finds out from several such sessions who it was.
+    silence     What is left over must be short enough to be the updates of the survivors that said nothing.
+
+**What it guarantees.** t liars move an adopted average by at most about 2 SLACK t C / n, where n is the number of
+survivors and C is `training.clip_norm`. The 2 is there because a projection can look shorter than the update is.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+
+from p2pfl.core.canonical import canonical
+from p2pfl.core.errors import RemoteError
+from p2pfl.core.machine import Bytes, Compute, Effect, Vector
+from p2pfl.core.statements import Adopted, Mismatch, Projection
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.products import Source, words_of
+from p2pfl.crypto.masking.projections import Words, add_up, length, project
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.round.audit import Verdict
+from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.longest_update import longest_projection
+from p2pfl.gossip.round.release import results_digest
+from p2pfl.gossip.round.rules import Certificate, Enrolled
+from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.session_secrets import Secrets
+
+
+def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes]) -> bool:
+    """Return whether the members of a session have the base in common from which updates are measured.
+
+    Args:
+        context: of the round.
+        enrolled: the session.
+        bases: by member, the digest of the base that its advert names.
+    """
+    return bool(context.terms.max_update) and len({bases.get(who, b"") for who in enrolled.members} - {b""}) == 1
+
+
+class Lengths:
+    """A stage of a masked round, beside the check of the results.
+
+    Attributes:
+        is_open: whether the lengths are not yet known to be right, or wrong. Until then no result is adopted.
+    """
+
+    def __init__(
+        self, context: Context, masks: MaskTerms, holdings: Holdings, certificate: Certificate, secrets: Secrets | None
+    ) -> None:
+        """Begin to measure.
+
+        Args:
+            context: of the round.
+            masks: how vectors are masked.
+            holdings: of the session.
+            certificate: who is in the sum.
+            secrets: this peer's; None if it only follows the session. Then it relies on what the members sign.
+        """
+        self.context = context
+        self.holdings = holdings
+        self.enrolled = certificate.enrolled
+        self.survivors = certificate.survivors
+        self.is_open = holdings.are_held_back = True
+        self._masks = masks
+        self._secrets = secrets if holdings.is_member else None
+        self._certificate = certificate
+        self._layout = Layout(context.terms.parameters, len(holdings.chunks), masks.bits)
+        self._longest = longest_projection(masks, self.enrolled)
+        self._key = b""
+        self._base: MaskedVector | None = None
+        self._kept: tuple[int, ...] | None = None
+        """The chunks that can be adopted; None while others may still come."""
+        self._sums: dict[int, tuple[bytes, Words | None]] = {}
+        """By chunk, the result that is being projected, and its projection without the base."""
+
+    def advance(self, masked: MaskedVector | None, *, are_unmasked: bool, are_final: bool) -> list[Effect]:
+        """Tell the own projection, and compare those of all with that of the sum.
+
+        Args:
+            masked: the own vector under its masks, if it is in the sum.
+            are_unmasked: whether enough is revealed to take the masks off the sum.
+            are_final: whether results that are missing will not come any more.
+        """
+        if not self.is_open:
+            return []
+        found = Mismatch(self.context.terms.round, self.enrolled.id, self.enrolled.members)
+        if [*self.context.statements.of(Mismatch, self.enrolled.id).values()].count(
+            found
+        ) > self.context.terms.colluders:
+            return [*self.context.state(found), *self._fail()]  # one of those who found a lie is honest
+        if self._secrets is None or self.context.named is None or (are_final and not are_unmasked):
+            return self._rely_on_members(are_final=are_final)
+        if not are_unmasked:
+            return []
+        effects = list[Effect]()
+        if not self._key:
+            effects += self._begin(self._secrets, self.context.named, masked)
+        effects += self._project_sums()
+        holdings = self.holdings
+        if self._kept is None and (are_final or len(holdings.verdicts) == len(holdings.chunks)):
+            # A result that is lost may be false, and its signer could have fitted it to cancel a long update.
+            judged = (each for each in holdings.unchecked if each in holdings.verdicts)
+            self._kept = tuple(each for each in judged if not holdings.is_lost(each))
+        return effects if self._kept is None else [*effects, *self._judge(self._kept)]
+
+    # The own projection
+
+    def _begin(self, secrets: Secrets, base: Vector, masked: MaskedVector | None) -> list[Effect]:
+        context, masks, suite = self.context, self._masks, self._masks.suite
+        revealed = context.revealed(self._certificate)
+        seeds = [secrets.seed_of(who, *revealed) or b"" for who in self.survivors]
+        drawn = suite.hash(canonical([list(self.survivors), *seeds]))
+        self._key = suite.hkdf(drawn, self.enrolled.id, canonical(["p2pfl/lengths/1", suite.name]), suite.key_bytes)
+        ring, pairs = masks.ring(len(self.enrolled.members)), secrets.shared(self.enrolled.members)
+        self._base = plain = MaskedVector(suite, ring, self._layout, base, WEIGHT_ONE, pairs)
+        if masked is None:
+            return []
+        layout, key, every = self._layout, self._key, self.holdings.chunks
+
+        def projected() -> tuple[list[Words], bytes]:
+            found = list[Words]()
+            for chunk in every:
+                own, common = (partial(each.block_into, chunk, masks=()) for each in (masked, plain))
+                found.append(project(suite, layout, chunk, key, [(1, own), (-1, common)]))
+            return found, b""
+
+        return [Compute(context.key(Step.PROJECT), projected, base.nbytes)]
+
+    def projected(self, chunk: int | None, found: Words | list[Words], digest: bytes) -> list[Effect]:
+        """Take a projection: of the result of a chunk with this digest; or without a chunk, of all own ones, to sign.
+
+        These are signed once, because second ones, after another vote, would look like a lie. And they are signed only
+        if it is certain that the vector was still the one that was uploaded. If an average was written over it
+        meanwhile, nobody knows what was projected.
+        """
+        context, session, holdings = self.context, self.enrolled.id, self.holdings
+        if not isinstance(found, list):
+            if chunk is not None and self._sums.get(chunk, (b"",))[0] == digest:
+                self._sums[chunk] = digest, found
+            return []
+        is_signed = context.terms.me in context.statements.signed(Projection, session)
+        if is_signed or holdings.results or holdings.decoding or length(add_up(found)) > self._longest:
+            return []
+        return context.state(
+            Projection(context.terms.round, session, tuple(each.astype("<u4").tobytes() for each in found))
+        )
+
+    # The sum
+
+    def _project_sums(self) -> list[Effect]:
+        """Project the results that are here, less the base of each survivor."""
+        effects, digests, base = list[Effect](), self.holdings.result_digests(), self._base
+        for chunk, payload in self.holdings.unchecked.items():
+            if base is not None and self._sums.get(chunk, (b"",))[0] != digests[chunk]:
+                self._sums[chunk] = digests[chunk], None
+                task = partial(self._project_sum, chunk, digests[chunk], np.asarray(payload, np.uint8), base)
+                effects.append(Compute(self.context.key(Step.PROJECT, chunk), task, payload.nbytes))
+        return effects
+
+    def _project_sum(self, chunk: int, digest: bytes, result: Bytes, base: MaskedVector) -> tuple[Words, bytes]:
+        common: Source = partial(base.block_into, chunk, masks=())
+        parts = [(1, words_of(result)), (-len(self.survivors), common)]
+        return project(self._masks.suite, self._layout, chunk, self._key, parts), digest
+
+    # The verdict
+
+    def _judge(self, kept: Sequence[int]) -> list[Effect]:
+        context, deadlines, session = self.context, self.context.deadlines, self.enrolled.id
+        if not kept:
+            return self._fail()
+        told = dict[int, Words]()
+        for who, said in context.statements.of(Projection, session).items():
+            if who not in self.survivors or len(said.projections) != len(self.holdings.chunks):
+                continue
+            projections = [np.frombuffer(each, "<u4") for each in said.projections]
+            if length(add_up(projections)) > self._longest:
+                with suppress(RemoteError):
+                    signed = context.statements.signed(Projection, session)[who]
+                    context.accuse((signed, context.enrollment_of(self.enrolled)))
+                return self._fail()
+            own = add_up([projections[chunk] for chunk in kept])
+            if length(own) <= self._longest:
+                told[who] = own
+        sums = [self._sums.get(chunk, (b"", None))[1] for chunk in kept]
+        known = [projection for projection in sums if projection is not None]
+        if len(known) < len(sums):
+            return []
+        silent = [who for who in self.survivors if who not in told]
+        context.set_for_transfer(Wait.LENGTHS, self.enrolled, 3 * deadlines.stage, 0.0)
+        if silent and not deadlines.is_due(Wait.LENGTHS) and not context.are_gone(silent, Wait.MEASURED_GONE):
+            return []
+        left = add_up(known) - add_up(list(told.values()))
+        if length(left) <= len(silent) * self._longest:
+            self._pass(kept)
+            return []
+        # If somebody has told the others another projection, that convicts it.
+        shown = context.show((Projection,), session, self.enrolled.members)
+        return [*shown, *context.state(Mismatch(context.terms.round, session, self.enrolled.members)), *self._fail()]
+
+    def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
+        """Let the members' signatures decide, of which more than may collude must agree."""
+        context, session = self.context, self.enrolled.id
+        digests = self.holdings.result_digests()
+        # Zeros are what members sign for a chunk that they did not adopt. Its result may still come here.
+        results, kept = results_digest(digests), [chunk for chunk, each in enumerate(digests) if any(each)]
+        adopted = [each.results == results for each in context.statements.of(Adopted, session).values()]
+        if kept and sum(adopted) > context.terms.colluders:
+            self._pass(kept)
+        elif are_final or len(self.holdings.verdicts) == len(self.holdings.chunks):
+            context.set_for_transfer(Wait.LENGTHS, self.enrolled, 9 * context.deadlines.stage, 0.0)
+            return self._fail() if context.deadlines.is_due(Wait.LENGTHS) else []
+        return []
+
+    def _pass(self, kept: Sequence[int]) -> None:
+        """Let these chunks be adopted, and no others."""
+        self.is_open = False
+        for chunk in self.holdings.chunks:
+            if chunk not in kept:
+                self.holdings.verdicts[chunk] = Verdict.LOST
+                self.holdings.unchecked.pop(chunk, None)
+        self.holdings.let_go()
+
+    def _fail(self) -> list[Effect]:
+        """Give up all results. Only what enough others have checked and adopted can still count."""
+        self.is_open = self.holdings.are_held_back = False
+        self.holdings.unchecked, self.holdings.arrived = {}, {}
+        self.holdings.verdicts.update(dict.fromkeys(self.holdings.chunks, Verdict.LOST))
+        return []

@@ -1,0 +1,266 @@
+"""Recount: compare a result with the uploads, if products did not show that it is the sum.
+
+Products are missing if a survivor dies, and the signer's own product proves little if nobody else has its upload. An
+aggregator that lies could wait for that. So the next members after the signer request all uploads of the chunk. They
+must add up to the result. If one upload is gone with its sender, the result less the others must be what that sender
+had committed to. A result counts once more members than may collude, its signer among them, stand for it.
+
+With `averaging.protection = 3`, a member that finds a result false signs that (`FalseSum`). Then all survivors compare
+this result, and enough such signatures convict its signer. A result names the commitments of its summands, and members
+compare it with no others. So an honest signer is safe from a member that uploads one thing to it, and another to them.
+"""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import numpy as np
+
+from p2pfl.core.machine import Compute, Effect, Send
+from p2pfl.core.statements import DIGEST_BYTES, Adopted, Commitments, FalseSum, Result, Statement
+from p2pfl.core.wire import Part, Want
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.gossip.round.audit import CHALLENGES, PRODUCTS, RECOUNTS, Verdict, is_named
+from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.conviction import witnesses_needed
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.plain_sum import is_result
+from p2pfl.gossip.round.rules import Certificate
+from p2pfl.gossip.round.secure_sum import is_sum
+from p2pfl.gossip.round.statement_store import said_as
+
+
+class Recount:
+    """Decides on the results that `Check` could not settle; only in groups, and with `averaging.protection`."""
+
+    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
+        self.context = context
+        self.holdings = holdings
+        self.enrolled = certificate.enrolled
+        self.survivors = certificate.survivors
+        self._check = check
+        self._found: dict[tuple[int, int], bool | None] = {}
+        """By run and chunk that this peer compares, whether the result is right; None while that is computed."""
+        self._false: set[tuple[int, int]] = set()
+        """The same for results that this peer has found not to be the sum."""
+        self._unchecked: set[tuple[int, int]] = set()
+        """The same for results that this peer could not compare; see `p2pfl.core.statements.Recount`."""
+        self._since: dict[tuple[int, int], float] = {}
+        """By run and chunk, since when this peer waits for uploads in the clear."""
+
+    def advance(self, masks: tuple[Mask, ...] | None, own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
+        """Compare the results that are this peer's part, and decide on all as far as possible.
+
+        Args:
+            masks: to take off the survivors' sum; None until they are known, and for a peer that is not in the session.
+            own_chunk: puts this peer's own chunk of this number among the uploads.
+        """
+        effects = list[Effect]()
+        for run in range(len(RECOUNTS)):
+            signers = {chunk: signer for chunk, (signer, of_run) in self._check.doubts.items() if of_run == run}
+            if not signers or not self._check.is_judged(run):
+                continue
+            stage = self.context.deadlines.stage
+            self.context.set_for_transfer(Wait.RECOUNT, self.enrolled, 4 * stage, 2, run)
+            # A silent liar can seem gone to this peer alone. The others compare only when their check has timed out.
+            ahead = self.context.deadlines.left(Wait.VERDICTS, run) if self.context.terms.protection > 3 else 0.0
+            self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, ahead + 6 * stage, 2, run)
+            if self._check.contradicted and self.context.traffic.may_answer(
+                (self.context.terms.me, "products"), self.context.deadlines.now, stage
+            ):
+                effects += self.context.show((*CHALLENGES, *PRODUCTS), self.enrolled.id, self.survivors)
+            if masks is not None:
+                mine = [chunk for chunk in signers if self.context.terms.me in self._recounters(chunk, run)]
+                for chunk in signers:
+                    if chunk in mine or self._witnesses(chunk):
+                        effects += self._compare(chunk, run, masks, own_chunk) + self._testify(chunk, run)
+                effects += self._tell(mine + self._stand_for_own(signers, run), run)
+            for chunk in signers:
+                effects += self._decide(chunk, run)
+        self.holdings.recounting &= self._check.doubts.keys()
+        return effects
+
+    def _stand_for_own(self, chunks: Iterable[int], run: int) -> list[int]:
+        """Count the results that this peer has made as right, and return their chunks.
+
+        Aggregator and deputy may both have signed the same one. Then each waits for the other to compare it. Members
+        that hold this peer's signature do not count its word a second time.
+        """
+        terms = self.context.terms
+        own = [chunk for chunk in chunks if terms.protection > 3 and self._signed(chunk).signer == terms.me]
+        self._found |= dict.fromkeys([(run, chunk) for chunk in own], True)
+        return own
+
+    def _silent(self, chunk: int, run: int) -> set[int]:
+        """Return the survivors but for the signer that took no part in the check of a result."""
+        statements, session, (signer, _) = self.context.statements, self.enrolled.id, self._check.doubts[chunk]
+        result, said = statements.of(Result, session)[chunk], statements.of(PRODUCTS[run], session)
+        challenges = statements.of(CHALLENGES[run], session).items()
+        told = {who for who, each in challenges if who in said and is_named(each.digests, result)}
+        return set(self.survivors) - told - {signer}
+
+    def _recounters(self, chunk: int, run: int) -> tuple[int, ...]:
+        """Return who compares a result: the next survivors after its signer that are there.
+
+        They are twice as many as may collude, so that liars among them cannot keep a right result from counting. If
+        somebody has signed no products, which is usually a death, one less is enough. Not with `protection = 4`: a
+        silent liar could leave the comparison to a single member whose stages it has made too long for the others.
+        """
+        signer, silent = self._signed(chunk).signer, self._silent(chunk, run)
+        members, place = self.enrolled.members, self.enrolled.members.index(signer)
+        able = set(self.survivors) - silent - {signer}
+        following = [who for who in (*members[place:], *members[:place]) if who in able]
+        told = self.context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        is_one_lost = self.context.terms.protection < 4 and not silent <= told
+        return tuple(following[: 2 * self._needed - is_one_lost])
+
+    def _are_two_dead(self, chunk: int, run: int) -> bool:
+        """Return whether two other survivors died before their products, or are excluded; a later round is no death."""
+        context = self.context
+        silent = self._silent(chunk, run) - context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        dead = {who for who in silent if not context.is_here(who) and context.heard_at(who) > -np.inf}
+        excluded = context.convictions.keys() & self.survivors
+        return self._signed(chunk).signer not in excluded and len(dead | excluded) > 1
+
+    def _signed(self, chunk: int) -> Statement:
+        return self.context.statements.signed(Result, self.enrolled.id)[chunk]
+
+    def _witnesses(self, chunk: int) -> list[Statement]:
+        """Return the statements of those who have found a chunk's result false."""
+        result, found = self._signed(chunk), self.context.statements.signed(FalseSum, self.enrolled.id).items()
+        return [
+            each for who, each in found if who != result.signer and said_as(FalseSum, each).digest == result.digest()
+        ]
+
+    def _testify(self, chunk: int, run: int) -> list[Effect]:
+        """Sign that a result is false, if this peer has found so; once in a session."""
+        context, session, signed = self.context, self.enrolled.id, self._signed(chunk)
+        if (run, chunk) not in self._false or context.terms.me in context.statements.of(FalseSum, session):
+            return []
+        if not (named := said_as(Result, signed).summands) or named != self.holdings.summands(chunk):
+            return []
+        return context.state(FalseSum(context.terms.round, session, signed.digest()))
+
+    @property
+    def _needed(self) -> int:
+        """How many others have to find that a result is right: with its signer, more than may collude."""
+        return max(1, self.context.terms.colluders)
+
+    def _compare(
+        self, chunk: int, run: int, masks: tuple[Mask, ...], own_chunk: Callable[[int], list[Effect]]
+    ) -> list[Effect]:
+        """Request the uploads of a chunk, and compare its result with them once they are here."""
+        context, holdings, enrolled = self.context, self.holdings, self.enrolled
+        if (run, chunk) in self._found or self._signed(chunk).signer == context.terms.me:
+            return []
+        if chunk not in holdings.recounting:
+            holdings.recounting.add(chunk)
+            context.deadlines.restart(Wait.REPEAT)
+        if (chunk, context.terms.me) not in holdings.uploads:
+            return own_chunk(chunk)
+        if chunk not in holdings.unchecked:
+            return []
+        if context.masks is None:
+            return self._compare_plain(chunk, run)
+        missing = {who for who in self.survivors if not holdings.is_whole(chunk, who)}
+        # Members that have adopted an average have written it over what they uploaded.
+        have_adopted = context.statements.of(Adopted, enrolled.id)
+        is_awaited = any(context.is_here(who) and who not in have_adopted for who in missing)
+        if len(missing) > 1 and is_awaited and not context.deadlines.is_over(Wait.RECOUNT, run):
+            return []
+        committed = context.statements.of(Commitments, enrolled.id)
+        if len(missing) > 1 or not missing <= committed.keys():
+            if self._check.doubts[chunk][0] not in missing:
+                self._unchecked.add((run, chunk))
+            self._end(chunk, run, is_right=False)
+            return []
+        self._found[run, chunk] = None
+        terms = context.masks.of(enrolled.base)
+        layout = Layout(context.terms.parameters, len(enrolled.aggregators), terms.bits)
+        result = np.asarray(holdings.unchecked[chunk], np.uint8)
+        uploads = [
+            np.asarray(holdings.uploads[chunk, who][0], np.uint8) for who in self.survivors if who not in missing
+        ]
+        lacking = b"".join(each for who in missing for each in committed[who].digests[chunk : chunk + 1])
+        task = partial(is_sum, terms, terms.ring(len(enrolled.members)), layout, chunk, result, uploads, masks, lacking)
+        return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
+
+    def _compare_plain(self, chunk: int, run: int) -> list[Effect]:
+        """Compute a result in the clear again. Its signer has to show uploads that do not come from their senders."""
+        context, holdings, terms, deadlines = self.context, self.holdings, self.context.terms, self.context.deadlines
+        if uploads := holdings.plain_uploads(chunk):
+            self._found[run, chunk], result = None, holdings.unchecked[chunk]
+            task = partial(is_result, self.enrolled.format, chunk, result, uploads, takes_median=terms.takes_median)
+            return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
+        since, effects = self._since.setdefault((run, chunk), deadlines.now), list[Effect]()
+        if deadlines.now < since + deadlines.patience.seconds:
+            return []
+        for who in sorted({each.signer for each in (self._signed(chunk), *self._witnesses(chunk)[:1])} - {terms.me}):
+            is_due = context.traffic.may_answer((who, "ask", chunk), deadlines.now, deadlines.patience.seconds)
+            if is_due and who not in context.traffic.coming and (chunk, who) not in holdings.answered:
+                holdings.asked.add((chunk, who))
+                want = Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, chunk)
+                effects.append(Send(terms.roster[who], want))
+        return effects
+
+    def compared(self, chunk: int, run: int, *, is_right: bool) -> None:
+        """Take what a comparison found."""
+        if not is_right:
+            self._false.add((run, chunk))
+        self._end(chunk, run, is_right=is_right)
+
+    def _end(self, chunk: int, run: int, *, is_right: bool) -> None:
+        self._found[run, chunk] = is_right
+        self.holdings.recounting.discard(chunk)
+        if is_right or chunk not in self.enrolled.own_chunks:  # else this peer may have to sum them
+            self.holdings.forget_uploads(chunk)
+
+    def _tell(self, mine: list[int], run: int) -> list[Effect]:
+        """Sign which results are right, once all of this peer's part are compared, or the others wait no longer."""
+        context, session, kind = self.context, self.enrolled.id, RECOUNTS[run]
+        is_done = all(self._found.get((run, chunk)) is not None for chunk in mine)
+        is_late = context.deadlines.is_over(Wait.RECOUNT, run) and None not in self._found.values()
+        if not mine or not (is_done or is_late) or context.terms.me in context.statements.of(kind, session):
+            return []
+        digests = enumerate(self.holdings.result_digests())
+        right = tuple(each if self._found.get((run, chunk)) else bytes(DIGEST_BYTES) for chunk, each in digests)
+        unchecked = sum(1 << chunk for of_run, chunk in self._unchecked if of_run == run)
+        return context.state(kind(context.terms.round, session, right, unchecked))
+
+    def _decide(self, chunk: int, run: int) -> list[Effect]:
+        """Adopt a result that enough others have found to be right, or give it up.
+
+        If the uploads of two other survivors are gone, nobody can compare it. No single liar brings that about beside a
+        death. So the result counts, unless something contradicts it, or it replaces a refuted one.
+        """
+        context, session = self.context, self.enrolled.id
+        said, digest = context.statements.of(RECOUNTS[run], session), self.holdings.result_digests()[chunk]
+        judges = set(self.enrolled.members) - {self._signed(chunk).signer}
+        others = {who: each for who, each in said.items() if who in judges}
+        agree = {who for who, each in others.items() if each.digests[chunk : chunk + 1] == (digest,)}
+        unsure = {who for who, each in others.items() if each.unchecked >> chunk & 1}
+        witnesses, is_over = self._witnesses(chunk), context.deadlines.is_over(Wait.RECOUNTED, run)
+        is_unknown = is_over or len(agree | unsure) >= self._needed
+        is_suspect = run > 0 or chunk in self._check.contradicted | self._check.withheld
+        if len(witnesses) >= witnesses_needed(context.terms):
+            context.accuse((self._signed(chunk), *witnesses))
+            self._check.contradicted.add(chunk)
+            return self._check.give_up(chunk)
+        is_answered = said.keys() >= set(self._recounters(chunk, run)) and not witnesses
+        if (run, chunk) in self._false:  # Others that compare it still need this peer's upload.
+            return self._check.give_up(chunk) if is_over or is_answered else []
+        if len(agree) >= self._needed:
+            is_first = chunk in self._check.contradicted and chunk not in self.holdings.refuted
+            self._check.close(chunk, Verdict.AGREED if is_first else Verdict.COMPARED)
+            # This peer compares no more. So the others need these signatures, which a liar may have sent only here.
+            signed = context.statements.signed(RECOUNTS[run], session)
+            return context.pass_on([signed[who] for who in sorted(agree - {context.terms.me})], self.survivors)
+        if chunk not in self._check.contradicted and self._check.passes_late(chunk):
+            self._check.close(chunk, Verdict.PASSED)
+        elif is_unknown and not (is_suspect or witnesses) and self._are_two_dead(chunk, run):
+            self._check.close(chunk, Verdict.INCOMPLETE)
+        elif is_over:
+            return self._check.give_up(chunk)
+        return []

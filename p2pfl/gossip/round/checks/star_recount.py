@@ -1,0 +1,150 @@
+"""The recount of a star: if products did not show that the center's result is the sum, the center shows the uploads.
+
+Leaves may lack links with each other, so each requests the other survivors' masked uploads from the center, one at a
+time. It learns what the center knows anyway. If they are what their senders had committed to, it signs whether they add
+up to the result (`Recount`) or not (`FalseSum`). Enough signatures settle the result, or convict the center. An honest
+center is safe, because leaves add up only what it has shown them itself.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
+
+from p2pfl.core.machine import Compute, Effect, Send
+from p2pfl.core.statements import Adopted, Challenge, Commitments, FalseSum, Products, Recount, Result, Statement
+from p2pfl.core.wire import Part, Want
+from p2pfl.crypto.masking.layout import Layout
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.gossip.round.audit import Verdict
+from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.conviction import witnesses_needed
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.release import adopters, results_digest
+from p2pfl.gossip.round.rules import Certificate
+from p2pfl.gossip.round.secure_sum import is_sum
+from p2pfl.gossip.round.traffic import usual_seconds
+
+CHUNK = 0
+"""The only chunk of a star."""
+
+
+class StarRecount:
+    """Decides on a center's result that `Check` could not settle. It stands in for `recount.Recount`."""
+
+    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
+        self.context, self.holdings, self.certificate = context, holdings, certificate
+        self.enrolled = certificate.enrolled
+        self._check, self._center = check, self.enrolled.aggregators[CHUNK]
+        self._others = [who for who in certificate.survivors if who != context.terms.me]
+        self._has_compared = False
+        self._is_right: bool | None = None
+
+    def advance(self, masks: tuple[Mask, ...] | None, _own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
+        """Compare the result with the uploads, or as the center wait until the leaves have."""
+        context, statements, session = self.context, self.context.statements, self.enrolled.id
+        is_center, digests = context.terms.me == self._center, self.holdings.result_digests()
+        effects = [] if masks is None or is_center or self._has_compared else self._compare(masks)
+        effects += self._tell() + self._show_products()
+        agree = {who for who, each in statements.of(Recount, session).items() if each.digests == digests}
+        agree |= {each.signer for each in adopters(statements, session, results_digest(digests))}
+        false = statements.signed(FalseSum, session).items()
+        witnesses = [each for who, each in false if who != self._center and each.content == self._testimony]
+        if len(witnesses) >= witnesses_needed(context.terms):
+            context.accuse((self._signed, *witnesses))
+            self._check.contradicted.add(CHUNK)
+        elif self._are_enough(agree):
+            # A liar may have told the leaves something else, so that they need more of them to compare. The center
+            # keeps the uploads until `adopt` settles the result: then an honest leaf has it, too.
+            if is_center and self._awaits_leaves(agree):
+                return effects
+            self._check.close(CHUNK, Verdict.AGREED if CHUNK in self._check.contradicted else Verdict.COMPARED)
+            return effects
+        elif CHUNK not in self._check.contradicted and self._check.passes_late(CHUNK):
+            self._check.close(CHUNK, Verdict.PASSED)  # A center that had all products in time shows nothing any more.
+            return effects
+        elif self._awaits_leaves(agree) if is_center else self._awaits_center():
+            return effects
+        return effects + self._check.give_up(CHUNK)
+
+    def compared(self, _chunk: int, _run: int, *, is_right: bool) -> None:
+        """Take what the comparison found."""
+        self._is_right = is_right
+
+    @property
+    def _signed(self) -> Statement:
+        return self.context.statements.signed(Result, self.enrolled.id)[CHUNK]
+
+    @property
+    def _testimony(self) -> FalseSum:
+        return FalseSum(self.context.terms.round, self.enrolled.id, self._signed.digest())
+
+    def _are_enough(self, leaves: set[int]) -> bool:
+        """Return whether these leaves and the center are so many that no other result can have as many.
+
+        Then one of them also had the center's commitment before the masks came off; see `unmask`.
+        """
+        survivors = self.certificate.survivors
+        return 2 * len({*leaves, self._center}.intersection(survivors)) - len(survivors) > self.context.terms.colluders
+
+    def _awaits_leaves(self, agree: set[int]) -> bool:
+        context, deadlines = self.context, self.context.deadlines
+        shown = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)
+        # Only the center sees that a leaf is gone. The others first wait 9 stages for its products.
+        deadlines.set(Wait.RECOUNTED, (9 + 4) * deadlines.stage + usual_seconds(shown))
+        busy = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
+        is_over = deadlines.is_due(Wait.RECOUNTED) or context.are_gone(busy - agree, Wait.RECOUNTERS_GONE)
+        are_needed = not self._are_enough(agree) and self._are_enough(agree | busy)
+        return (len(busy) > context.terms.colluders or are_needed) and not is_over
+
+    def _awaits_center(self) -> bool:
+        context, deadlines = self.context, self.context.deadlines
+        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, 4 * deadlines.stage, len(self._others))
+        return not deadlines.is_over(Wait.RECOUNTED) and not context.are_gone([self._center], Wait.RECOUNTERS_GONE)
+
+    def _compare(self, masks: tuple[Mask, ...]) -> list[Effect]:
+        context, holdings, enrolled = self.context, self.holdings, self.enrolled
+        if missing := [who for who in self._others if who not in holdings.shown]:
+            return self._request(enrolled.members.index(missing[0]))
+        committed = context.statements.of(Commitments, enrolled.id)
+        if context.masks is None or not committed.keys() >= set(self.certificate.survivors):
+            return []
+        self._has_compared, shown, holdings.shown = True, holdings.shown, {}
+        if any(committed[who].digests != (commitment,) for who, (_, commitment) in shown.items()):
+            return context.show((Commitments,), enrolled.id, [self._center])  # A leaf may have signed two.
+        terms, own = context.masks.of(enrolled.base), committed[context.terms.me].digests[CHUNK]
+        ring, layout = terms.ring(len(enrolled.members)), Layout(context.terms.parameters, 1, terms.bits)
+        result = np.asarray(holdings.unchecked[CHUNK], np.uint8)
+        uploads = [np.asarray(upload, np.uint8) for upload, _ in shown.values()]
+        task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own)
+        return [Compute(context.key(Step.RECOUNT, CHUNK, 0), task, (len(uploads) + 1) * result.nbytes)]
+
+    def _request(self, number: int) -> list[Effect]:
+        """Request the upload of the session's member with this number, unless it is under way."""
+        context, terms, deadlines, center = self.context, self.context.terms, self.context.deadlines, self._center
+        if center in context.traffic.coming or (number, center) in self.holdings.answered:
+            return []
+        if not context.traffic.may_answer((center, "ask", number), deadlines.now, deadlines.patience.seconds):
+            return []
+        self.holdings.asked.add((number, center))
+        return [Send(terms.roster[center], Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, number))]
+
+    def _show_products(self) -> list[Effect]:
+        """Show the center what the check was made of: a leaf may have told it something else than other leaves."""
+        context, deadlines = self.context, self.context.deadlines
+        if not context.traffic.may_answer((self._center, "products"), deadlines.now, deadlines.stage):
+            return []
+        return context.show((Challenge, Products), self.enrolled.id, [self._center])
+
+    def _tell(self) -> list[Effect]:
+        """Sign what the comparison found, once."""
+        context, is_right, self._is_right = self.context, self._is_right, None
+        if is_right:
+            return context.state(Recount(context.terms.round, self.enrolled.id, self.holdings.result_digests(), 0))
+        # After a second vote, an honest center may have summed the first survivors.
+        if is_right is None or self.certificate.is_second:
+            return []
+        self._check.contradicted.add(CHUNK)
+        return context.state(self._testimony)

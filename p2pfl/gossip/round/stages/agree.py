@@ -1,0 +1,222 @@
+"""Agree: decide, without a coordinator, whose vectors are in the sum.
+
+Each aggregator acknowledges whose chunks it holds. A leader proposes who survives; if it stays silent, the next one in
+the order does. Each member checks a proposal against the signed acknowledgements, and votes once. T equal votes are a
+`Certificate`. A leader can waste time, but it can neither forge a proposal nor learn anything by one.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+
+from p2pfl.core.machine import Effect, Persist
+from p2pfl.core.statements import Acknowledged, Commitments, Headers, Proposal, Vote
+from p2pfl.core.upload_log import Voted
+from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.rules import Began, threshold
+from p2pfl.gossip.round.survivors import acknowledged, largest, shared
+from p2pfl.gossip.round.traffic import forwarding_seconds
+
+
+class Agree:
+    """The third stage of a round.
+
+    Attributes:
+        enrolled: the session.
+        voted: the survivors that this peer votes for; None before. It votes once.
+    """
+
+    def __init__(self, context: Context, holdings: Holdings, began: Began) -> None:
+        self.context = context
+        self.holdings = holdings
+        self.enrolled = began.enrolled
+        self.voted: tuple[int, ...] | None = None
+        self._alike = context.alike(began.enrolled)
+        self._compared: set[int] = set()
+        """Whose votes for other survivors were answered with what this peer has been told."""
+
+    def acknowledge(self) -> list[Effect]:
+        """Sign whose chunks are here, once all are, or once the slowest member should have sent them."""
+        context, deadlines, members = self.context, self.context.deadlines, self.enrolled.members
+        if self.holdings.is_closed:
+            return []
+        missing, is_over = set[int](), deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
+        for chunk, who in self.holdings.wanted():
+            if not self.holdings.is_whole(chunk, who):
+                if not is_over:
+                    return []
+                missing.add(who)
+        self.holdings.is_closed = True
+        # Wait until all others can have acknowledged, whatever they measured: whoever gives up early is a vote less.
+        others = deadlines.latest(Wait.COLLECT)
+        deadlines.set(Wait.PROPOSE_ANYWAY, others + 2 * deadlines.longest_stage)
+        if context.terms.forwards:
+            self.holdings.withholders |= missing - {context.terms.me}
+            others += forwarding_seconds(self.enrolled.format.size(0))
+        deadlines.set(Wait.CERTIFY, others + (min(len(members), 4) + 3) * deadlines.longest_stage)
+        if context.terms.forwards:
+            # After a request to forward, a member awaits acknowledgements and a better proposal for two stages each.
+            deadlines.put_off(Wait.CERTIFY, self.holdings.answered_at + 5 * deadlines.longest_stage)
+        if context.terms.me not in self.enrolled.aggregators:
+            return []
+        uploaders = set(members) - missing
+        for who in context.paused:
+            if len(self._alike.hidden(uploaders - {who})) >= self.enrolled.min_survivors:
+                uploaders.discard(who)
+        return [
+            *self._show_signed(missing & context.suspects),
+            *context.state(Acknowledged(context.terms.round, self.enrolled.id, tuple(sorted(uploaders)))),
+        ]
+
+    def _show_signed(self, liars: Collection[int]) -> list[Effect]:
+        """Pass on what these members have signed of their uploads, in case they signed something else for others."""
+        if self.context.terms.protection == 1:
+            return []
+        kept = [self.context.statements.signed(kind, self.enrolled.id) for kind in (Commitments, Headers)]
+        return self.context.pass_on(
+            [each[who] for each in kept for who in liars if who in each], self.context.terms.group
+        )
+
+    def propose(self) -> list[Effect]:
+        """Propose who survives, when it is this peer's turn."""
+        context, terms, session = self.context, self.context.terms, self.enrolled.id
+        if not self.holdings.is_closed or self.holdings.certificate is not None:
+            return []
+        proposals = context.statements.of(Proposal, session)
+        lists = acknowledged(context.statements, session)
+        if terms.me in proposals or not (self._is_my_turn(lists) or self._must_object(lists)):
+            return []
+        live, survivors = self._largest(lists)
+        # What others voted for already has the best chance to be certified. A liar votes for its own proposal, too.
+        voted = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
+        is_drawn = terms.protection > 1 and len(lists) == len(self.enrolled.aggregators)
+        for proposal in proposals.values():
+            votes, is_small = voted[proposal.survivors], len(proposal.survivors) < len(survivors)
+            # Of two sets that are equally large the lot chooses, and not whoever votes first.
+            is_small |= is_drawn and len(proposal.survivors) == len(survivors) and proposal.survivors != survivors
+            is_small |= self._is_unfair(proposal.survivors, survivors)
+            if votes > (terms.colluders if is_small else 0) and self._is_justified(proposal):
+                return context.state(proposal)
+        if len(survivors) < self.enrolled.min_survivors:
+            return []
+        return context.state(Proposal(terms.round, session, live, survivors))
+
+    def _is_my_turn(self, lists: Mapping[int, set[int]]) -> bool:
+        """Return whether enough acknowledgements are here, the missing ones will not come, and no leader is before.
+
+        A peer that has everything early must not leave out members that still wait, and nobody votes for a proposal
+        with too few acknowledgements. A peer that was cut off must not take members for dead that it just has not
+        heard.
+        """
+        context, members, aggregators = self.context, self.enrolled.members, self.enrolled.aggregators
+        place = sorted(members, key=lambda who: context.rank(self.enrolled.id, who)).index(context.terms.me)
+        are_enough = len(lists) >= threshold(len(aggregators))
+        are_all = len(lists) == len(aggregators)
+        is_awaited = self._is_awaiting(lists)
+        is_certain = are_all and all(map(context.is_here, members))
+        seconds = (place + (not is_certain)) * context.deadlines.stage
+        is_my_turn = context.deadlines.lasts(Wait.PROPOSE, are_enough and not is_awaited, seconds)
+        return is_my_turn or (are_enough and context.deadlines.is_due(Wait.PROPOSE_ANYWAY))
+
+    def _must_object(self, lists: Mapping[int, set[int]]) -> bool:
+        """Return whether this peer would now have to vote for an unfair proposal, because no leader has made another.
+
+        A liar can lead, and members measure different stages. So the next leader may come too late.
+        """
+        if self.voted is not None or not self.context.deadlines.is_due(Wait.LARGER):
+            return False
+        best = self._largest(lists)[1]
+        return self._is_unfair(self._choice(self._justified(), best), best)
+
+    def _is_unfair(self, survivors: tuple[int, ...], best: tuple[int, ...]) -> bool:
+        """Return whether survivors lack a member of the best ones that is here, without being more than these."""
+        is_left_out = any(self.context.is_here(who) for who in best if who not in survivors)
+        return self.context.terms.forwards and is_left_out and len(survivors) <= len(best)
+
+    def _is_awaiting(self, lists: Mapping[int, set[int]]) -> bool:
+        """Return whether an aggregator that is here has not acknowledged yet."""
+        return any(self.context.is_here(who) for who in self.enrolled.aggregators if who not in lists)
+
+    def _largest(self, lists: Mapping[int, set[int]]) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """Return whose acknowledgements count at best, and who then survives; see `largest`."""
+        here = frozenset(filter(self.context.is_here, self.enrolled.members))
+        # Not drawn from the session's id, which the last member to advert can choose.
+        lot = partial(self.context.rank, b"acknowledged") if self.context.terms.protection > 1 else None
+        members, aggregators = self.enrolled.members, self.enrolled.aggregators
+        return largest(lists, members, aggregators, here, self._alike, lot=lot, withholders=self.holdings.withholders)
+
+    def _justified(self) -> list[tuple[int, ...]]:
+        """Return the survivors of the proposals that this peer could vote for, those of the first leader first."""
+        return [
+            proposal.survivors
+            for _, proposal in self.context.by_rank(Proposal, self.enrolled.id)
+            if len(proposal.survivors) >= self.enrolled.min_survivors and self._is_justified(proposal)
+        ]
+
+    @staticmethod
+    def _choice(justified: Sequence[tuple[int, ...]], best: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the most survivors that were proposed, and of equally many those that this peer would propose."""
+        return max(justified, key=lambda survivors: (len(survivors), survivors == best), default=best)
+
+    def _is_justified(self, proposal: Proposal) -> bool:
+        """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
+        members, aggregators = self.enrolled.members, self.enrolled.aggregators
+        lists = acknowledged(self.context.statements, self.enrolled.id)
+        if not set(proposal.live) <= set(lists) & set(aggregators) or len(proposal.live) < threshold(len(aggregators)):
+            return False
+        return proposal.survivors == shared(
+            {who: lists[who] for who in proposal.live}, members, aggregators, self._alike
+        )
+
+    def vote(self) -> list[Effect]:
+        """Vote for the first leader's justified proposal; the vote is on the disk before it is signed.
+
+        A leader that lies could leave out a member, such as its deputy, who would find out what it does to a sum. So
+        for two stages, a proposal that leaves out somebody counts only if this peer would propose the same survivors or
+        fewer, and awaits no further acknowledgement. By then, the next leader has proposed, too. With
+        `averaging.protection`, these stages begin only when that leader has stopped waiting for acknowledgements: a
+        liar can delay one by withholding its upload.
+        """
+        context, terms, session = self.context, self.context.terms, self.enrolled.id
+        if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
+            return []
+        justified = self._justified()
+        if not justified:
+            return []
+        lists = acknowledged(context.statements, session)
+        best = self._largest(lists)[1]
+        voted = self._choice(justified, best)
+        is_small = self._is_awaiting(lists) or (voted != best and len(voted) <= len(best))
+        is_early = terms.protection > 1 and self._is_awaiting(lists)
+        is_early = is_early and not context.deadlines.is_due(Wait.PROPOSE_ANYWAY)
+        is_over = context.deadlines.lasts(Wait.LARGER, not is_early, 2 * context.deadlines.stage)
+        if is_small and not is_over and len(voted) < len(self.enrolled.members):
+            return []
+        self.voted = voted
+        return [Persist(context.key(Step.VOTED), Voted(terms.round, session, voted))]
+
+    def sign_vote(self) -> list[Effect]:
+        """Sign the vote, now that it is on the disk."""
+        if self.voted is None:
+            return []
+        return self.context.state(Vote(self.context.terms.round, self.enrolled.id, self.voted))
+
+    def compare(self) -> list[Effect]:
+        """Show members that voted for other survivors what this peer was told: somebody may have told them else."""
+        context, session = self.context, self.enrolled.id
+        if self.voted is None or context.terms.protection == 1:
+            return []
+        votes = context.statements.of(Vote, session).items()
+        others = {who for who, vote in votes if vote.survivors != self.voted} - self._compared
+        self._compared |= others
+        return context.show((Acknowledged, Proposal, Vote), session, others)
+
+    def are_votes_missing(self) -> bool:
+        """Return whether too few members for a certificate are left, and have been for as long as a vote takes."""
+        context, members = self.context, self.enrolled.members
+        voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
+        are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
+        seconds = (min(len(members), 4) + 3) * context.deadlines.stage
+        return context.deadlines.lasts(Wait.VOTERS, are_few, seconds)

@@ -1,0 +1,98 @@
+"""Unmask: reveal what takes the masks off the certified sum, and off no other.
+
+Each survivor reveals the seed of its self mask, and its pair keys with the members that are not in the sum. If a
+survivor stays silent, the others return their shares of its seed. All of that comes from `Secrets`, which serve one
+certificate, and a second one only if nobody but liars is missing in it.
+"""
+
+from contextlib import suppress
+
+from p2pfl.core.errors import RemoteError
+from p2pfl.core.machine import Effect
+from p2pfl.core.statements import Advert, Commitments, Deal, ReturnedShares
+from p2pfl.core.wire import fits_proof
+from p2pfl.crypto.masking.masks import Mask
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.rules import Certificate
+from p2pfl.gossip.round.session_secrets import Secrets
+
+
+class Unmask:
+    """The fourth stage of a round, only under masks.
+
+    Attributes:
+        masks: what has to be added to the survivors' sum to take all masks off it; None until enough was revealed.
+    """
+
+    def __init__(self, context: Context, certificate: Certificate, secrets: Secrets) -> None:
+        secrets.certify(certificate, context.self_convicted)
+        self.context = context
+        self.certificate = certificate
+        self.masks: tuple[Mask, ...] | None = None
+        self._secrets = secrets
+        self._has_returned = False
+        self._seen = (0, 0)
+
+    def advance(self, voted: tuple[int, ...] | None) -> list[Effect]:
+        """Reveal, and return shares, as far as that is due.
+
+        Args:
+            voted: the survivors that this peer voted for. If it voted for others than were certified, it reveals
+                nothing: then its own secrets serve neither set, whatever the other members did.
+        """
+        context, certificate = self.context, self.certificate
+        if self.masks is not None and not context.deadlines.is_due(Wait.REVEALS):
+            return []
+        if voted not in (None, certificate.survivors) and not certificate.is_second:
+            return []
+        effects, (reveals, _), witness = list[Effect](), context.revealed(certificate), certificate.witness
+        # A star's center must not see the sum before its leaves know its upload, or it could fit that to any result.
+        committed = context.statements.of(Commitments, certificate.enrolled.id)
+        if witness is not None and context.terms.center not in committed:
+            return []
+        if context.terms.me not in reveals:
+            effects += context.state(self._secrets.reveal())
+        if (
+            not self._has_returned
+            and context.deadlines.is_due(Wait.REVEALS)
+            and (witness is None or witness in reveals)
+        ):
+            silent = self._secrets.silent(reveals)
+            if silent:
+                self._has_returned = True
+                effects += context.state(self._secrets.give_back(silent))
+        if self.masks is None and context.deadlines.is_due(Wait.REVEALS):
+            self._forget_false()
+        reveals, returned = context.revealed(certificate)
+        # After a second vote the same members return more shares.
+        seen = len(reveals), sum(len(each.shares) for each in returned.values())
+        if self.masks is None and self._seen != seen:
+            self._seen = seen
+            self.masks = self._secrets.leftover(reveals, returned)
+            effects += self._accuse_dealers()
+        return effects
+
+    def _forget_false(self) -> None:
+        """Forget false reveals, so that this peer asks again. Members that have the true ones return no shares."""
+        reveals, _ = self.context.revealed(self.certificate)
+        for who in reveals.keys() & self._secrets.silent(reveals):
+            self.context.statements.forget(type(reveals[who]), self.certificate.enrolled.id, who)
+            self._seen = (0, 0)
+
+    def _accuse_dealers(self) -> list[Effect]:
+        """Prove that silent members dealt false shares, and vote to go on without those of them that are in the sum."""
+        context, enrolled = self.context, self.certificate.enrolled
+        if context.terms.protection == 1:
+            return []
+        returned = context.statements.signed(ReturnedShares, enrolled.id).values()
+        for who in self._secrets.false_dealers - context.convictions.keys():
+            advert = context.statements.signed(Advert, enrolled.attempt)[who]
+            deal = context.statements.signed(Deal, enrolled.id)[who]
+            proof = [context.enrollment_of(enrolled), advert, deal, *sorted(returned, key=lambda each: len(each.body))]
+            while not fits_proof(proof):  # T shares are enough, and the dealer can pad those that it returns itself.
+                proof.pop()
+            with suppress(RemoteError):  # too few of the shares are signed yet
+                context.accuse(proof)
+        is_in_sum = not self._secrets.false_dealers.isdisjoint(self.certificate.survivors)
+        return context.vote_again(self.certificate) if is_in_sum else []

@@ -1,0 +1,1 @@
+"""How simulated peers average their vectors, and what that costs."""

@@ -1,0 +1,88 @@
+"""Estimates the bytes and seconds of simulated rounds, by the model that a scenario's `Cost` describes."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pfl.lab.dense.mix import Rows
+from p2pfl.lab.exchange.presence import Present
+from p2pfl.lab.settings.scenario import Cost
+
+
+@dataclass(frozen=True)
+class Load:
+    """How much peers send in a round, as a multiple of what a peer sends to one other peer.
+
+    Attributes:
+        mean: the mean over all peers.
+        largest: the largest amount that one peer sends or receives.
+    """
+
+    mean: float
+    largest: float
+
+
+def load_of(rows: Rows, *, summed: bool, announced: bool = False) -> Load:
+    """Return the load of a round's matrix.
+
+    Args:
+        rows: the mixing matrix.
+        summed: whether peers average in groups that only need sums, which takes fewer bytes; see `Cost`.
+        announced: whether each group's average is also sent to the members of all other groups.
+    """
+    n = len(rows.indices)
+    sent = (rows.weights != 0) & (rows.indices != np.arange(n)[:, None])
+    received = sent.sum(1)
+    if summed:
+        each = 2 * received / (received + 1)
+        groups = (1 / (received[received > 0] + 1)).sum() if announced else 1.0
+        each = each + np.where(received > 0, groups - 1, 0.0)
+        return Load(float(each.mean()), float(each.max()))
+    out = np.bincount(rows.indices[sent], minlength=n)
+    return Load(float(out.mean()), float(max(out.max(), received.max())))
+
+
+class Bill:
+    """Adds up the bytes and seconds of a run.
+
+    Attributes:
+        bytes: the bytes that a peer has sent, the mean over all peers.
+        seconds: the time that the rounds have taken.
+    """
+
+    def __init__(
+        self, cost: Cost, schedule: Present, *, summed: bool, announced: bool, steps: int, global_every: int
+    ) -> None:
+        self._cost, self._schedule, self._steps, self._global_every = cost, schedule, steps, global_every
+        self._summed, self._announced = summed, announced
+        self._loads: dict[int, Load] = {}
+        self.bytes, self.seconds = 0.0, 0.0
+
+    def add(self, round: int, size: int) -> None:
+        """Add a round in which a peer sends `size` bytes to each peer that it sends to."""
+        self.seconds += self._steps * self._cost.step_seconds * (self._cost.slowness if self._cost.slow else 1.0)
+        for load in self._loads_of(round):
+            self.bytes += load.mean * size
+            if load.largest:
+                self.seconds += self._cost.latency + load.largest * size / self._cost.bandwidth
+
+    def _loads_of(self, round: int) -> list[Load]:
+        """Return the load of each exchange of a round."""
+        if self._global_every and (round + 1) % self._global_every == 0:
+            presence = self._schedule.presence
+            groups = [len(group) for group in presence.parts(round)]
+            # As in the sum of one group; see `Cost`.
+            return [Load(sum(2 * (m - 1) for m in groups) / presence.peers, max(2 * (m - 1) / m for m in groups))]
+        steps = self._schedule.steps
+        return [self._load(step) for step in range(round * steps, (round + 1) * steps)]
+
+    def _load(self, round: int) -> Load:
+        period = self._schedule.period
+        if period is None:
+            return self._load_of(round)
+        if round % period not in self._loads:
+            self._loads[round % period] = self._load_of(round)
+        return self._loads[round % period]
+
+    def _load_of(self, round: int) -> Load:
+        return load_of(self._schedule.at(round), summed=self._summed, announced=self._announced)

@@ -1,0 +1,102 @@
+"""Moves averages back to where honest peers can have taken them, as real peers do if `training.clip_norm` is set."""
+
+import dataclasses
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from p2pfl.core.ids import Round
+from p2pfl.core.machine import Vector
+from p2pfl.core.statements import MAX_GROUP
+from p2pfl.crypto.masking.ring import Ring
+from p2pfl.gossip.limits.step_limit import FAR, StepLimit, step_toward
+from p2pfl.gossip.limits.total_limit import Reach
+from p2pfl.gossip.round.rules import min_masked
+from p2pfl.gossip.vectors import weighted_sum
+from p2pfl.lab.dense.engine import Exchange, Schedule
+from p2pfl.lab.exchange.matrices import seed_slices
+from p2pfl.lab.settings.noise import noise_of_scenario
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.learning.algorithms.engine import Request
+from p2pfl.learning.space import Space
+
+
+class Reached:
+    """An exchange whose averages of models are within bounds.
+
+    See `p2pfl.gossip.limits.step_limit` and `p2pfl.gossip.limits.total_limit`.
+
+    Nobody pauses here, as real peers do after far averages. The engine `peers` shows that.
+
+    Args:
+        exchange: makes the averages.
+        reaches: the reach in each seed.
+        graph: the mixing matrices, if peers see their neighbors' vectors and take the mean; else None.
+
+    Attributes:
+        kept: the last averages, float32 [seeds * peers, P], and their age in rounds, [seeds * peers]; empty at first.
+    """
+
+    def __init__(self, exchange: Exchange, reaches: Sequence[Reach], graph: Schedule | None = None) -> None:
+        self._exchange, self._reaches, self._graph = exchange, reaches, graph
+        self.kept: list[NDArray[np.float32]] = []
+
+    def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
+        """See `Exchange`."""
+        sent = space.rows(request.vectors[0]).cpu().numpy().copy()
+        reply = self._exchange(round, request, space, spare)
+        rows = space.rows(reply.vectors[0]).cpu().numpy()
+        before, ages = self.kept or (sent, np.ones(len(rows), np.float32))
+        if round == 0 and self._graph is None:  # The members of a group measure from the same model.
+            before = np.repeat([reach.initial for reach in self._reaches], len(rows) // len(self._reaches), axis=0)
+        limited, is_alone = rows.copy(), (rows == sent).all(axis=1)
+        for part, reach in zip(seed_slices(len(rows), len(self._reaches)), self._reaches, strict=True):
+            size = rows.shape[1]
+            radii = ages * StepLimit(reach.step + (reach.noise + reach.rounding) * size**0.5, size).radius(1)
+            for peer in part.start + np.flatnonzero(np.linalg.norm(rows[part] - before[part], axis=1) > radii[part]):
+                limited[peer] = self._step(peer, rows[peer], before[peer], float(radii[peer]), sent, round)
+            ways = np.linalg.norm(limited[part] - reach.initial, axis=1)
+            for peer in part.start + np.flatnonzero(ways > 0.99 * reach.radius(Round(round))):
+                limited[peer] = reach.limit(limited[peer], Round(round))
+        self.kept = [limited.copy(), ages * is_alone + np.float32(1)]
+        if np.array_equal(limited, rows):
+            return reply
+        models = space.from_rows(torch.from_numpy(limited).to(space.device, space.dtype))
+        return dataclasses.replace(reply, vectors=(models, *reply.vectors[1:]))
+
+    def _step(self, peer: int, average: Vector, last: Vector, radius: float, sent: Vector, round: int) -> Vector:
+        """Return what a peer adopts of an average beyond its limit, given what all peers sent, [seeds * peers, P]."""
+        adopted, distance = step_toward(average, last, radius)
+        if distance <= FAR or self._graph is None:
+            return adopted
+        matrix = self._graph.at(round)
+        near = [step_toward(sent[other], last, radius)[0] for other in matrix.indices[peer]]
+        return weighted_sum(near, matrix.weights[peer].tolist())
+
+
+def reaches_of(scenario: Scenario, initial: NDArray[np.float32], *, grouped: bool, median: bool) -> list[Reach]:
+    """Return the reach in each seed, with the numbers that real peers take from their charter.
+
+    Args:
+        scenario: with `training.clip_norm`.
+        initial: the initial model of each seed, [seeds, P].
+        grouped: whether the topology has groups.
+        median: whether peers take the median over the groups' averages.
+    """
+    terms, noise = scenario.averaging, noise_of_scenario(scenario)
+    survivors, rounding, clip = min(terms.colluders + 2, scenario.peers), 0.0, np.inf
+    if terms.masks == "on":
+        survivors = max(min_masked(terms.colluders), scenario.privacy.survivors or 0)
+        rounding, clip = Ring(32, min(scenario.peers, MAX_GROUP), terms.clip).step, terms.clip
+    return [
+        Reach(
+            first, scenario.training.clip_norm, scenario.training.rounds,
+            shares=scenario.peers / survivors if grouped else 1.0,
+            noise=0.0 if noise is None else noise.deviation / survivors**0.5,
+            rounding=rounding, clip=clip, has_median=median,
+        )
+        for first in initial
+    ]  # fmt: skip

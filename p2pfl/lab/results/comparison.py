@@ -1,0 +1,239 @@
+"""Compares simulated runs: a table of how they end and how fast they get there, and figures."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pandas as pd
+from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.table import Table
+from rich.text import Text
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import size_text
+from p2pfl.lab.results.figures import comparison_figure, files_of, png, run_figure, spread, trend_figure
+from p2pfl.lab.results.labels import labels_of, metric_words, trend_of
+from p2pfl.lab.results.tables import html_of, latex_of
+from p2pfl.node.disk.store import write_atomic
+
+if TYPE_CHECKING:
+    from p2pfl.lab.results.runs import Run
+
+NEAR = 0.95
+"""The column `rounds to` counts the rounds to this fraction of the best final value. A guess."""
+
+GAP = 2
+"""The number of blanks between columns."""
+
+MIN_NAME = 24
+"""The smallest width for the names of runs. With less, columns move to a second table. A guess."""
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """A comparison of runs. rich prints it as a table, and notebooks show it with its figure.
+
+    Attributes:
+        labels: the name of each run.
+        metric: the metric by which they are compared.
+        table: a row for each run: `run`, `seeds`, `rounds`, and medians over seeds at the end of the run (`low` and
+            `high` are the quartiles of the metric). `rounds_to` is the number of rounds to `level`; nan if the run does
+            not reach it.
+        level: see `table`; nan if lower values of the metric are better.
+        runs: the runs, in the order of the table.
+    """
+
+    labels: tuple[str, ...]
+    metric: str
+    table: pd.DataFrame
+    level: float
+    runs: tuple[Run, ...]
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Yield the table. If it is wider than the terminal, yield several tables, each with the names of the runs."""
+        columns, lone = self._columns(), len(self.runs) == 1
+        spread_out = (self.table["seeds"] > 1).any()
+        yield Text(f"{metric_words(self.metric)}, at the end{'' if spread_out else ', one seed'}".capitalize())
+        widths = {
+            name: max(map(cell_len, (*_header(name).splitlines(), *cells))) + GAP for name, cells in columns.items()
+        }
+        longest = 0 if lone else max(map(cell_len, self.labels))
+        # Long names are wrapped. Numbers must not be, since part of a number is misleading.
+        room = options.max_width - (sum(widths.values()) if longest else 0)
+        room = min(longest, max(room - GAP, MIN_NAME))
+        room = min(room, max(1, options.max_width - max(widths.values()) - GAP))
+        for part in _parts(widths, options.max_width - (room + GAP if longest else 0)):
+            shown = Table(box=None, pad_edge=False, padding=(0, GAP, 0, 0), header_style="bold")
+            if longest:
+                shown.add_column("", overflow="fold", min_width=room, max_width=room)
+            for name in part:
+                shown.add_column(_header(name), justify="right", no_wrap=True, min_width=widths[name] - GAP)
+            for place, label in enumerate(self.labels):
+                shown.add_row(*([label] if longest else []), *(columns[name][place] for name in part))
+            yield Text()
+            yield shown
+        yield Text()
+        yield Text(cost_words(self.runs))
+
+    def to_latex(self) -> str:
+        """Return the table for a paper. It needs the LaTeX package booktabs."""
+        return latex_of(self._names, self._columns())
+
+    def _repr_html_(self) -> str:
+        lone = len(self.runs) == 1
+        figure = run_figure(self.runs[0]) if lone else comparison_figure(self.runs, self.labels, self.metric)
+        title = f"{self.runs[0].scenario.name}: {metric_words(self.metric)}, at the end"
+        return html_of(title, self._names, self._columns(), png(figure))
+
+    @property
+    def _names(self) -> tuple[str, ...]:
+        return ("",) if len(self.runs) == 1 else self.labels
+
+    def _columns(self) -> dict[str, list[str]]:
+        """Return the cells of each column. Columns without any value are left out."""
+        table = self.table
+        columns = {"median": [*map(_text, table["median"])]}
+        if (table["seeds"] > 1).any():
+            rows = zip(table["low"], table["high"], table["seeds"], strict=True)
+            columns["quartiles"] = [
+                f"{_text(low)} {_text(high)}" if seeds > 1 else "one seed" for low, high, seeds in rows
+            ]
+        if table["worst_peer"].notna().any():
+            columns["worst peer"] = [*map(_text, table["worst_peer"])]
+        columns["consensus"] = [f"{value:.2g}" for value in table["consensus"]]
+        if not math.isnan(self.level):
+            reached = table["rounds_to"]
+            columns[f"rounds to {self.level:.3g}"] = ["-" if math.isnan(one) else f"{one:.0f}" for one in reached]
+        columns["sent"] = [size_text(round(value)) for value in table["modelled_bytes"]]
+        columns["takes"] = [f"{value:.1f} s" for value in table["modelled_seconds"]]
+        return columns
+
+
+def compare(runs: Sequence[Run], metric: str | None = None) -> Comparison:
+    """Compare runs.
+
+    Args:
+        runs: one run or more.
+        metric: a column of `Run.frame`; by default the task's first metric, measured on the peers' own models.
+
+    Raises:
+        InvalidConfig: there are no runs, or one of them does not have the metric.
+    """
+    if not runs:
+        raise InvalidConfig("nothing to compare; name runs, or folders of sweeps")
+    chosen = metric or runs[0].metric
+    for run in runs:
+        if chosen not in run.frame:
+            known = [name for name in run.frame.columns if name not in ("seed", "round")]
+            raise InvalidConfig(f"{run.path or run.scenario.name}: no {chosen!r} there; it has {', '.join(known)}")
+    labels = labels_of(runs)
+    ends = [spread(run, chosen).median for run in runs]
+    best = max((float(end[-1]) for end in ends if len(end)), default=math.nan)
+    level = math.nan if runs[0].less_is_better(chosen) else NEAR * best
+    rows = [_row(run, label, chosen, level) for run, label in zip(runs, labels, strict=True)]
+    return Comparison(tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs))
+
+
+def cost_words(runs: Sequence[Run]) -> str:
+    """Return a sentence that says whether bytes and seconds of these runs are counted or modelled."""
+    counted = [run.scenario.engine == "simnet" and run.scenario.training.algorithm != "ad-psgd" for run in runs]
+    modelled = "are modelled: p2pfl scenario explain, [cost]."
+    network = "are counted, and seconds are the simulated network's, of its latency and bandwidth."
+    if not any(counted):
+        return f"Bytes that a peer sends, and seconds, {modelled}"
+    if all(counted):
+        return f"Bytes that a peer sends {network}"
+    return f"Of the engine simnet bytes that a peer sends {network} Others {modelled}"
+
+
+def save_comparison(comparison: Comparison, folder: Path) -> tuple[Path, ...]:
+    """Write the table and the figures of a comparison. Return the paths of the files.
+
+    Raises:
+        InvalidConfig: the folder cannot be created or written to.
+    """
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidConfig(f"{folder}: cannot be made: {error.strerror}") from error
+    contents = {
+        "comparison.csv": comparison.table.to_csv(index=False, lineterminator="\n").encode(),
+        "comparison.tex": comparison.to_latex().encode(),
+    }
+    figures = {"comparison": comparison_figure(comparison.runs, comparison.labels, comparison.metric)}
+    trend = trend_of(comparison.runs)
+    if trend is not None:
+        figures["trend"] = trend_figure(comparison.runs, trend.values, trend.groups, trend.key, comparison.metric)
+    for name, figure in figures.items():
+        contents |= files_of(name, figure)
+    for name, content in contents.items():
+        write_atomic(folder / name, content)
+    return tuple(folder / name for name in contents)
+
+
+def draw_run(run: Run, *, pdf: bool = True) -> tuple[Path, ...]:
+    """Draw a run's curves into its folder, as PNG, SVG and, if wanted, PDF. Return the paths of the files.
+
+    Raises:
+        InvalidConfig: the run has no folder, or it cannot be written to.
+    """
+    if run.path is None:
+        raise InvalidConfig(f"{run.scenario.name}: this run is in no folder; save it first")
+    files = files_of("curves", run_figure(run), pdf=pdf)
+    for name, content in files.items():
+        write_atomic(run.path / name, content)
+    return tuple(run.path / name for name in files)
+
+
+def _row(run: Run, label: str, metric: str, level: float) -> dict[str, Any]:
+    curve, final = spread(run, metric), run.summary["final"]
+
+    def end(key: str) -> float:
+        value = final.get(key, {}).get("median")
+        return math.nan if value is None else float(value)
+
+    reached = curve.x[curve.median >= level] if not math.isnan(level) else curve.x[:0]
+    low, median, high = (float(part[-1]) if len(part) else math.nan for part in (curve.low, curve.median, curve.high))
+    return {
+        "run": label, "seeds": len(run.scenario.seeds), "rounds": max(seed["rounds"] for seed in run.summary["seeds"]),
+        "median": median, "low": low, "high": high, "worst_peer": _worst(run, metric), "consensus": end("consensus"),
+        "rounds_to": float(reached[0]) if len(reached) else math.nan, "modelled_bytes": end("modelled_bytes"),
+        "modelled_seconds": end("modelled_seconds"), "path": str(run.path or ""),
+    }  # fmt: skip
+
+
+def _worst(run: Run, metric: str) -> float:
+    """Return the final value of the worst evaluated peer, as the median over seeds; nan if peers were not evaluated."""
+    own = metric.removeprefix("peer_")
+    if own not in run.peers:
+        return math.nan
+    ends = run.evaluated.groupby("seed")["round"].max()
+    last = run.peers[run.peers["round"] == run.peers["seed"].map(ends)].groupby("seed")[own]
+    return float((last.max() if run.less_is_better(own) else last.min()).median())
+
+
+def _text(value: float) -> str:
+    return "-" if math.isnan(value) else f"{value:.4g}"
+
+
+def _header(name: str) -> str:
+    """Return a column's name on two lines if it has several words, since its numbers are short."""
+    first, _, second = name.rpartition(" ")
+    return f"{first}\n{second}"
+
+
+def _parts(widths: Mapping[str, int], room: int) -> Iterator[list[str]]:
+    """Divide columns, in order, among as few tables of this width as possible."""
+    part: list[str] = []
+    for name, width in widths.items():
+        # The gap after the last column may lie beyond the edge.
+        if part and sum(widths[each] for each in part) + width - GAP > room:
+            yield part
+            part = []
+        part.append(name)
+    yield part

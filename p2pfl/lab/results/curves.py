@@ -1,0 +1,95 @@
+"""The curve of one seed of a run, and the rule that ends it early."""
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import less_is_better
+from p2pfl.lab.settings.scenario import Scenario, Stopping
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+NO_METRICS = ("seed", "round", "train_loss", "working", "modelled_bytes", "modelled_seconds")
+
+
+class StoppingRule:
+    """Decides when a seed ends before its last round.
+
+    Args:
+        terms: the scenario's terms.
+        lower: the metrics for which the task says that lower values are better.
+    """
+
+    def __init__(self, terms: Stopping, lower: Collection[str] = ()) -> None:
+        self._terms = terms
+        self._sign = -1.0 if less_is_better(terms.metric, lower) else 1.0
+        self._best, self._since = -math.inf, 0
+
+    def reason(self, row: Mapping[str, float]) -> str:
+        """Return why to stop after an evaluation: "reached" or "stopped"; an empty string to go on.
+
+        Raises:
+            InvalidConfig: the task does not measure the metric.
+        """
+        terms = self._terms
+        if not terms.metric:
+            return ""
+        if terms.metric not in row:
+            known = [key for key in row if key not in NO_METRICS]
+            raise InvalidConfig(f"stopping.metric: {terms.metric!r} is not measured; there are {', '.join(known)}")
+        value = self._sign * row[terms.metric]
+        if terms.target is not None and value >= self._sign * terms.target:
+            return "reached"
+        if value > self._best + terms.improvement:
+            self._best, self._since = value, 0
+        else:
+            self._since += 1
+        return "stopped" if terms.patience and self._since >= terms.patience else ""
+
+    def state(self) -> tuple[float, int]:
+        """Return what the next decisions depend on."""
+        return self._best, self._since
+
+    def restore(self, state: tuple[float, int]) -> None:
+        """Go on from what `state` returned."""
+        self._best, self._since = state
+
+
+@dataclass
+class Curve:
+    """The results of one seed.
+
+    Attributes:
+        seed: the seed.
+        rule: decides when it ends before its last round.
+        rows: its rows of `Run.frame`.
+        peers: its parts of `Run.peers`, one for each evaluated round.
+        outcome: why it ended early; empty if it did not.
+    """
+
+    seed: int
+    rule: StoppingRule
+    rows: list[dict[str, float]] = field(default_factory=list)
+    peers: list["pd.DataFrame"] = field(default_factory=list)
+    outcome: str = ""
+
+    def add(self, row: dict[str, float]) -> None:
+        """Add a row. If models were evaluated, let the rule decide whether to stop.
+
+        Raises:
+            InvalidConfig: the task does not measure the rule's metric.
+        """
+        self.rows.append(row)
+        if "loss" in row:
+            self.outcome = self.rule.reason(row)
+
+
+def evaluated_rounds(scenario: Scenario) -> set[int]:
+    """Return the numbers of completed rounds after which models are evaluated; 0 is before the first round."""
+    rounds, times = scenario.training.rounds, scenario.evaluation.times
+    return {int(number) for number in np.linspace(0, rounds, min(times, rounds + 1)).round()}

@@ -1,0 +1,250 @@
+"""Figures of simulated runs for papers: medians over seeds, with quartiles as bands.
+
+The colors are those of Okabe and Ito ("Color Universal Design", 2008). If there are more curves than colors, line
+styles and markers differ as well. Every figure has the width of a page.
+"""
+
+from __future__ import annotations
+
+import io
+import textwrap
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+from matplotlib import rc_context
+from matplotlib.axes import Axes
+from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.figure import Figure
+from matplotlib.ticker import MaxNLocator
+from matplotlib.transforms import ScaledTranslation, blended_transform_factory
+from numpy.typing import NDArray
+
+from p2pfl.lab.results.labels import metric_words
+
+if TYPE_CHECKING:
+    from p2pfl.lab.results.runs import Run
+
+COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+STYLES = ("-", "--", "-.", ":")
+MARKERS = "osD^vP*X<>"
+WIDTH, HEIGHT, DPI = 10.0, 3.4, 200
+MIN_CONSENSUS = 1e-12
+"""The smallest consensus distance that is drawn. Smaller ones are rounding errors of float32 models that agree."""
+MAX_BANDS = 8
+"""The most curves that are drawn with bands of quartiles. More bands would hide each other."""
+NAME_WIDTH, NAME_LINES = 30, 3
+"""The maximum length of a line and number of lines of a run's name beside a figure."""
+
+Floats = NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class Spread:
+    """The median and the quartiles of a curve over seeds, float64 [points] each; `x` are its positions."""
+
+    x: Floats
+    low: Floats
+    median: Floats
+    high: Floats
+
+
+def spread(run: Run, column: str, x: str = "round") -> Spread:
+    """Return a column's median and quartiles over seeds, for rounds in which half of the seeds have a value."""
+    rows = run.frame[[*dict.fromkeys(["round", x, column])]]
+    seeds = len(run.scenario.seeds)
+    places, found = [], []
+    for _, part in rows.groupby("round"):
+        values = part[column].to_numpy(np.float64)
+        values = values[np.isfinite(values)]
+        if 2 * len(values) >= seeds:
+            places.append(float(part[x].median()))
+            found.append(np.percentile(values, [25, 50, 75]))
+    low, median, high = np.array(found).reshape(-1, 3).T
+    return Spread(np.array(places), low, median, high)
+
+
+def run_figure(run: Run) -> Figure:
+    """Draw the metric of a run per round, for the mean model and the peers' own models, and the consensus distance."""
+    figure = Figure(figsize=(WIDTH * 0.8, HEIGHT), layout="constrained")
+    left, right = figure.subplots(1, 2)
+    metric = str(run.summary["metric"])
+    curves = [(metric, "mean model", COLORS[0], "-")]
+    if f"peer_{metric}" in run.frame:
+        curves.append((f"peer_{metric}", "peers' own models, mean", COLORS[1], "--"))
+    for column, words, color, style in curves:
+        _band(left, spread(run, column), color, style, words)
+    _axes(left, "round", metric)
+    left.legend(frameon=False, fontsize=8)
+    _band(right, spread(run, "consensus"), COLORS[2], "-", "", floor=MIN_CONSENSUS)
+    _axes(right, "round", "consensus distance")
+    right.set_yscale("log")
+    faults = run.scenario.faults
+    if faults.parts > 1:
+        for axes in (left, right):
+            axes.axvspan(faults.split, faults.heal, color="0.93", zorder=0)
+        right.set_title(f"shaded: split into {faults.parts}", fontsize=8, loc="right")
+    seeds = len(run.scenario.seeds)
+    figure.suptitle(f"{run.scenario.name}: {seeds_words(seeds)}", fontsize=9, x=0.01, ha="left")
+    return figure
+
+
+def comparison_figure(runs: Sequence[Run], labels: Sequence[str], metric: str) -> Figure:
+    """Draw the metric and the consensus distance of runs per round, and their final values, the best on top.
+
+    The names beside the last panel are the legend of all three.
+    """
+    order = _ranked(runs, metric)
+    names = [_name(label) for label in labels]
+    lines = max(name.count("\n") + 1 for name in names)
+    figure = Figure(figsize=(WIDTH, max(HEIGHT, 1.2 + (0.05 + 0.14 * lines) * len(runs))), layout="constrained")
+    first, second, last = figure.subplots(1, 3, width_ratios=[1, 1, 0.8])
+    bands = len(runs) <= MAX_BANDS
+    # Measured in inches from the right edge of the last panel, so that the samples of lines do not touch the data.
+    beside = blended_transform_factory(
+        figure.dpi_scale_trans + ScaledTranslation(1, 0, last.transAxes), last.transData
+    )  # fmt: skip
+    for place, number in enumerate(order):
+        color, style, marker = _look(place)
+        run, height = runs[number], len(order) - place
+        curve = spread(run, metric)
+        _band(first, curve, color, style, names[number], band=bands)
+        _band(second, spread(run, "consensus"), color, style, "", band=bands, floor=MIN_CONSENSUS)
+        last.plot(
+            [0.08, 0.42], [height] * 2, transform=beside, clip_on=False, color=color, linestyle=style, linewidth=1.3
+        )
+        if len(curve.x):
+            ends = np.abs([[curve.median[-1] - curve.low[-1]], [curve.high[-1] - curve.median[-1]]])
+            last.errorbar(curve.median[-1], height, xerr=ends, color=color, marker=marker, markersize=5, linewidth=1.4,
+                          linestyle=style, capsize=2, clip_on=False)  # fmt: skip
+    _axes(first, "round", metric_words(metric))
+    _axes(second, "round", "consensus distance")
+    second.set_yscale("log")
+    _axes(last, f"{metric_words(metric)},\nat the end", "")
+    last.xaxis.set_major_locator(MaxNLocator(4))
+    last.set_yticks(range(len(order), 0, -1), [names[number] for number in order], fontsize=8)
+    for place, text in enumerate(last.get_yticklabels()):
+        text.set_color(_look(place)[0])
+    last.yaxis.tick_right()
+    last.tick_params(axis="y", length=0, pad=36)
+    last.spines["right"].set_visible(True)
+    last.spines["left"].set_visible(False)
+    last.set_ylim(0.4, len(order) + 0.6)
+    figure.suptitle(_seeds_of(runs, bands=bands), fontsize=9, x=0.01, ha="left")
+    return figure
+
+
+def trend_figure(
+    runs: Sequence[Run], values: Sequence[float], groups: Sequence[str], key: str, metric: str
+) -> Figure:  # fmt: skip
+    """Draw final values over the values of a setting, with a curve for each combination of the other settings."""
+    kinds = dict.fromkeys(groups)
+    names = {group: _name(group) for group in kinds}
+    lines = sum(name.count("\n") + 1 for name in names.values())
+    figure = Figure(figsize=(WIDTH * (0.8 if not any(groups) else 1), max(HEIGHT, 0.6 + 0.18 * lines)),
+                    layout="constrained")  # fmt: skip
+    left, right = figure.subplots(1, 2)
+    for place, group in enumerate(kinds):
+        color, style, marker = _look(place)
+        chosen = sorted((value, number) for number, value in enumerate(values) if groups[number] == group)
+        for axes, column, floor in ((left, metric, -np.inf), (right, "consensus", MIN_CONSENSUS)):
+            ends = [(value, spread(runs[number], column)) for value, number in chosen]
+            known = [(value, curve.low[-1], curve.median[-1], curve.high[-1]) for value, curve in ends if len(curve.x)]
+            if known:
+                x, low, median, high = np.maximum(np.array(known).T, [[-np.inf], [floor], [floor], [floor]])
+                axes.plot(
+                    x, median, color=color, linestyle=style, marker=marker, markersize=4, label=names[group] or None
+                )
+                axes.fill_between(x, low, high, color=color, alpha=0.15, linewidth=0)
+    _axes(left, key, f"{metric_words(metric)}, at the end")
+    _axes(right, key, "consensus distance, at the end")
+    right.set_yscale("log")
+    positive = min(values) > 0 and max(values) / min(values) >= 20
+    for axes in (left, right):
+        axes.xaxis.set_major_locator(axes.xaxis.get_major_locator() if positive else MaxNLocator(6))
+        if positive:
+            axes.set_xscale("log")
+    if any(groups):
+        figure.legend(*left.get_legend_handles_labels(), loc="outside right upper", frameon=False, fontsize=8)
+    figure.suptitle(_seeds_of(runs, bands=True), fontsize=9, x=0.01, ha="left")
+    return figure
+
+
+def seeds_words(count: int) -> str:
+    """Return what a figure shows of this number of seeds."""
+    return f"median and quartiles over {count} seeds" if count > 1 else "one seed"
+
+
+def _name(label: str) -> str:
+    return textwrap.fill(_plain(label), NAME_WIDTH, max_lines=NAME_LINES, placeholder=" ...")
+
+
+def _plain(text: str) -> str:
+    """Return text of users so that matplotlib does not take what is between dollar signs for a formula."""
+    return text.replace("$", r"\$")
+
+
+def _seeds_of(runs: Sequence[Run], *, bands: bool) -> str:
+    counts = {len(run.scenario.seeds) for run in runs}
+    words = seeds_words(counts.pop()) if len(counts) == 1 else "median and quartiles over seeds"
+    return words if bands else words.replace("median and quartiles", "median, and quartiles at the end,")
+
+
+def png(figure: Figure) -> bytes:
+    """Return a figure as PNG."""
+    return _saved(figure, "png")
+
+
+def files_of(name: str, figure: Figure, *, pdf: bool = True) -> dict[str, bytes]:
+    """Return the files of a figure by their names: PNG, SVG and PDF, each with the same bytes each time."""
+    return {f"{name}.{kind}": _saved(figure, kind) for kind in ("png", "svg", *(["pdf"] if pdf else []))}
+
+
+def _saved(figure: Figure, kind: str) -> bytes:
+    FigureCanvasAgg(figure)
+    buffer = io.BytesIO()
+    # Without a salt, the ids in an SVG are random. Without this metadata, files contain the date. Publishers refuse
+    # fonts of type 3, the default in a PDF.
+    metadata = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(kind)
+    with rc_context({"svg.hashsalt": "p2pfl", "pdf.fonttype": 42}):
+        figure.savefig(buffer, format=kind, dpi=DPI, metadata=metadata)
+    return buffer.getvalue()
+
+
+def _ranked(runs: Sequence[Run], metric: str) -> list[int]:
+    """Return the indices of the runs, the best final value first; those without one last."""
+    sign = 1.0 if runs[0].less_is_better(metric) else -1.0
+    ends = [spread(run, metric).median for run in runs]
+    return sorted(range(len(runs)), key=lambda number: sign * ends[number][-1] if len(ends[number]) else np.inf)
+
+
+def _look(place: int) -> tuple[str, str, str]:
+    return (
+        COLORS[place % len(COLORS)],
+        STYLES[place // len(COLORS) % len(STYLES)],
+        MARKERS[place % len(MARKERS)],
+    )
+
+
+def _band(
+    axes: Axes, curve: Spread, color: str, style: str, label: str, *, band: bool = True, floor: float = -np.inf
+) -> None:  # fmt: skip
+    median = np.where(curve.median > floor, curve.median, np.nan)
+    axes.plot(curve.x, median, color=color, linestyle=style, linewidth=1.3, label=label or None)
+    if band:
+        low, high = np.maximum(curve.low, floor), np.maximum(curve.high, floor)
+        # Bands at the floor would extend the axis down to it. But if there is nothing else, the axis needs them.
+        shown = np.isfinite(median) | np.isnan(median).all()
+        axes.fill_between(curve.x, low, high, where=shown, color=color, alpha=0.15, linewidth=0)
+
+
+def _axes(axes: Axes, x: str, y: str) -> None:
+    axes.set_xlabel(_plain(x), fontsize=9)
+    if x == "round":
+        axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
+    axes.set_ylabel(_plain(y), fontsize=9)
+    axes.tick_params(which="both", labelsize=8)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(visible=True, color="#E5E5E5", linewidth=0.6)
+    axes.set_axisbelow(True)

@@ -1,0 +1,101 @@
+"""Measures models where each peer's model is one vector, and how often attackers' backdoors succeed."""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from p2pfl.gossip.theory.consensus import consensus_distance
+from p2pfl.lab.attacks import success, triggered
+from p2pfl.lab.dense.evaluation import Evaluator
+from p2pfl.lab.results.curves import Curve
+from p2pfl.lab.results.runs import BACKDOOR
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.setup import Setup
+from p2pfl.learning.space import Block
+from p2pfl.learning.task import Examples, make_model
+from p2pfl.learning.vector import layout
+
+
+class Backdoor:
+    """Measures how often models predict the attackers' class for images with their patch.
+
+    Args:
+        setup: the scenario's setup.
+        blocks: the layout of vectors.
+        device: the device of vectors.
+    """
+
+    def __init__(self, setup: Setup, blocks: Sequence[Block], device: torch.device) -> None:
+        test, brightest = setup.data.test, float(setup.data.train.inputs.max())
+        patched = Examples(triggered(test.inputs, brightest).to(device), test.targets)
+        self._evaluator, self._targets = Evaluator(setup.task, blocks, patched), test.targets
+
+    def measure(self, mean: Tensor, rows: Tensor) -> dict[str, float]:
+        """Return the backdoor's success by column of `Run.frame`.
+
+        Args:
+            mean: the mean model, [P].
+            rows: the models of the evaluated peers, [m, P].
+        """
+        found = [
+            success(self._evaluator.outputs(row[None])[0].argmax(1), self._targets)
+            for row in torch.cat([mean[None], rows])
+        ]
+        row = {BACKDOOR: found[0]}
+        return row | ({f"peer_{BACKDOOR}": float(np.mean(found[1:]))} if len(found) > 1 else {})
+
+
+def backdoor_of(setup: Setup, blocks: Sequence[Block], device: torch.device) -> Backdoor | None:
+    """Return what measures the backdoor's success; None if the attack is another one."""
+    is_there = setup.attack is not None and setup.attack.name == BACKDOOR
+    return Backdoor(setup, blocks, device) if is_there else None
+
+
+class ModelEvaluator:
+    """Measures the models of honest peers. These are the first ones.
+
+    Attributes:
+        honest: the number of honest peers.
+    """
+
+    def __init__(self, scenario: Scenario, setup: Setup) -> None:
+        order = layout(make_model(setup.task))
+        blocks = [Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)]
+        self.honest = scenario.peers - setup.attackers
+        self._evaluator = Evaluator(setup.task, blocks, setup.data.test)
+        self._backdoor = backdoor_of(setup, blocks, torch.device("cpu"))
+        self._sample = np.linspace(0, self.honest - 1, min(scenario.evaluation.peers, self.honest)).round().astype(int)
+
+    def measure(
+        self, models: NDArray[np.float32], losses: NDArray[np.float64], curve: Curve, complete: int
+    ) -> dict[str, float]:
+        """Measure models, and add a table of the peers to a curve.
+
+        Args:
+            models: the models of all peers, [n, P].
+            losses: each peer's mean minibatch loss, [n]; nan if it has none.
+            curve: the curve of the seed.
+            complete: the number of completed rounds.
+
+        Returns:
+            the values for the row of the round, by column of `Run.frame`.
+        """
+        n, honest = len(models), models[: self.honest]
+        mean = torch.from_numpy(honest.mean(axis=0, dtype=np.float64).astype(np.float32))
+        rows = torch.from_numpy(models[self._sample])
+        found = {name: values.numpy() for name, values in self._evaluator.rows(rows).items()} if len(rows) else {}
+        columns: dict[str, Any] = {"seed": curve.seed, "round": complete, "peer": np.arange(n), "train_loss": losses}
+        for name, values in found.items():
+            columns[name] = np.full(n, math.nan)
+            columns[name][self._sample] = values
+        curve.peers.append(pd.DataFrame(columns))
+        row = {"consensus": consensus_distance(honest)}
+        row |= {name: float(values[0]) for name, values in self._evaluator.rows(mean[None]).items()}
+        row |= {f"peer_{name}": float(values.mean()) for name, values in found.items()}
+        return row | ({} if self._backdoor is None else self._backdoor.measure(mean, rows))

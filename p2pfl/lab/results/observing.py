@@ -1,0 +1,135 @@
+"""Calls a function of the user after each round, and adds the numbers that it returns to the curves."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.lab.dense.kernels import Kernel, kernel_for
+from p2pfl.lab.dense.sampling import Sampler, derived
+from p2pfl.lab.results.curves import NO_METRICS
+from p2pfl.lab.setup import Setup
+from p2pfl.learning.seeding import seeded
+from p2pfl.learning.space import CPU, Space
+from p2pfl.learning.task import Examples
+
+FIRST = 1 << 40
+"""The number of the step for which `RoundState.gradients` draws minibatches. No round has as many steps."""
+
+
+@dataclass(frozen=True)
+class RoundState:
+    """What a callback sees of a seed after a round. It may change nothing.
+
+    Attributes:
+        seed: the seed.
+        round: how many rounds have ended; 0 before the first one.
+        models: the models of the honest peers, [n, P], each as one vector.
+        losses: the mean minibatch loss of each of these peers in the round, [n]; nan if it did not train.
+    """
+
+    seed: int
+    round: int
+    models: Tensor
+    losses: Tensor
+    _gradients: "Gradients"
+
+    @cached_property
+    def mean(self) -> Tensor:
+        """The mean model, [P]."""
+        return self.models.mean(0)
+
+    def gradients(self, models: Tensor | None = None) -> Tensor:
+        """Return the gradient of each peer's loss on a minibatch of its own examples, [n, P].
+
+        The minibatches are drawn apart from those of the training.
+
+        Args:
+            models: where to compute them, [n, P], or [P] for the same model at all peers; by default the peers' models.
+
+        Raises:
+            InvalidConfig: torch cannot compute the task's model for many peers at once.
+        """
+        return self._gradients.at(self.models if models is None else models, self.round)
+
+
+Observe = Callable[[RoundState], Mapping[str, float] | None]
+"""Is called for each seed after each round. The numbers that it returns become columns of `Run.frame`."""
+
+
+class Gradients:
+    """Computes the gradients of a seed's peers, with any engine.
+
+    Args:
+        setup: the scenario's setup.
+        sampler: returns what draws the minibatches of all peers.
+        device: where to compute.
+    """
+
+    def __init__(self, setup: Setup, sampler: Callable[[], Sampler], device: torch.device) -> None:
+        self._setup, self._sampler, self._device = setup, sampler, device
+
+    @cached_property
+    def _tools(self) -> tuple[Sampler, Kernel]:
+        sampler, pool = self._sampler(), self._setup.pool  # in this order: the sampler may need more examples
+        moved = Examples(pool.inputs.to(self._device), pool.targets.to(self._device))
+        return sampler, kernel_for(self._setup.task, moved)
+
+    def at(self, models: Tensor, round: int) -> Tensor:
+        """Return the gradients, [n, P], at the models, [n, P] or [P]."""
+        sampler, kernel = self._tools
+        chosen = sampler.draw(round, FIRST, 1)[:, 0].to(self._device)
+        chosen = chosen if models.ndim == 1 else chosen[: len(models)]
+        space = Space(len(chosen), kernel.blocks, models.dtype, self._device)
+        with seeded(derived(0, "observed", round)):
+            return space.rows(kernel.gradient(space, space.from_rows(models), chosen)[0])
+
+
+class Observer:
+    """Calls a user's function for one seed.
+
+    Args:
+        observe: the function; None: there is none.
+        seed: the seed.
+        setup: the scenario's setup.
+        sampler: returns what draws the minibatches of the seed's peers.
+        device: where gradients are computed.
+    """
+
+    def __init__(
+        self, observe: Observe | None, seed: int, setup: Setup, sampler: Callable[[], Sampler],
+        device: torch.device = CPU,
+    ) -> None:  # fmt: skip
+        self._observe, self._seed, self._gradients = observe, seed, Gradients(setup, sampler, device)
+
+    def add_to(self, row: dict[str, Any], models: Callable[[], Tensor], losses: Tensor) -> None:
+        """Add the numbers of a round to its row.
+
+        Args:
+            row: the row, with all that p2pfl measures.
+            models: returns the models of the honest peers, [n, P].
+            losses: their mean minibatch losses, [n].
+
+        Raises:
+            InvalidConfig: the function returned something other than numbers by new names.
+        """
+        if self._observe is None:
+            return
+        found = self._observe(RoundState(self._seed, int(row["round"]), models(), losses, self._gradients))
+        if found is None:
+            return
+        if not isinstance(found, Mapping):
+            raise InvalidConfig(f"observe returned {type(found).__name__}; return a dict of numbers, or None")
+        for name, value in found.items():
+            if not isinstance(name, str) or name in row or name in NO_METRICS:
+                raise InvalidConfig(f"observe returned {name!r}, which is no new name; take another one")
+            try:
+                row[name] = float(value)
+            except (TypeError, ValueError, RuntimeError) as error:
+                raise InvalidConfig(
+                    f"observe returned for {name!r} a {type(value).__name__}; return a number"
+                ) from error

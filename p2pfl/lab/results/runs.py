@@ -1,0 +1,178 @@
+"""A simulated run: its settings and results, and the folder that keeps them.
+
+| file | what is in it |
+|---|---|
+| `scenario.toml` | all settings |
+| `rounds.parquet` | a row for each seed and round |
+| `peers.parquet` | a row for each seed, evaluated round and peer |
+| `summary.json` | the final figures. It is written last: without it, the run is incomplete |
+| `unfinished.bin` | the state of a run that was stopped; see `p2pfl.lab.results.unfinished` |
+"""
+
+import io
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import less_is_better
+from p2pfl.lab.settings.dotted import flat
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.scenario_files import load
+from p2pfl.node.disk.store import read_text, write_atomic
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from p2pfl.lab.results.comparison import Comparison
+
+SCENARIO_FILE, SUMMARY_FILE = "scenario.toml", "summary.json"
+ROUNDS_FILE, PEERS_FILE = "rounds.parquet", "peers.parquet"
+UNFINISHED_FILE = "unfinished.bin"
+
+BACKDOOR = "backdoor"
+"""The name of the attack, and of the metric that measures its success."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """A simulated run.
+
+    Attributes:
+        scenario: its settings.
+        summary: the final figures, as in `summary.json`.
+        frame: the curves, with a row for each seed and round. Columns: `seed`; `round`, the number of completed rounds;
+            `train_loss`, the mean minibatch loss; `working`, the number of peers that took part; `modelled_bytes`, what
+            a peer has sent since the beginning, the mean over all peers; `modelled_seconds`; `consensus`, the mean
+            squared distance of models to their mean; and what a callback returned. For evaluated rounds also `loss` and
+            the task's metrics of the mean model, and `peer_loss` and so on, the means over the evaluated peers' own
+            models. Otherwise these are nan.
+        peers: a row for each seed, evaluated round and peer, with its `train_loss` in that round, and the `loss` and
+            metrics of its own model; nan if the peer is not evaluated.
+        path: its folder; None if it has none.
+    """
+
+    scenario: Scenario
+    summary: Mapping[str, Any]
+    frame: "pd.DataFrame"
+    peers: "pd.DataFrame"
+    path: Path | None = None
+
+    @property
+    def evaluated(self) -> "pd.DataFrame":
+        """The rows of `frame` in which models were evaluated."""
+        return self.frame[self.frame["loss"].notna()]
+
+    @property
+    def metric(self) -> str:
+        """The metric that figures show: the task's first one, of peers' own models if these were evaluated."""
+        own = f"peer_{self.summary['metric']}"
+        return own if own in self.frame else str(self.summary["metric"])
+
+    def to_latex(self) -> str:
+        """Return a table of the final results for a paper. It needs the LaTeX package booktabs."""
+        return self._compared().to_latex()
+
+    def _repr_html_(self) -> str:
+        """Return what notebooks show: a table of the final results, and the curves."""
+        return self._compared()._repr_html_()
+
+    def _compared(self) -> "Comparison":
+        from p2pfl.lab.results.comparison import compare  # noqa: PLC0415 - loads matplotlib
+
+        return compare([self])
+
+    def less_is_better(self, metric: str) -> bool:
+        """Return whether lower values of a metric are better."""
+        return less_is_better(metric, self.summary.get("lower_is_better", ()))
+
+
+def save(run: Run, path: Path) -> Run:
+    """Write a run into a folder. Return the run with the folder's path.
+
+    Raises:
+        InvalidConfig: the folder cannot be created or written to.
+    """
+    made_folder(path)
+    write_atomic(path / SCENARIO_FILE, run.scenario.to_toml().encode())
+    write_atomic(path / ROUNDS_FILE, _parquet(run.frame))
+    write_atomic(path / PEERS_FILE, _parquet(run.peers))
+    write_atomic(path / SUMMARY_FILE, (json.dumps(run.summary, indent=2) + "\n").encode())
+    (path / UNFINISHED_FILE).unlink(missing_ok=True)
+    return replace(run, path=path)
+
+
+def made_folder(path: Path) -> Path:
+    """Return a folder, which is made if it does not exist.
+
+    Raises:
+        InvalidConfig: it cannot be made.
+    """
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidConfig(f"{path}: cannot be made: {error.strerror}") from error
+    return path
+
+
+def is_complete(path: Path, *, observed: bool = False) -> bool:
+    """Return whether a folder contains a run that has ended, and that a callback observed if `observed` is set."""
+    if not ((path / SUMMARY_FILE).is_file() and (path / ROUNDS_FILE).is_file()):
+        return False
+    return not observed or bool(_summary(path).get("observed"))
+
+
+def open_all(paths: Sequence[Path]) -> list[Run]:
+    """Read the runs in these folders. A folder may also contain folders of runs; these are ordered by their settings.
+
+    Raises:
+        InvalidConfig: a folder contains no run, or a run cannot be read.
+    """
+    found: dict[Path, Run] = {}
+    for path in paths:
+        inside = [path] if is_complete(path) else [each for each in sorted(path.glob("*")) if is_complete(each)]
+        if not inside:
+            raise InvalidConfig(f"{path}: neither a simulated run that has ended nor a folder of such")
+        runs = [open_simulated(each) for each in inside if each not in found]
+        found |= {run.path: run for run in sorted(runs, key=_settings) if run.path is not None}
+    return list(found.values())
+
+
+def _settings(run: Run) -> list[tuple[str, bool, float, str]]:
+    """Return a key for sorting runs by their settings, with numbers in numeric order."""
+    settings = sorted(flat(run.scenario.settings()))
+    return [
+        (key, True, value, "") if isinstance(value, int | float) else (key, False, 0.0, str(value))
+        for key, value in settings
+    ]
+
+
+def open_simulated(path: Path) -> Run:
+    """Read a run's folder.
+
+    Raises:
+        InvalidConfig: it does not contain a run that has ended, or a file cannot be read.
+    """
+    import pandas as pd  # noqa: PLC0415 - an extra: a peer alone asks only whether a folder is a simulated run
+
+    if not is_complete(path):
+        raise InvalidConfig(f"{path}: not a simulated run that has ended; p2pfl simulate and p2pfl sweep make them")
+    try:
+        summary = _summary(path)
+        frame, peers = (pd.read_parquet(path / name) for name in (ROUNDS_FILE, PEERS_FILE))
+    except (ValueError, OSError) as error:
+        raise InvalidConfig(f"{path}: cannot be read: {' '.join(str(error).split())}; run it again") from error
+    return Run(load(str(path / SCENARIO_FILE)), summary, frame, peers, path)
+
+
+def _summary(path: Path) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(read_text(path / SUMMARY_FILE, "a run's summary"))
+    return found
+
+
+def _parquet(frame: "pd.DataFrame") -> bytes:
+    buffer = io.BytesIO()
+    frame.to_parquet(buffer, index=False)
+    return buffer.getvalue()

@@ -1,0 +1,90 @@
+"""Turns the curves of a run's seeds into a `Run`: data frames, and a summary with the spread over seeds."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import torch
+
+from p2pfl import __version__
+from p2pfl.core.metrics import less_is_better
+from p2pfl.lab.results.curves import Curve
+from p2pfl.lab.results.runs import Run
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.setup import Setup
+from p2pfl.learning.loading.class_files import short
+
+
+def summarize(
+    scenario: Scenario, setup: Setup, curves: Sequence[Curve], engine: Mapping[str, str], size: int,
+    seconds: float, *, observed: bool,
+) -> Run:  # fmt: skip
+    """Return a run that has ended.
+
+    Args:
+        scenario: the scenario.
+        setup: what its seeds have in common.
+        curves: the curve of each seed.
+        engine: the engine, its tier and its device, for the summary.
+        size: the number of parameters of the model.
+        seconds: the real time that the run took.
+        observed: whether a function of the user was called after each round.
+    """
+    frame = pd.DataFrame([row for curve in curves for row in curve.rows])
+    peers = pd.concat([table for curve in curves for table in curve.peers], ignore_index=True)
+    metric = setup.metric
+    lower = setup.task.lower_is_better
+    seeds = [_summarize_seed(curve, peers, metric, less_is_better(metric, lower)) for curve in curves]
+    summary = {
+        "name": scenario.name,
+        "hash": scenario.hash(),
+        "version": __version__,
+        **engine,
+        "threads": torch.get_num_threads(),
+        "torch": torch.__version__,
+        "seconds": round(seconds, 3),
+        "peers": scenario.peers,
+        "parameters": size,
+        "local_steps": setup.steps,
+        "learning_rate": setup.lr if math.isfinite(setup.lr) else None,
+        "topology": short(scenario.averaging.topology),
+        "algorithm": short(scenario.training.algorithm),
+        "masks": scenario.averaging.masks,
+        "compression": short(scenario.compression.name),
+        "attack": short(scenario.attackers.attack),
+        "attackers": setup.attackers,
+        "defence": short(scenario.defense.rule),  # The summaries of stored runs have this key.
+        "metric": metric,
+        "lower_is_better": list(lower),
+        "observed": observed,
+        "final": {key: _spread([seed["final"][key] for seed in seeds]) for key in seeds[0]["final"]},
+        "seeds": seeds,
+    }
+    return Run(scenario, summary, frame, peers)
+
+
+def _summarize_seed(curve: Curve, peers: pd.DataFrame, metric: str, less: bool) -> dict[str, Any]:
+    """Return how a seed ended: the figures of its last evaluation, and the worst peer's metric."""
+    last = [row for row in curve.rows if "loss" in row][-1]
+    final = {key: value for key, value in last.items() if key not in ("seed", "round", "working", "train_loss")}
+    if metric in peers:
+        own = peers[(peers["seed"] == curve.seed) & (peers["round"] == last["round"])][metric].dropna()
+        if len(own):
+            final["worst_peer"] = float(own.max() if less else own.min())
+    return {
+        "seed": curve.seed,
+        "outcome": curve.outcome or "done",
+        "rounds": curve.rows[-1]["round"],
+        "final": {key: value if math.isfinite(value) else None for key, value in final.items()},
+    }
+
+
+def _spread(values: list[float | None]) -> dict[str, float | None]:
+    """Return the median and the quartiles of the values that are known; None if there are none."""
+    known = [value for value in values if value is not None]
+    if not known:
+        return {"median": None, "low": None, "high": None}
+    low, median, high = np.percentile(known, [25, 50, 75])
+    return {"median": float(median), "low": float(low), "high": float(high)}

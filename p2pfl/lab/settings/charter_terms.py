@@ -1,0 +1,200 @@
+"""Turns the settings of a scenario into those of a charter: for the engine simnet, or as a draft for real peers."""
+
+from typing import Any, Literal, get_args
+
+from pydantic import ValidationError
+
+from p2pfl.core.charter import Charter, Member
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import (
+    NOT_FOR_PEERS,
+    PROTECTION,
+    AveragingTerms,
+    ModelTerms,
+    PrivacyTerms,
+    SecurityTerms,
+    TaskTerms,
+    TrainingTerms,
+)
+from p2pfl.gossip.group.feasibility import averaging_faults, privacy_faults
+from p2pfl.gossip.theory.catalog import SCHEDULES
+from p2pfl.gossip.theory.robust import MedianOfGroups, NormChecked
+from p2pfl.lab.settings.noise import noise_of_scenario
+from p2pfl.lab.settings.plugins import attack_of
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.loading.class_files import is_own, short
+
+MAX_PEERS = 256
+"""The most peers on the engine simnet: a guess at how long anybody waits."""
+ONLY_SIMULATED = ("attackers", "faults", "stopping", "participation")
+"""Settings that only a simulation has."""
+
+
+def _verify_terms(scenario: Scenario) -> None:
+    if scenario.compression.name != "none":
+        raise InvalidConfig(
+            "compression: real peers compress with averaging.bits and random_parts; set these, or take the engine "
+            '"dense"'
+        )
+    if scenario.defense.rule not in ("none", MedianOfGroups.name, NormChecked.name):
+        raise InvalidConfig('defense: real peers do not support it yet; leave it out, or take the engine "dense"')
+    name = scenario.training.algorithm
+    if is_own(name):
+        raise InvalidConfig(
+            "training.algorithm: real peers do not support your own yet; take one that docs/charter.md lists, or the "
+            'engine "dense"'
+        )
+    if name in NOT_FOR_PEERS:
+        raise InvalidConfig(f'real peers do not support it: {NOT_FOR_PEERS[name]}, or take the engine "dense"')
+    topologies = [name for name in get_args(AveragingTerms.model_fields["topology"].annotation) if name in SCHEDULES]
+    if scenario.averaging.topology not in topologies:
+        raise InvalidConfig(
+            f"averaging.topology: real peers do not support {short(scenario.averaging.topology)}; take one of "
+            f'{", ".join(topologies)}, or the engine "dense"'
+        )
+    if scenario.averaging.options:
+        raise InvalidConfig("averaging.options: topologies of real peers have no options; leave them out")
+
+
+def verify_peers(scenario: Scenario) -> None:
+    """Check that real peers support all settings of a scenario.
+
+    Raises:
+        InvalidConfig: they do not.
+    """
+    _verify_terms(scenario)
+    if scenario.participation < 1:
+        raise InvalidConfig(
+            "participation: real peers all take part in every round; leave it out, set faults.leave for peers that are "
+            'away, or take the engine "dense"'
+        )
+    if scenario.faults.missed:
+        raise InvalidConfig(
+            "faults.missed: real peers repeat what is lost, so an exchange does not fail on its own; set faults.loss, "
+            'leave or parts, or take the engine "dense"'
+        )
+    if scenario.averaging.gossip_steps > 1 or scenario.averaging.global_every:
+        raise InvalidConfig(
+            "averaging: real peers average once in a round, and never all together; leave out gossip_steps and "
+            'global_every, or take the engine "dense"'
+        )
+    if scenario.training.schedule != "constant":
+        raise InvalidConfig(
+            "training.schedule: real peers have the learning rate of the task's optimizer; leave it out, or take the "
+            'engine "dense"'
+        )
+    attack = attack_of(scenario)
+    if attack is not None and not attack.alone:
+        raise InvalidConfig(
+            f"attackers.attack: {attack.name} needs to know what others send in the same round, which real peers do "
+            'not; take another attack, or the engine "dense"'
+        )
+    if scenario.peers > MAX_PEERS:
+        raise InvalidConfig(f'{scenario.peers} peers; the engine "simnet" takes {MAX_PEERS} at most')
+
+
+def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Charter:
+    """Return the charter with which the engine simnet runs a scenario.
+
+    Args:
+        scenario: the scenario.
+        parameters: the number of parameters of the model.
+        steps: the number of local steps in a round.
+        seed: determines the groups.
+
+    Raises:
+        InvalidConfig: a charter cannot have these settings.
+    """
+    own = {
+        name: {key: getattr(getattr(scenario, name), key) for key in kind.model_fields}
+        for name, kind in (("training", TrainingTerms), ("averaging", AveragingTerms))
+    }
+    own["averaging"]["protection"] = PROTECTION
+    own["training"] |= {"options": scenario.training.options or None, "local_steps": steps}
+    own["training"]["learning_rate"] = scenario.training.learning_rate or None
+    own["averaging"]["defense"] = _defense(scenario)
+    if _is_plain(scenario):
+        own["training"]["algorithm"] = "d-psgd"
+    privacy = _privacy(scenario)
+    names = [f"peer-{place}" for place in range(scenario.peers)]
+    averaged: Literal["trained"] | None = None if scenario.data.task in BUILT_IN else "trained"
+    try:
+        charter = Charter(
+            name=f"{scenario.name}-{seed}",
+            # A charter's task file is beside it. This charter has no folder, and its task is loaded already.
+            task=TaskTerms(source=scenario.data.task.rpartition("/")[2], sha256="0" * 64),
+            model=ModelTerms(file="m.safetensors", sha256="0" * 64, parameters=parameters, averaged=averaged),
+            training=TrainingTerms(**own["training"]),
+            averaging=AveragingTerms(**own["averaging"]),
+            privacy=None if privacy is None else PrivacyTerms(**privacy),
+            members=tuple(Member(name=name, peer_id=name, addresses=("/memory",)) for name in names),
+        )
+    except ValidationError as error:
+        reason = error.errors()[0]["msg"].removeprefix("Value error, ")
+        raise InvalidConfig(f"real peers cannot run this: {reason}") from error
+    faults = averaging_faults(scenario.peers, charter.averaging) or privacy_faults(charter)
+    if faults:
+        raise InvalidConfig(faults[0])
+    return charter
+
+
+def _is_plain(scenario: Scenario) -> bool:
+    """Return whether the algorithm is the one that a charter calls d-psgd."""
+    return scenario.training.algorithm == "local-sgd" and not scenario.training.options
+
+
+def _defense(scenario: Scenario) -> str | None:
+    """Return the charter's `averaging.defense`."""
+    return None if scenario.defense.rule == "none" else scenario.defense.rule
+
+
+def _privacy(scenario: Scenario) -> dict[str, Any] | None:
+    """Return the table [privacy] of a charter; None if there is no noise.
+
+    Raises:
+        InvalidConfig: privacy.survivors is too small.
+    """
+    noise, terms = noise_of_scenario(scenario), scenario.privacy
+    if noise is None:
+        return None
+    table: dict[str, Any] = {"noise": noise.multiplier, "epsilon": terms.epsilon, "delta": terms.delta}
+    return table | ({} if terms.survivors is None else {"survivors": terms.survivors})
+
+
+def draft_terms(scenario: Scenario) -> tuple[dict[str, dict[str, Any]], list[str]]:
+    """Return the tables of a charter's draft, and a line for each setting of the scenario that a charter cannot have.
+
+    The tables contain only what the scenario sets explicitly. Everything else gets the charter's defaults; so masks are
+    on.
+
+    Raises:
+        InvalidConfig: real peers do not support a setting.
+    """
+    _verify_terms(scenario)
+    given = scenario.model_dump(exclude_unset=True)
+    tables: dict[str, dict[str, Any]] = {}
+    for name, kind in (("training", TrainingTerms), ("averaging", AveragingTerms), ("security", SecurityTerms)):
+        tables[name] = {key: value for key, value in given.get(name, {}).items() if key in kind.model_fields}
+    if (defense := _defense(scenario)) is not None:
+        tables["averaging"]["defense"] = defense
+    if _is_plain(scenario):
+        tables["training"].pop("algorithm", None)
+    if not scenario.training.learning_rate:
+        tables["training"].pop("learning_rate", None)
+    privacy = _privacy(scenario)
+    if privacy is not None:
+        tables["privacy"] = privacy
+    left_out = [f"{name}: only for simulations" for name in (*ONLY_SIMULATED, "engine", "cost") if name in given]
+    if scenario.training.epochs:
+        left_out.append("training.epochs: a charter counts local_steps; set them")
+    for table, key in (("training", "schedule"), ("averaging", "gossip_steps"), ("averaging", "global_every")):
+        if key in given.get(table, {}):
+            left_out.append(f"{table}.{key}: only for simulations")
+    if scenario.sweep:
+        left_out.append(
+            f"sweep of {', '.join(scenario.sweep)}: a charter has one value of each; --set KEY=VALUE chooses it"
+        )
+    if "data" in given:
+        left_out.append("data: each member names its own data in its peer.toml")
+    return tables, left_out

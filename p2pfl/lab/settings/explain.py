@@ -1,0 +1,171 @@
+"""The reference of scenario files that `p2pfl scenario explain` prints.
+
+The text comes from the docstrings of the settings, topologies, algorithms, compressors and rules themselves, and from
+the table of attacks.
+"""
+
+import dataclasses
+import inspect
+import json
+import math
+import re
+import textwrap
+from collections.abc import Iterator, Mapping
+from typing import Any, cast
+
+from pydantic import BaseModel
+
+from p2pfl.core.settings import Settings
+from p2pfl.core.terms import AveragingTerms, SecurityTerms, TrainingTerms
+from p2pfl.gossip.theory.catalog import SCHEDULES, describe, options_of
+from p2pfl.gossip.theory.compress import COMPRESSORS
+from p2pfl.gossip.theory.robust import RULES
+from p2pfl.gossip.theory.weights import WEIGHTS
+from p2pfl.lab.attacks import ATTACKS
+from p2pfl.lab.settings.matrix_file import MATRIX, MATRIX_WORDS
+from p2pfl.lab.settings.rates import RATES
+from p2pfl.lab.settings.scenario import NOT_SIMULATED, Scenario
+from p2pfl.learning.algorithms import ALGORITHMS
+
+CHARTER_TABLES: Mapping[str, type[Settings]] = {
+    "training": TrainingTerms, "averaging": AveragingTerms, "security": SecurityTerms,
+}  # fmt: skip
+"""The tables that a charter has as well."""
+
+WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
+    "averaging": ("alpha_min", "tolerance", "settle_rounds", "audit"), "security": ("suite", "channel"),
+}  # fmt: skip
+"""Keys of a charter that do not change a run's results, since a run ends with its last round of training."""
+
+TOPOLOGY_ARGUMENTS = ("beacon", "graph", "name")
+"""Arguments of topologies that no scenario file can set."""
+
+ALGORITHM_ARGUMENTS: Mapping[str, Mapping[str, str]] = {
+    "choco-sgd": {"compress": "that of [compression]", "gamma": "that of [compression]", "seed": ""},
+    "partial-sharing": {"inner": "local-sgd, and its options", "personal": "(names of tensors)"},
+}
+"""What is printed for arguments of algorithms that are set elsewhere in a file or have no plain value; "": nothing."""
+
+_INHERITED = {
+    "rounds": "the number of rounds of local training and averaging.",
+    "local_steps": "the number of minibatches in a round.",
+    "batch_size": "the number of examples in a minibatch.",
+    "algorithm": "what peers do in a round.",
+}
+"""Descriptions of keys that the charter's docstrings leave out as obvious."""
+
+
+def explain(scenario: Scenario | None = None) -> Iterator[str]:
+    """Yield the lines of the reference: each key with its type, bounds and default, then all names that keys can take.
+
+    Args:
+        scenario: whose values are shown in place of the defaults.
+    """
+    values = (scenario or Scenario()).settings()
+    yield from _explain_table(Scenario, "", values)
+    for name, table in tables(Scenario).items():
+        yield ""
+        yield from _explain_table(table, name, values[name])
+    yield from ("", "averaging.topology, and its averaging.options")
+    for name in SCHEDULES:
+        options = [
+            f"{option.name} = {_value_text(option.default)}"
+            for option in options_of(name).values()
+            if option.name not in TOPOLOGY_ARGUMENTS
+        ]
+        options = ["file"] if name == "graph" else options
+        yield f"  {name}{'    ' if options else ''}{', '.join(options)}"
+        yield from _wrapped(describe(name), "      ")
+    yield f"  {MATRIX}    file"
+    yield from _wrapped(MATRIX_WORDS, "      ")
+    yield from ("", "averaging.options.weights, for the topologies above that have this option")
+    for name, words in WEIGHTS.items():
+        yield f"  {name}"
+        yield from _wrapped(words, "      ")
+    yield from ("", "training.algorithm, and its training.options")
+    for name, algorithm in ALGORITHMS.items():
+        yield from _explain_class(name, algorithm, algorithm.source, ALGORITHM_ARGUMENTS.get(name, {}))
+    yield from ("", "training.schedule, and its training.schedule_options")
+    for name, rates in RATES.items():
+        yield from _explain_class(name, rates, rates.source, {})
+    yield from ("", "compression.name, and the keys of [compression] that it uses")
+    for name, compressor in COMPRESSORS.items():
+        yield from _explain_class(name, compressor, compressor.source, {"shapes": "", "bucket": ""})
+    yield from ("", "attackers.attack, and the default of attackers.strength")
+    for name, attack in ATTACKS.items():
+        yield f"  {name}{'' if math.isnan(attack.strength) else f'    strength = {attack.strength:g}'}"
+        yield from _wrapped(attack.words, "      ")
+        yield from _wrapped(attack.source, "      ")
+    yield from ("", "defense.rule, and the keys of [defense] that it uses")
+    for name, rule in RULES.items():
+        yield from _explain_class(name, rule, rule.source, {})
+
+
+def _explain_class(name: str, kind: type, source: str, replaced: Mapping[str, str]) -> Iterator[str]:
+    """Yield what a class does, its source, and its fields with their defaults or with the text in `replaced`."""
+    defaults = {field.name: _value_text(field.default) for field in dataclasses.fields(cast(Any, kind))}
+    fields = [f"{key} = {words}" for key, words in (defaults | dict(replaced)).items() if words]
+    yield f"  {name}{'    ' if fields else ''}{', '.join(fields)}"
+    yield from _wrapped((inspect.getdoc(kind) or "").partition("\n\n")[0], "      ")
+    yield from _wrapped(source, "      ")
+
+
+def _value_text(value: object) -> str:
+    return "(left out)" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _explain_table(kind: type[BaseModel], table: str, values: Mapping[str, Any]) -> Iterator[str]:
+    descriptions = documented(kind)
+    properties = kind.model_json_schema()["properties"]
+    yield f"[{table}]" if table else "(at the top of the file)"
+    yield from _wrapped((inspect.getdoc(kind) or "").partition("Attributes:")[0], "  ")
+    for name, description in descriptions.items():
+        value = json.dumps(values[name], ensure_ascii=False) if name in values else "none"
+        note = ""
+        if name in NOT_SIMULATED.get(table, ()):
+            note = "; only in charters, refused here"
+        elif name in WITHOUT_EFFECT.get(table, ()):
+            note = "; only for charters, no effect here"
+        elif table in CHARTER_TABLES and name in CHARTER_TABLES[table].model_fields:
+            note = "; as in a charter"
+        yield f"  {name} = {value}    {_type_text(properties[name])}{note}"
+        yield from _wrapped(description, "      ")
+
+
+def documented(kind: type[BaseModel]) -> dict[str, str]:
+    """Return the description of each key of a table, from the docstrings of its class and the classes above it.
+
+    Raises:
+        KeyError: a key is not documented.
+    """
+    words: dict[str, str] = {}
+    for each in reversed([base for base in kind.__mro__ if issubclass(base, BaseModel) and base.model_fields]):
+        _, _, attributes = (inspect.cleandoc(each.__doc__ or "")).partition("Attributes:\n")
+        for entry in re.split(r"\n(?=    \w+:)", "\n" + attributes)[1:]:
+            name, _, text = entry.strip().partition(":")
+            words[name] = " ".join(text.split())
+    return {name: words.get(name) or _INHERITED[name] for name in kind.model_fields if name not in tables(kind)}
+
+
+def tables(kind: type[BaseModel]) -> dict[str, type[BaseModel]]:
+    """Return the fields of a class that are tables themselves, with their classes."""
+    found = {name: field.annotation for name, field in kind.model_fields.items()}
+    return {name: each for name, each in found.items() if isinstance(each, type) and issubclass(each, BaseModel)}
+
+
+def _type_text(schema: Mapping[str, Any]) -> str:
+    """Return a JSON schema in a few words, such as "whole number, at least 1"."""
+    if "anyOf" in schema:
+        return " or ".join(_type_text(each) for each in schema["anyOf"] if each.get("type") != "null")
+    if "enum" in schema:
+        return "one of " + ", ".join(map(str, schema["enum"]))
+    kinds = {"integer": "whole number", "number": "number", "string": "text", "boolean": "true or false",
+             "array": "list", "object": "table"}  # fmt: skip
+    bounds = {"minimum": "at least", "exclusiveMinimum": "above", "maximum": "at most", "exclusiveMaximum": "below"}
+    limits = [f"{words} {schema[key]}" for key, words in bounds.items() if key in schema]
+    return ", ".join([kinds.get(schema.get("type", ""), "value"), *limits])
+
+
+def _wrapped(text: str, indent: str) -> Iterator[str]:
+    for paragraph in text.strip().split("\n\n"):
+        yield from textwrap.wrap(" ".join(paragraph.split()), 110, initial_indent=indent, subsequent_indent=indent)

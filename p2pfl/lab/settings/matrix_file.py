@@ -1,0 +1,64 @@
+"""The topology `matrix`: mixing matrices from a file."""
+
+import io
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.gossip.theory.matrix import Stochastic
+from p2pfl.lab.dense.plugin_checks import NEAR
+from p2pfl.lab.settings.contracts import Topology
+from p2pfl.node.disk.store import read_text
+
+MATRIX = "matrix"
+"""Its name in scenarios."""
+
+MATRIX_WORDS = (
+    "The mixing matrix in a text file with a line for each row, or in a .npy file, which may also have several "
+    "matrices that take turns, [rounds, n, n]. Row i has the weights that peer i gives to the vectors of all peers."
+)
+"""What `p2pfl scenario explain` says about it."""
+
+
+@dataclass(frozen=True, eq=False)
+class Matrices(Topology):
+    """Mixing matrices that take turns.
+
+    Attributes:
+        matrices: the matrices, [period, n, n].
+        sums: what sums to 1 in all of them.
+        period: their number.
+    """
+
+    matrices: NDArray[np.float64]
+    sums: Stochastic
+    period: int
+
+    def matrix(self, peers: int, round: int, random: np.random.Generator) -> NDArray[np.float64]:
+        """Return the matrix of a round."""
+        del peers, random
+        matrix: NDArray[np.float64] = self.matrices[round]
+        return matrix
+
+
+def read_matrices(path: Path) -> Matrices:
+    """Read a matrix from a text file with a line for each row, or matrices [n, n] or [period, n, n] from a .npy file.
+
+    Raises:
+        InvalidConfig: the file cannot be read, or has something else.
+    """
+    try:
+        if path.suffix.lower() == ".npy":
+            found = np.load(path, mmap_mode="r", allow_pickle=False)
+        else:
+            found = np.loadtxt(io.StringIO(read_text(path, "a matrix").replace(",", " ")), ndmin=2)
+    except (OSError, ValueError) as error:
+        raise InvalidConfig(f"{path}: no matrix can be read: {' '.join(str(error).split())}") from error
+    if found.ndim not in (2, 3) or found.shape[-1] != found.shape[-2] or found.dtype.kind not in "fiu":
+        raise InvalidConfig(f"{path} has the shape {list(found.shape)}; it must be a square matrix, or several")
+    matrices = found[None] if found.ndim == 2 else found
+    rows, columns = (bool((np.abs(matrices.sum(axis) - 1) <= NEAR).all()) for axis in (2, 1))
+    return Matrices(matrices, "doubly" if rows and columns else "column" if columns else "row", len(matrices))

@@ -1,0 +1,75 @@
+"""The files that a scenario names: where they are, and what is in them.
+
+Every setting that can name a file is listed here, so that each is found relative to the scenario, and each is part of a
+run's hash with its content.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pfl.lab.settings.contents import contents
+from p2pfl.lab.settings.dotted import get, put
+from p2pfl.learning.loading.class_files import ClassFile, is_own
+
+CLASSES: Mapping[str, str] = {
+    "data.task": "data.settings",
+    "data.partition": "data.options",
+    "training.algorithm": "training.options",
+    "training.schedule": "training.schedule_options",
+    "averaging.topology": "averaging.options",
+    "compression.name": "compression.options",
+    "attackers.attack": "attackers.options",
+    "defense.rule": "defense.options",
+}
+"""Keys that can name a class in a user's file as FILE.py:CLASS, each with the key of the class's options."""
+
+FILES = (
+    *("data.settings.path", "data.settings.test_path"),
+    *(f"{options}.file" for options in CLASSES.values() if options != "data.settings"),
+)
+"""Keys that name a file or a folder of data."""
+
+
+def located(values: Mapping[str, Any], base: Path) -> dict[str, Any]:
+    """Return the tables of a scenario with absolute paths, so that they mean the same from everywhere.
+
+    Args:
+        values: the tables. Swept values may name files, too.
+        base: the folder that their paths are relative to.
+    """
+    found = dict(values)
+    if isinstance(sweep := found.get("sweep"), Mapping):
+        found["sweep"] = {key: _located_values(key, each, base) for key, each in sweep.items()}
+    for key in FILES:
+        if isinstance(file := get(found, key), str) and file:
+            found = put(found, key, str((base / file).resolve()))
+    for key in CLASSES:
+        if isinstance(source := get(found, key), str) and is_own(source):
+            file, _, name = source.rpartition(":")
+            found = put(found, key, f"{(base / file).resolve()}:{name}")
+    return found
+
+
+def _located_values(key: str, values: Any, base: Path) -> Any:
+    """Return the values of a swept key with absolute paths; as they are if they are no list, which is refused later."""
+    if not isinstance(values, list | tuple) or not isinstance(key, str):
+        return values
+    return tuple(get(located(put({}, key, each), base), key) for each in values)
+
+
+def identified(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables of a scenario with the hashes of files in place of their paths.
+
+    Raises:
+        InvalidConfig: a file does not exist, or cannot be read.
+    """
+    found = dict(values)
+    for key in FILES:
+        if isinstance(file := get(found, key), str) and file:
+            found = put(found, key, contents(Path(file), key.rpartition(".")[0]))
+    for key in CLASSES:
+        if isinstance(source := get(found, key), str) and is_own(source):
+            own = ClassFile.read(source, Path(), key)
+            found = put(found, key, f"{own.sha256}:{own.name}")
+    return found

@@ -1,0 +1,164 @@
+"""Loads a task from its file, and calls its methods with checks on what they return.
+
+The file is read once: the bytes whose hash is compared with the charter are the bytes that are executed.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.extras import missing_extra
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.loading.class_files import ClassFile, is_own
+from p2pfl.learning.loading.task_errors import blame
+from p2pfl.learning.task_contract import Data, Task
+from p2pfl.tables.read_options import files_read, reading_of
+
+if TYPE_CHECKING:
+    from torch.nn import Module, Parameter
+    from torch.optim import Optimizer
+
+    from p2pfl.core.charter import Charter
+
+
+@dataclass(frozen=True)
+class LoadedTask:
+    """A task and the file it came from.
+
+    Attributes:
+        task: an instance of the task's class.
+        path: the file.
+        sha256: the hash of the file's bytes, or the version of a built-in task, in lower-case hexadecimal.
+    """
+
+    task: Task
+    path: Path
+    sha256: str
+
+
+def load_task(source: str, base: Path, sha256: str | None = None, table: TableTerms | None = None) -> LoadedTask:
+    """Load a task.
+
+    Args:
+        source: the name of a built-in task, or `file.py:ClassName`.
+        base: the folder that the file's path is relative to.
+        sha256: the expected hash of the file, in hexadecimal. A file with another hash is not executed. For a
+            built-in task it names the version; None is the newest.
+        table: the charter's `task.table`, which is passed to the task.
+
+    Raises:
+        InvalidConfig: there is no such task, its file has another hash or fails, its class is not a `Task`, or the task
+            does not accept a table.
+    """
+    wanted = None if sha256 is None else sha256.lower()
+    loaded = _built_in(source, wanted) if source in BUILT_IN else _from_file(source, base, wanted)
+    if table is None:
+        return loaded
+    with blame(loaded.task, "with_table"):
+        return replace(loaded, task=loaded.task.with_table(table))
+
+
+def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
+    """Load the task of a charter in the folder `base`, with the charter's columns and learning rate.
+
+    Raises:
+        InvalidConfig: see `load_task`.
+    """
+    loaded = load_task(charter.task.source, base, charter.task.sha256, charter.task.table)
+    return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
+
+
+def with_learning_rate(task: Task, rate: float | None) -> Task:
+    """Return the task with plain SGD of this learning rate as its optimizer; None keeps the optimizer."""
+    if rate is None:
+        return task
+    changed = copy.copy(task)
+
+    def optimizer(parameters: Iterable[Parameter]) -> Optimizer:
+        from torch.optim import SGD  # noqa: PLC0415 - importing this module must not load torch
+
+        return SGD(parameters, lr=rate)
+
+    changed.optimizer = optimizer  # type: ignore[method-assign]
+    return changed
+
+
+def read_data(task: Task, settings: Mapping[str, object]) -> Data:
+    """Let the task read this peer's data, and check it. `reading` in the settings is for the reader of tables.
+
+    Raises:
+        InvalidConfig: the task fails, or its data is empty or not finite.
+    """
+    with reading_of(settings) as rest, files_read() as files, blame(task, "data"):
+        data = task.data(rest)
+    name = f"{type(task).__name__}.data"
+    if not isinstance(data, Data):
+        raise InvalidConfig(f"{name} returned {type(data).__name__}; return Data(train=Examples(...), test=...)")
+    for part, examples in (("train", data.train), ("test", data.test)):
+        if len(examples) == 0:
+            raise InvalidConfig(f"{name} returned no {part} examples; check the paths and the shares in [data]")
+        if examples.inputs.is_floating_point() and not bool(examples.inputs.isfinite().all()):
+            raise InvalidConfig(f"{name} returned {part} inputs with nan or inf; fill or drop missing values")
+    if data.owners is not None and len(data.owners) != len(data.train):
+        raise InvalidConfig(f"{name} returned {len(data.owners)} owners of {len(data.train)} train examples; name each")
+    return replace(data, notes=(*data.notes, *files.values()))
+
+
+def make_model(task: Task) -> Module:
+    """Return a new model of the task, with the constants that `p2pfl.learning.constants.hold` gave it.
+
+    Raises:
+        InvalidConfig: the task fails, or returns something other than a `torch.nn.Module`.
+    """
+    from torch import nn  # noqa: PLC0415 - importing this module must not load torch
+
+    from p2pfl.learning.constants import mark  # noqa: PLC0415 - loads torch
+
+    with blame(task, "model"):
+        model = task.model()
+    if not isinstance(model, nn.Module):
+        raise InvalidConfig(f"{type(task).__name__}.model returned {type(model).__name__}; return a torch.nn.Module")
+    mark(task, model)
+    return model
+
+
+def _built_in(name: str, version: str | None) -> LoadedTask:
+    versions = BUILT_IN[name]
+    version = version or next(reversed(versions))
+    if version not in versions:
+        raise InvalidConfig(
+            f"the charter asks for version {version[:12]}… of the task {name}, which this p2pfl does not have; "
+            "install the version of p2pfl that the charter was made with"
+        )
+    module, _, class_name = versions[version].partition(":")
+    try:
+        kind = getattr(import_module(f"p2pfl.learning.tasks.{module}"), class_name)
+    except ModuleNotFoundError as error:
+        if (install := missing_extra(error)) is None:
+            raise
+        raise InvalidConfig(f"task {name}: {install}") from error
+    return LoadedTask(kind(), Path(inspect.getfile(kind)), version)
+
+
+def _from_file(source: str, base: Path, sha256: str | None) -> LoadedTask:
+    if not is_own(source):
+        known = ", ".join(sorted(BUILT_IN))
+        raise InvalidConfig(f"unknown task {source!r}; use one of {known}, or your own as file.py:ClassName")
+    file = ClassFile.read(source, base, "task")
+    if sha256 not in (None, file.sha256):
+        raise InvalidConfig(
+            f"{file.path.name} has SHA-256 {file.sha256[:12]}…, the charter says {str(sha256)[:12]}…; "
+            "ask the author of the charter for the file, or sign a new charter"
+        )
+    task = file.make(file.load(Task, "p2pfl.Task", "task"), "task")
+    if not isinstance(task, Task):
+        raise InvalidConfig(f"{file.path.name}: {file.name}() is not a Task; remove its __new__")
+    return LoadedTask(task, file.path, file.sha256)

@@ -1,0 +1,312 @@
+"""Runs a decentralized algorithm on one peer: a `Trainer` whose local work and vectors the algorithm determines.
+
+`p2pfl.learning.trainers.shared_part` says which values are averaged, and how several vectors travel as one.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.learning.algorithms import Algorithm, State
+from p2pfl.learning.algorithms.engine import Request, Steps
+from p2pfl.learning.algorithms.tracking import faded
+from p2pfl.learning.seeding import seeded
+from p2pfl.learning.space import Block, Space
+from p2pfl.learning.task import Data, Task, make_model
+from p2pfl.learning.trainers.shared_part import SharedPart, positions, to_tensor, to_vector
+from p2pfl.learning.trainers.trainer import Trained, Trainer, round_seed, verify_finite
+from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
+
+FADING = 0.25
+"""The share by which corrections fade in each round, once an average was beyond the step limit. A single restart would
+have to be in the same round for all members, or it leaves a new error in the corrections' sum."""
+ALARM = 2.0**-10
+"""The last value of a member's vector once its corrections fade: small beside a step, large beside a sum's rounding."""
+FADES = (
+    "an average was beyond a member's step limit, so from now on the algorithm's corrections fade; a false update "
+    "would stay in them for ever"
+)
+
+
+@dataclass(frozen=True)
+class _Proposed:
+    """The state of the algorithm between its local work and the result of the averaging.
+
+    Attributes:
+        state: the algorithm's state after its proposal.
+        vectors: the vectors that it wants averaged, each of the model's size; empty after a round without steps.
+        lr: the learning rate of the steps; nan if the optimizer has several.
+        count: the number of steps.
+    """
+
+    state: State
+    vectors: tuple[Tensor, ...]
+    lr: float
+    count: int
+
+
+class AlgorithmTrainer(Trainer):
+    """A trainer that does the local work that an algorithm asks for.
+
+    Local steps use the task's optimizer, with the algorithm's corrections added to the gradients. The model's buffers
+    are averaged, whatever the algorithm does with the parameters.
+
+    Args:
+        algorithm: the algorithm to run.
+        task: see `Trainer`.
+        data: see `Trainer`.
+        has_alarm: whether vectors with a tracker end in one more value, which tells all members that corrections fade.
+            If only some members' did, the model would come to fit only their data.
+        terms: see `Trainer`. `clip_norm` limits the distance between the model that is averaged and the one before the
+            steps.
+
+    Raises:
+        InvalidConfig: see `Trainer`; or the algorithm does not fit the model.
+    """
+
+    def __init__(self, algorithm: Algorithm, task: Task, data: Data, *, has_alarm: bool = False, **terms: Any) -> None:
+        super().__init__(task, data, **terms)
+        self._algorithm = algorithm
+        self._space = _space(self._model)
+        self._initial = torch.from_numpy(flatten(self._model))
+        algorithm.init(self._initial, self._space)
+        self._shared = SharedPart(algorithm, self._space)
+        self._trainable = _trainable(self._model, self._space)
+        held = torch.ones(self._space.size, dtype=torch.bool)
+        for _, place in self._trainable:
+            held[place] = False
+        if self._shared.indices is not None:
+            held &= torch.zeros_like(held).index_fill_(0, self._shared.indices, True)
+        self._held = held if bool(held.any()) else None
+        self._proposed: _Proposed | None = None
+        self._has_alarm, self._fades = has_alarm and algorithm.vectors > 1, False
+
+    @staticmethod
+    def verify(algorithm: Algorithm, task: Task) -> None:
+        """Check that an algorithm fits the model of a task.
+
+        Raises:
+            InvalidConfig: it does not fit.
+        """
+        model = make_model(task)
+        algorithm.init(torch.from_numpy(flatten(model)), _space(model))
+
+    @property
+    def fixed(self) -> int:
+        """How many values at the end of an averaged vector do not belong to the model."""
+        return (self._algorithm.vectors - 1) * self._shared.width + self._has_alarm
+
+    def begin(self, initial: Vector) -> Vector:
+        """Return the vector that `train` takes in the first round: the shared part of `initial`, followed by zeros."""
+        self._initial = to_tensor(initial)
+        return self._join((self._initial,))
+
+    def model_after(self, vector: Vector, mixed: bool) -> Vector:
+        """Return the model, float32 [size], of a peer whose state is `vector`."""
+        return to_vector(self._after(vector, mixed)["x"])
+
+    def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
+        """Apply the result of the last round, do the local work of this one, and return the vector to average.
+
+        Args:
+            vector: the state of the peer, float32. It is not changed.
+            round: the round.
+            seconds: see `Trainer.train`.
+            mixed: whether `vector` is the average with the last returned vector in it. If not, the peer missed that
+                round: the model is taken from `vector`, and the algorithm says what becomes of the rest of its state.
+
+        Raises:
+            RoundFailed: see `Trainer.train`.
+            InvalidConfig: see `Trainer.train`.
+        """
+        until = self._deadline(round, seconds)
+        state = self._after(vector, mixed)
+        is_alarmed = (self._has_alarm and abs(vector[-1]) > ALARM / 1024) or (mixed and self._lacks_tracker(vector))
+        note = FADES if is_alarmed and not self._fades else ""
+        self._fades |= bool(is_alarmed)
+        if self._fades:
+            state = faded(state, FADING)
+        begun = state["x"].clone()  # the steps of an algorithm may overwrite it
+        assign(self._model, to_vector(begun))
+        try:
+            if self._writes_statistics(round):
+                measured = self._without_steps(round, to_vector(begun))
+                state = {**state, "x": to_tensor(measured.vector)}
+                self._proposed = _Proposed(state, (), math.nan, 0)
+                return replace(measured, vector=self._join((state["x"],)))
+            local = _Local(self, round, until, self._rate, self._local_steps)
+            with seeded(round_seed(self._seed, round), self._device), self._verifying_constants(round):
+                state, request = self._algorithm.propose(state, local, self._space)
+            vectors = self._with_buffers(request.vectors)
+            norm = float(torch.linalg.vector_norm(vectors[0] - self._shared.masked(begun), dtype=torch.float64))
+            verify_finite(round, "model", norm)
+            for other in vectors[1:]:
+                verify_finite(round, "mean step", float(torch.linalg.vector_norm(other, dtype=torch.float64)))
+        except Exception:
+            self._optimizer = self._make_optimizer()  # its momentum may not be finite either
+            raise
+        clipped = bool(self._clip_norm) and norm > self._clip_norm
+        if clipped:
+            start = self._shared.masked(begun)
+            vectors = (start + (vectors[0] - start) * (self._clip_norm / norm), *vectors[1:])
+        # A single assignment, because another thread may ask for the model.
+        self._proposed = _Proposed(state, vectors, local.lr, local.count)
+        return Trained(self._join(vectors), local.loss, norm, clipped=clipped, steps=local.count, note=note)
+
+    def _join(self, vectors: tuple[Tensor, ...]) -> Vector:
+        joined = self._shared.join(vectors, spare=self._has_alarm)
+        if self._has_alarm and self._fades:
+            joined[-1] = ALARM
+        return joined
+
+    def _after(self, vector: Vector, mixed: bool) -> State:
+        """Return the algorithm's state at `vector`."""
+        parts, proposed = self._shared.split(vector[:-1] if self._has_alarm else vector), self._proposed
+        if proposed is None:
+            return self._algorithm.init(self._shared.merge(self._initial, parts[0]), self._space)
+        if not proposed.vectors:
+            return {**proposed.state, "x": self._shared.merge(proposed.state["x"], parts[0])}
+        local = _Local(self, 0, 0.0, proposed.lr, proposed.count)
+        if mixed and not self._lacks_tracker(vector):
+            state = self._algorithm.apply(proposed.state, Request(parts), local, self._space)
+            x = state["x"] if self._held is None else torch.where(self._held, parts[0], state["x"])
+            return {**state, "x": x}
+        # `missed` gets the same state twice: no algorithm for peers looks at the state before its proposal.
+        request = Request(proposed.vectors)
+        state = self._algorithm.missed(proposed.state, proposed.state, request, local, self._space)
+        return {**state, "x": self._shared.merge(state["x"], parts[0])}
+
+    def _lacks_tracker(self, vector: Vector) -> bool:
+        """Return whether the step limit has cleared the second vector of an average.
+
+        See `p2pfl.gossip.limits.step_limit`.
+        """
+        proposed, tracker = self._proposed, vector[self._shared.width :]
+        if proposed is None or len(proposed.vectors) <= 1:
+            return False
+        return not (tracker[::1024].any() or tracker.any())  # A few values usually settle it.
+
+    def _with_buffers(self, vectors: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """Replace the buffers in the model that will be averaged by their current values."""
+        if self._held is None:
+            return vectors
+        return (torch.where(self._held, torch.from_numpy(flatten(self._model)), vectors[0]), *vectors[1:])
+
+    # What a checkpoint holds
+
+    def _extra_state(self) -> dict[str, object]:
+        proposed = self._proposed
+        if proposed is None:
+            return {"proposed": None}
+        kept = [proposed.state, list(proposed.vectors), proposed.lr, proposed.count]
+        return {"proposed": kept, "fades": self._fades}
+
+    def _restore_extra(self, values: dict[str, Any]) -> None:
+        if values["proposed"] is None:
+            self._proposed = None
+            return
+        state, vectors, lr, count = values["proposed"]
+        known = self._algorithm.init(self._initial, self._space)
+        for name, tensor in known.items():
+            if state[name].shape != tensor.shape or state[name].dtype != tensor.dtype:
+                raise ValueError(f"{name} belongs to another model")
+        if any(each.shape != self._initial.shape for each in vectors):
+            raise ValueError("the vectors belong to another model")
+        self._proposed = _Proposed(state, tuple(vectors), float(lr), int(count))
+        self._fades = bool(values.get("fades"))  # older states lack it
+
+    # Local work, for `_Local`
+
+    @property
+    def _rate(self) -> float:
+        """The learning rate, or nan if the optimizer has several or none."""
+        rates = {float(group["lr"]) for group in self._optimizer.param_groups if "lr" in group}
+        return rates.pop() if len(rates) == 1 else math.nan
+
+    def _gradient(self, x: Tensor, number: int) -> tuple[Tensor, float]:
+        """Return the gradient at `x` over the next minibatch, and the loss."""
+        assign(self._model, to_vector(x))
+        self._model.train()
+        loss = self._backward(number)
+        gradient = torch.zeros_like(x)
+        for parameter, place in self._trainable:
+            if parameter.grad is not None:
+                gradient[place] = parameter.grad.reshape(-1).to(torch.float32)
+        return gradient, loss
+
+    def _corrected_steps(
+        self, x: Tensor, number: int, until: float, steer: Callable[[], None]
+    ) -> tuple[Tensor, float, int]:
+        """Make local steps from `x`; return the resulting model, the mean loss and the number of steps."""
+        start = to_vector(x)
+        assign(self._model, start)
+        lost = lost_by_rounding(self._model, start)
+        loss, steps = self._steps(number, until, steer)
+        trained = flatten(self._model)
+        return torch.from_numpy(trained if lost is None else trained + lost), loss, steps
+
+
+class _Local:
+    """The local work of a round, with the interface of `p2pfl.learning.algorithms.engine.LocalWork`.
+
+    Attributes:
+        lr: the learning rate.
+        count: the number of steps to make; afterwards the number that was made.
+        loss: their mean loss; nan before.
+    """
+
+    def __init__(self, trainer: AlgorithmTrainer, number: int, until: float, lr: float, count: int) -> None:
+        self.lr, self.count, self.loss = lr, count, math.nan
+        self._trainer, self._number, self._until = trainer, number, until
+
+    def gradient(self, x: Tensor) -> Tensor:
+        """See `LocalWork.gradient`."""
+        gradient, self.loss = self._trainer._gradient(x, self._number)
+        self.count = 1
+        return gradient
+
+    def steps(
+        self, x: Tensor, *, correction: Tensor | None = None, prox: float = 0.0, anchor: Tensor | None = None,
+        momentum: Tensor | None = None, beta: float = 0.0, nesterov: bool = False, out: Tensor | None = None,
+    ) -> Steps:  # fmt: skip
+        """See `LocalWork.steps`. `out` is ignored."""
+        del out
+        if prox and anchor is None:
+            raise ValueError("prox has no anchor")
+        pull = anchor if prox else None
+
+        def steer() -> None:
+            if correction is None and pull is None and momentum is None:
+                return
+            for parameter, place in self._trainer._trainable:
+                gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+                if correction is not None:
+                    gradient = gradient + _like(correction[place], parameter)
+                if pull is not None:
+                    gradient = gradient + prox * (parameter.detach() - _like(pull[place], parameter))
+                if momentum is not None:
+                    kept = momentum[place].mul_(beta).add_(gradient.reshape(-1).to(momentum))
+                    gradient = gradient + beta * _like(kept, parameter) if nesterov else _like(kept, parameter).clone()
+                parameter.grad = gradient
+
+        moved, self.loss, self.count = self._trainer._corrected_steps(x, self._number, self._until, steer)
+        return Steps(moved, torch.tensor([self.loss]), momentum)
+
+
+def _space(model: nn.Module) -> Space:
+    order = layout(model)
+    return Space(1, tuple(Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)))
+
+
+def _trainable(model: nn.Module, space: Space) -> list[tuple[nn.Parameter, slice]]:
+    """Return the trainable parameters with their positions in the vector."""
+    places = positions(space)
+    return [(p, places[name]) for name, p in model.named_parameters() if p.requires_grad]
+
+
+def _like(flat: Tensor, parameter: Tensor) -> Tensor:
+    return flat.view(parameter.shape).to(parameter)

@@ -1,0 +1,130 @@
+"""What a checkpoint keeps beside vectors and the optimizer: tensors in no vector, schedules, and a task's own state."""
+
+import gc
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.constants import constants_of, fingerprints, held_names
+from p2pfl.learning.loading.task_errors import blame
+from p2pfl.learning.task_contract import Task
+from p2pfl.learning.tensor_codec import encode
+
+
+class HeldTensors:
+    """The tensors of a model that stay with one peer: integers, and buffers that had infinite values at the start."""
+
+    def __init__(self, task: Task, model: nn.Module) -> None:
+        self._model = model
+        self._known = fingerprints(model, held_names(model) - constants_of(task).keys())
+
+    def state(self) -> dict[str, Tensor]:
+        """Return them by name, without those that never changed and that every new model has."""
+        changed = {name for name, value in fingerprints(self._model, self._known).items() if value != self._known[name]}
+        return {
+            name: tensor for name, tensor in _tensors(self._model).items()
+            if name in changed or not tensor.is_floating_point()
+        }  # fmt: skip
+
+    def matching(self, given: Mapping[str, Tensor]) -> list[tuple[Tensor, Tensor]]:
+        """Return pairs of a tensor of the model and its saved values.
+
+        Raises:
+            ValueError: they belong to another model.
+        """
+        tensors = _tensors(self._model)
+        wanted = {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
+        if not wanted <= given.keys() <= wanted | self._known.keys() or any(
+            (value.shape, value.dtype) != (tensors[name].shape, tensors[name].dtype) for name, value in given.items()
+        ):
+            raise ValueError("it belongs to a model with other tensors")
+        return [(tensors[name], value) for name, value in given.items()]
+
+
+def _tensors(model: nn.Module) -> dict[str, Tensor]:
+    return {name: t for name, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
+
+
+def task_state(task: Task, optimizer: torch.optim.Optimizer) -> dict[str, object]:
+    """Return what a task keeps beside its optimizer: its `state_dict`, and the states of learning-rate schedules."""
+    with blame(task, "state_dict"):
+        own = dict(task.state_dict())
+    return {"own": own, "schedules": [_encodable(each) for each in schedules_of(task, optimizer)]}
+
+
+def restore_task(task: Task, optimizer: torch.optim.Optimizer, state: Mapping[str, Any] | None) -> list[str]:
+    """Give a task back what `task_state` returned, after its new optimizer got its state.
+
+    Returns:
+        Notes for the user about what could not be restored, one line each.
+    """
+    schedules = schedules_of(task, optimizer)
+    saved = [None] * len(schedules) if state is None else state["schedules"]
+    if state is not None and state["own"]:
+        with blame(task, "load_state_dict"):
+            task.load_state_dict(state["own"])
+    if len(saved) != len(schedules):
+        raise ValueError(f"it has {len(saved)} learning-rate schedules, and the task makes {len(schedules)}")
+    lost = []
+    for schedule, values in zip(schedules, saved, strict=True):
+        if values is None:
+            lost.append(
+                f"{type(schedule).__name__}: the checkpoint does not have this schedule's state; it starts anew"
+            )
+            continue
+        for name, value in values.items():
+            if isinstance(getattr(schedule, name, None), Counter):  # as MultiStepLR counts its milestones
+                values[name] = Counter(value)
+        schedule.load_state_dict(values)
+    return lost
+
+
+def schedules_of(task: Task, optimizer: torch.optim.Optimizer) -> list[LRScheduler]:
+    """Return the learning-rate schedules of an optimizer, wherever the task keeps them.
+
+    A schedule refers to its optimizer, and not the other way round. Tasks have no common place for theirs: some keep
+    them only in a hook of the optimizer.
+    """
+    found = {id(each): each for each in vars(task).values() if _is_schedule(each, optimizer)}
+    # Both are signs of a schedule; without one, the search would cost a tenth of a second for nothing.
+    if hasattr(optimizer.step, "_wrapped_by_lr_sched") or optimizer._optimizer_step_post_hooks:
+        for holder in gc.get_referrers(optimizer):
+            for each in [holder, *(gc.get_referrers(holder) if isinstance(holder, dict) else ())]:
+                if _is_schedule(each, optimizer):
+                    found[id(each)] = each
+    inner = {id(each) for outer in found.values() for each in getattr(outer, "_schedulers", ())}
+    outer = [each for key, each in found.items() if key not in inner]
+    # The collector's order changes from process to process, but what the schedules were made with does not.
+    return sorted(outer, key=lambda each: (type(each).__name__, str(getattr(each, "base_lrs", "")), _made_with(each)))
+
+
+def _is_schedule(value: object, optimizer: torch.optim.Optimizer) -> bool:
+    return isinstance(value, LRScheduler) and getattr(value, "optimizer", None) is optimizer
+
+
+def _made_with(schedule: LRScheduler) -> str:
+    """Return the numbers that a schedule was made with, such as gamma, and not those that change with its steps."""
+    numbers = {name: value for name, value in vars(schedule).items() if isinstance(value, int | float | str)}
+    return str(
+        sorted((name, value) for name, value in numbers.items() if not name.startswith("_") and name not in _CHANGING)
+    )
+
+
+_CHANGING = {"last_epoch", "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
+
+
+def _encodable(schedule: LRScheduler) -> dict[str, Any] | None:
+    """Return a schedule's state; None if a checkpoint cannot hold it."""
+    state = {
+        name: dict(value) if isinstance(value, Counter) else value for name, value in schedule.state_dict().items()
+    }
+    try:
+        encode(state, type(schedule).__name__)
+    except InvalidConfig:
+        return None
+    return state

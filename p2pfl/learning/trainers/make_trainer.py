@@ -1,0 +1,107 @@
+"""Makes the trainer that a charter asks for, and checks that the task supports it."""
+
+from typing import Any
+
+import torch
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import AveragingTerms, TrainingTerms
+from p2pfl.learning.algorithms import Algorithm
+from p2pfl.learning.devices import CPU
+from p2pfl.learning.task import Data, Task, blame, make_model
+from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.stopping_trainer import Stopping, StoppingTrainer
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.training_terms import algorithm_of
+
+
+def verify_task(algorithm: Algorithm | None, task: Task) -> None:
+    """Check that an algorithm can train a task.
+
+    Raises:
+        InvalidConfig: the algorithm needs the learning rate, and the task's optimizer is not plain SGD; or the model
+            lacks a tensor that the algorithm's options name.
+    """
+    if algorithm is not None:
+        AlgorithmTrainer.verify(algorithm, task)
+        if algorithm.plain:
+            learning_rate(task)
+
+
+def make_trainer(
+    task: Task,
+    data: Data,
+    training: TrainingTerms,
+    averaging: AveragingTerms,
+    seed: int,
+    example_noise: ExampleNoise | None = None,
+    device: torch.device = CPU,
+) -> Trainer:
+    """Make the trainer of one peer.
+
+    Args:
+        task: the task to train.
+        data: this peer's examples.
+        training: the charter's terms of training.
+        averaging: the charter's terms of averaging.
+        seed: determines the order of the examples.
+        example_noise: the noise that protects single examples; None for exact steps.
+        device: where local steps and evaluations compute.
+
+    Raises:
+        InvalidConfig: the terms conflict with each other, the task or the data.
+    """
+    algorithm = algorithm_of(training, averaging)
+    verify_task(algorithm, task)
+    terms: dict[str, Any] = {
+        "local_steps": training.local_steps, "batch_size": training.batch_size, "clip_norm": training.clip_norm,
+        "seed": seed, "device": device,
+    }  # fmt: skip
+    if example_noise is not None:
+        if algorithm is not None:
+            raise InvalidConfig(f"privacy.examples supports only d-psgd, not {algorithm.name}")
+        return PrivateTrainer(task, data, example_noise=example_noise, **terms)
+    if training.patience is not None:
+        stopping = Stopping(training.patience, training.rounds, averaging.clip)
+        return StoppingTrainer(task, data, stopping=stopping, **terms)
+    if algorithm is None:
+        return Trainer(task, data, **terms)
+    # A charter without `protection` may have members of the first release, whose vectors have no alarm.
+    return AlgorithmTrainer(algorithm, task, data, has_alarm=averaging.protection is not None, **terms)
+
+
+def largest_step(task: Task, charter: Charter) -> float:
+    """Return the largest L2 norm by which a round's local steps move the vector that is averaged; 0 for no limit.
+
+    This is `training.clip_norm`. It limits nothing if the task writes statistics into the model, which are averaged as
+    they are; if the algorithm begins its steps elsewhere than at the last average; or if the vector also has losses, or
+    the ranges of changes.
+    """
+    algorithm = algorithm_of(charter.training, charter.averaging)
+    if charter.task.table is None:
+        writes_statistics = type(task).measure is not Task.measure
+    else:
+        writes_statistics = charter.task.all_member_rounds > 0
+    is_elsewhere = algorithm is not None and algorithm.outer
+    has_more = charter.training.patience is not None or charter.averaging.bits == 8
+    return 0.0 if writes_statistics or is_elsewhere or has_more else charter.training.clip_norm
+
+
+def learning_rate(task: Task) -> float:
+    """Return the learning rate of a task's optimizer, which must be plain SGD.
+
+    Raises:
+        InvalidConfig: the optimizer is not plain SGD.
+    """
+    with blame(task, "optimizer"):
+        optimizer = task.optimizer(make_model(task).parameters())
+    groups = optimizer.param_groups
+    plain = type(optimizer) is torch.optim.SGD and len(groups) == 1
+    if not plain or any(groups[0][key] for key in ("momentum", "weight_decay", "nesterov", "maximize")):
+        raise InvalidConfig(
+            f"{type(task).__name__}.optimizer is not plain SGD, which this algorithm requires; "
+            "in a scenario set training.learning_rate, and momentum by training.algorithm"
+        )
+    return float(groups[0]["lr"])

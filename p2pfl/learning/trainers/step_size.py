@@ -1,0 +1,24 @@
+"""How far an honest member moves the model in a round, by the charter and the task."""
+
+from p2pfl.core.charter import Charter
+from p2pfl.learning.algorithms import DiLoCo, PartialSharing
+from p2pfl.learning.task import Task
+from p2pfl.learning.training_terms import algorithm_of
+
+
+def honest_step(task: Task, charter: Charter) -> float:
+    """Return the L2 norm by which a member's model may differ from the last average; 0 if nothing limits it.
+
+    Unlike `p2pfl.learning.trainers.make_trainer.largest_step`, this is only about the model, and not about the first
+    average.
+    """
+    training = charter.training
+    if charter.task.table is None and type(task).measure is not Task.measure:
+        return 0.0  # It may write statistics in any round.
+    algorithm = algorithm_of(training, charter.averaging)
+    if isinstance(algorithm, PartialSharing):
+        algorithm = algorithm.inner
+    if isinstance(algorithm, DiLoCo):  # The momentum adds up to 1 / (1 - beta) steps.
+        return training.clip_norm * (1 + algorithm.lr / (1 - algorithm.beta))
+    # Members return to the best average, whose loss they learned a round later.
+    return training.clip_norm * (1 if training.patience is None else training.patience + 1)

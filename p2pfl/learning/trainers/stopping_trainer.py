@@ -1,0 +1,266 @@
+"""Ends local steps in the whole federation once the held-out loss no longer falls, and returns to the best average.
+
+Members have to stop together, and no member knows the others' losses. So the losses travel in the vector that is
+averaged, behind the model: two values for each round, the sum of the members' held-out losses and their number. Masks
+hide them like the model, all who adopt an average read the same losses in it, and a member that missed a round finds
+them in the next average. An update that enters a later sum than the others' still counts as it should, because sums of
+sums and numbers are sums and numbers.
+
+Any member can falsify these losses. So each compares the end with its own held-out examples, and can veto it for all.
+It must not simply train on alone: among vectors that stay as they are, the average would show its update.
+For the same reason, whether a member trains follows from its average and the round alone. What it remembers must not
+count, because a liar can show an end or a veto to some members, and take it out of the next average.
+"""
+
+import math
+import secrets
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+
+from p2pfl.core.errors import RoundFailed
+from p2pfl.learning.evaluation import forward
+from p2pfl.learning.task import Data, Task, blame
+from p2pfl.learning.trainers.trainer import Trained, Trainer
+from p2pfl.learning.trainers.validation_curve import ValidationCurve
+from p2pfl.learning.vector import Vector, assign
+
+LARGEST_LOSS = 64.0
+"""Larger losses are recorded as this. An untrained classifier has the logarithm of the number of classes."""
+LEAST = 1e-4
+"""The share of members from which a value counts. What rounding leaves of a zero is far below."""
+VETO = -3
+"""The place of the veto in a vector: that of the last round's loss, which comes too late for any decision."""
+
+OBJECTS = "this member objects to the end of training: the members' mean loss contradicts what it has seen itself"
+VETOED = (
+    "a member has vetoed the end of training: all rounds train, and in the last each member contributes the average "
+    "that was best on its own held-out examples; either a member lies, or the members' data differ widely"
+)
+
+
+@dataclass(frozen=True)
+class Stopping:
+    """When to stop.
+
+    Attributes:
+        patience: the number of rounds without a lower held-out loss after which no more steps are made.
+        rounds: the number of rounds with training.
+        clip: the largest absolute value that a sum represents.
+    """
+
+    patience: int
+    rounds: int
+    clip: float = LARGEST_LOSS
+
+
+class StoppingTrainer(Trainer):
+    """A trainer that stops with all others.
+
+    When training stops, and in the last round with training, each member contributes its copy of the best average. So
+    the next average is that one again. Members that do not have the copy contribute the model that they have.
+
+    After a veto nobody reads or writes losses. All go on from where they stopped, and in the last round each member
+    contributes the average that was best on its own held-out examples.
+
+    Args:
+        task: see `Trainer`.
+        data: see `Trainer`.
+        stopping: when to stop.
+        settings: the other arguments of `Trainer`.
+    """
+
+    def __init__(self, task: Task, data: Data, *, stopping: Stopping, **settings: Any) -> None:
+        super().__init__(task, data, **settings)
+        self._stopping = stopping
+        self._unit = np.float32(stopping.clip / LARGEST_LOSS)  # so that a sum represents every loss
+        self._last = self._best = _Copy(-1, np.empty(0, np.float32))
+        self._measured: tuple[Vector, dict[str, float]] = (self._last.model, {})
+        self._own = ValidationCurve(task, data.test.targets, stopping.patience)
+        self._accepted = self._last.model  # so that the rounds after the end need not evaluate it again
+        self._is_back = self._objects = self._is_vetoed = False
+        self._sent_veto = 0.0
+
+    def begin(self, initial: Vector) -> Vector:
+        """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
+        return np.concatenate([initial, np.zeros(2 * self._stopping.rounds + 1, np.float32)])
+
+    def model_after(self, vector: Vector, mixed: bool) -> Vector:
+        """Return the model, float32 [size], in a vector."""
+        del mixed
+        return vector[: self.size]
+
+    def evaluate(self, vector: Vector) -> dict[str, float]:
+        """See `Trainer.evaluate`. The last result is kept, because a peer also evaluates for its trace."""
+        model, metrics = self._measured
+        if not np.array_equal(model, vector):
+            metrics = super().evaluate(vector)
+            self._measured = (vector.copy(), metrics)
+        return dict(metrics)
+
+    def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
+        """Make local steps from `vector` and add this member's held-out loss to it, or return the best average.
+
+        Raises:
+            RoundFailed: see `Trainer.train`.
+            InvalidConfig: see `Trainer.train`.
+        """
+        objected, was_vetoed = self._objects, self._is_vetoed
+        # Without an average, a member would read its own veto, which has reached nobody.
+        is_own = not mixed and not was_vetoed and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
+        has_veto = bool(abs(vector[VETO]) > LEAST * self._unit) and not is_own
+        self._is_vetoed |= has_veto
+        trained = (self._after_veto if has_veto else self._before_veto)(vector, round, seconds)
+        if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
+            trained.vector[VETO] = self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
+        if self._is_vetoed != was_vetoed:
+            return replace(trained, note=VETOED)
+        return replace(trained, note=OBJECTS) if self._objects != objected else trained
+
+    def losses(self, vector: Vector) -> dict[int, float]:
+        """Return the members' mean held-out loss by the number of rounds before, as far as a vector has them."""
+        sums, counts = vector[self.size : -1].reshape(-1, 2).T.astype(np.float64)
+        known = np.flatnonzero(counts > LEAST * self._unit)
+        return {int(round): float(sums[round] / counts[round]) for round in known}
+
+    def _before_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
+        """Do what the members' losses say, and object if this member's own contradict them."""
+        model, losses = vector[: self.size], self.losses(vector)
+        left = self._stopping.rounds - 1 - round
+        is_over = self._is_over(vector, round, losses)
+        if self._is_back and not is_over:  # Members that have missed the end cannot read it here, and go on.
+            self._is_back, self._objects = False, True
+        if not self._is_back:
+            self._remember(round, model, losses)
+        if is_over:
+            if left and not self._is_back:
+                self._objects |= round <= self._stopping.patience or self._own.still_falls(round)
+            back = self._back(vector, losses)
+            if self._object_to(back.vector[: self.size]) and not left:  # too late for a veto
+                back.vector[: self.size] = self._own.best
+            return back
+        if left == 1 and len(self._best.model):  # the last chance for a veto
+            self._object_to(self._best.model)
+        loss = self.evaluate(model)["loss"]
+        if not left and self._object_to(model):
+            model = self._own.best
+        if waits := self._may_be_over(round, losses):
+            self._objects |= bool(left) and self._own.still_falls(round)  # A liar can cancel all further losses.
+            trained = Trained(np.concatenate([model, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
+        else:
+            trained = self._steps_from(model, vector, round, seconds)
+        if trained.steps or waits:  # else the round rescaled the inputs, and its loss compares with no other
+            sent, place = trained.vector, self.size + 2 * round
+            sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
+            sent[place + 1] += self._unit
+        return trained
+
+    def _after_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
+        """Train, or in the last round return this member's best average."""
+        model = self._last.model if self._is_back else vector[: self.size]
+        self._is_back = False
+        if round < self._stopping.rounds - 1:
+            return self._steps_from(model, vector, round, seconds)
+        self._record(round, model)
+        return Trained(np.concatenate([self._own.best, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
+
+    def _steps_from(self, model: Vector, vector: Vector, round: int, seconds: float) -> Trained:
+        """Train a model, and put the losses of `vector` behind it."""
+        trained = super().train(model, round, seconds)
+        if trained.steps:
+            self._record(round, model)
+        return replace(trained, vector=np.concatenate([trained.vector, vector[self.size :]]))
+
+    def _record(self, round: int, model: Vector) -> None:
+        outputs = self._outputs(model)
+        with blame(self._task, "loss", RoundFailed):
+            self._own.add(round, model, outputs)
+
+    def _object_to(self, model: Vector) -> bool:
+        """Object if a model is clearly worse than one that this member has seen; return whether it is."""
+        if self._is_back and np.array_equal(model, self._accepted):
+            return False
+        outputs = self._outputs(model)
+        with blame(self._task, "loss", RoundFailed):
+            is_worse = self._own.rejects(outputs)
+        if self._is_back and not is_worse:
+            self._accepted = model.copy()
+        self._objects |= is_worse
+        return is_worse
+
+    def _outputs(self, model: Vector) -> torch.Tensor:
+        assign(self._model, model)
+        with blame(self._task, "model", RoundFailed):
+            return forward(self._model, self._data.test.inputs)
+
+    def _is_over(self, vector: Vector, round: int, losses: dict[int, float]) -> bool:
+        if vector[-1] > LEAST * self._unit:  # another member has stopped
+            return True
+        return bool(losses) and self._is_patience_over(round, losses, max(losses))
+
+    def _may_be_over(self, round: int, losses: dict[int, float]) -> bool:
+        """Return whether the others may have stopped because of an average that this member lacks."""
+        return bool(losses) and self._is_patience_over(round, losses, round - 1)
+
+    def _is_patience_over(self, round: int, losses: dict[int, float], latest: int) -> bool:
+        since = latest - min(losses, key=lambda each: (losses[each], each))
+        return since >= (1 if round == self._stopping.rounds - 1 else self._stopping.patience)
+
+    def _remember(self, round: int, model: Vector, losses: dict[int, float]) -> None:
+        """Keep a copy of this model, and of the best whose loss is known by now."""
+        if losses.get(self._last.rounds, math.inf) < losses.get(self._best.rounds, math.inf):
+            self._best = self._last
+        self._last = _Copy(round, model.copy())
+
+    def _back(self, vector: Vector, losses: dict[int, float]) -> Trained:
+        """Return the best average in place of a trained model; after that, vectors as they are."""
+        best, sent, note = self._best, vector.copy(), ""
+        if not self._is_back or vector[-1] <= LEAST * self._unit:  # again if that sum was lost
+            sent[-1] += self._unit
+            if len(best.model):
+                sent[: self.size] = best.model
+        if not self._is_back:
+            self._is_back = True
+            note = "training has ended, because the held-out loss no longer falls"
+            if len(best.model):
+                note += f"; the model after {best.rounds} rounds was the best, and stays"
+        return Trained(sent, max(0.0, min(losses.values(), default=0.0)), 0.0, clipped=False, steps=0, note=note)
+
+    def _extra_state(self) -> dict[str, object]:
+        return {
+            "best": self._best.state(),
+            "stopped": self._last.state() if self._is_back else None,
+            "veto": [self._objects, self._is_vetoed],
+            "own": self._own.state(),
+        }
+
+    def _restore_extra(self, values: dict[str, Any]) -> None:
+        best, last = self._copy_of(values["best"]), self._copy_of(values.get("stopped"))
+        objects, is_vetoed = values.get("veto", (False, False))  # older states have only the best model
+        if "own" in values:
+            self._own.restore(values["own"], self.size)
+        self._best, self._objects, self._is_vetoed = best, bool(objects), bool(is_vetoed)
+        self._is_back = bool(len(last.model))
+        if self._is_back:
+            self._last = last
+
+    def _copy_of(self, state: list[Any] | None) -> "_Copy":
+        if state is None:
+            return _Copy(-1, np.empty(0, np.float32))
+        rounds, model = state
+        if model.shape != (self.size,) or model.dtype != torch.float32:
+            raise ValueError("the best model belongs to another task")
+        return _Copy(int(rounds), model.numpy())
+
+
+@dataclass(frozen=True)
+class _Copy:
+    """A model, float32 [size], and the number of rounds before it; -1 and no values if there is none."""
+
+    rounds: int
+    model: Vector
+
+    def state(self) -> list[object] | None:
+        return [self.rounds, torch.from_numpy(self.model)] if len(self.model) else None

@@ -1,0 +1,390 @@
+"""The local steps of one peer: takes a vector, returns the trained and clipped vector.
+
+A trainer owns the model, the state of the optimizer and the order of the examples, and can save and restore them. It
+knows neither rounds' results nor other peers: its caller decides which vector comes next. Vectors are on the CPU; the
+model, and what it computes, may be on another device.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.learning.constants import constants_of, fingerprints
+from p2pfl.learning.copies import send
+from p2pfl.learning.devices import CPU
+from p2pfl.learning.evaluation import forward
+from p2pfl.learning.seeding import seeded
+from p2pfl.learning.task import Data, Task, blame, make_model
+from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
+from p2pfl.learning.trainers.batches import Batches
+from p2pfl.learning.trainers.kept_state import HeldTensors, restore_task, task_state
+from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding, share_the_rest
+
+STATE_FORMAT = 1
+
+
+@dataclass(frozen=True)
+class Trained:
+    """The result of a round of local steps.
+
+    Attributes:
+        vector: the model after the steps, float32 [size]. It belongs to the caller.
+        loss: the mean loss of the minibatches.
+        norm: the L2 norm of the update before clipping.
+        clipped: whether the update was scaled down.
+        steps: the number of optimizer steps; fewer than configured if time ran out.
+        note: a message for the operator; empty for none.
+    """
+
+    vector: Vector
+    loss: float
+    norm: float
+    clipped: bool
+    steps: int
+    note: str = ""
+
+
+class Trainer:
+    """Trains one peer's model on its own examples. `train` and `evaluate` share the model; only one may run at a time.
+
+    Equal arguments give equal results on the same machine. Layers that draw random numbers, such as dropout, use
+    torch's global generator. The trainer seeds it from `seed` and the round, and restores its state afterwards. So
+    results are reproducible as long as no other thread uses that generator at the same time.
+
+    Args:
+        task: provides the model, the loss, the metrics and the optimizer.
+        data: this peer's examples.
+        local_steps: the number of optimizer steps per call of `train`, unless time runs out.
+        batch_size: the number of examples per step. If the peer has fewer, a step uses all.
+        clip_norm: the largest L2 norm of an update; 0 for no limit.
+        seed: determines the order of the examples; at least 0.
+        clock: returns the time in seconds, and never goes back.
+        device: where the model is, and where local steps and evaluations compute.
+
+    Raises:
+        InvalidConfig: a number is out of range, or the task fails to make its model or optimizer.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        data: Data,
+        *,
+        local_steps: int,
+        batch_size: int,
+        clip_norm: float,
+        seed: int,
+        clock: Callable[[], float] = time.monotonic,
+        device: torch.device = CPU,
+    ) -> None:
+        _verify_settings(local_steps, batch_size, clip_norm, seed)
+        self._task = task
+        self._data = data
+        self._local_steps = local_steps
+        self._clip_norm = clip_norm
+        self._seed = seed
+        self._clock = clock
+        self._device = device
+        self._model = make_model(task).to(device)
+        self._layout = layout(self._model)
+        self._kept = HeldTensors(task, self._model)
+        self._has_constants = False
+        """Whether it is known that training leaves the task's constants alone."""
+        self._optimizer = self._make_optimizer()
+        self._batches = Batches(data.train, batch_size, seed)
+
+    @property
+    def size(self) -> int:
+        """The length of a model's vector."""
+        return self._layout.size
+
+    def start(self) -> Vector:
+        """Return the vector of the model as the task made it, float32 [size]."""
+        return flatten(self._model)
+
+    @property
+    def fixed(self) -> int:
+        """How many values at the end of an averaged vector do not belong to the model."""
+        return 0
+
+    def begin(self, initial: Vector) -> Vector:
+        """Return the vector that `train` takes in the first round. Here this is the initial model itself."""
+        return initial
+
+    def model_after(self, vector: Vector, mixed: bool) -> Vector:
+        """Return the model of a peer whose state is `vector`; see `p2pfl.core.machine.Adopt`."""
+        del mixed
+        return vector
+
+    @property
+    def model(self) -> nn.Module:
+        """The model as the last call of `train` or `evaluate` left it."""
+        return self._model
+
+    def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
+        """Make `local_steps` optimizer steps from `vector`, float32 [size], which is not changed.
+
+        No further step starts after `seconds`, except that the first step always runs. A step is never interrupted, so
+        the call may take longer by one step.
+
+        The update u is clipped as a whole: the result is x + u * min(1, clip_norm / |u|) (flat clipping, McMahan et al.
+        2018, arXiv 1710.06963). The state of the optimizer is kept for the next round, even if an average replaces the
+        vector in between. `mixed` says whether `vector` is such an average, which makes no difference here.
+
+        If `Task.measure` writes statistics in this round, no step is made and nothing is clipped. The loss is then that
+        of the unchanged model on all training examples.
+
+        Raises:
+            RoundFailed: the task fails, or the loss or the vector is not finite. The optimizer is then reset.
+            InvalidConfig: the vector does not fit the model, or `seconds` is nan.
+        """
+        del mixed
+        until = self._deadline(round, seconds)
+        assign(self._model, vector)
+        try:
+            if self._writes_statistics(round):
+                return self._without_steps(round, vector)
+            lost = lost_by_rounding(self._model, vector)
+            with seeded(round_seed(self._seed, round), self._device), self._verifying_constants(round):
+                loss, steps = self._steps(round, until)
+            trained = flatten(self._model)
+            if lost is not None:
+                trained += lost
+            norm = _distance(trained, vector)
+            verify_finite(round, "model", norm)
+        except Exception:
+            self._optimizer = self._make_optimizer()  # its momentum may not be finite either
+            raise
+        if self._clip_norm and norm > self._clip_norm:
+            scale = np.float32(self._clip_norm / norm)
+            return Trained(vector + (trained - vector) * scale, loss, norm, clipped=True, steps=steps)
+        return Trained(trained, loss, norm, clipped=False, steps=steps)
+
+    def evaluate(self, vector: Vector) -> dict[str, float]:
+        """Return the loss and the task's metrics on the test examples for a vector, float32 [size].
+
+        Raises:
+            RoundFailed: the task fails.
+            InvalidConfig: the vector does not fit the model.
+        """
+        assign(self._model, vector)
+        task, test = self._task, self._data.test
+        with blame(task, "model", RoundFailed):
+            outputs = forward(self._model, test.inputs)
+        with blame(task, "loss", RoundFailed), torch.inference_mode():
+            loss = float(task.loss(outputs, test.targets))
+        with blame(task, "metrics", RoundFailed), torch.inference_mode():
+            return {"loss": loss} | {name: float(value) for name, value in task.metrics(outputs, test.targets).items()}
+
+    def state(self) -> bytes:
+        """Return everything besides the vector and the round that a new trainer needs to continue identically.
+
+        This is the state of the optimizer, of learning-rate schedules and of the task, the tensors of the model that
+        are in no vector, the rest of the current epoch, and the generator that shuffles. Torch's global generator is
+        not included, because each round seeds it again. Must not be called while another thread trains.
+
+        Raises:
+            InvalidConfig: the optimizer's state holds something other than tensors, numbers, strings, None, lists,
+                tuples and dicts.
+        """
+        return self.begin_state()()
+
+    def begin_state(self) -> Callable[[], bytes]:
+        """Like `state`, without waiting for copies from a GPU. Any thread may call the result, also during steps."""
+        batches = self._batches
+        with blame(self._task, "optimizer"):
+            moved = self._optimizer.state_dict()
+        return Encoding(self._extra_state() | {
+            "format": STATE_FORMAT,
+            "optimizer": self._optimizer_signature(),
+            "state": moved,
+            "held": self._kept.state(),
+            "task": task_state(self._task, self._optimizer),
+            "examples": batches.count,
+            "order": batches.order,
+            "generator": batches.generator.get_state(),
+        }, f"{type(self._task).__name__}.optimizer: its state")  # fmt: skip
+
+    def restore(self, state: bytes) -> list[str]:
+        """Continue from a state that `state` returned.
+
+        The next call of `train` then gives the result that the saved trainer's next call would have given.
+
+        Returns:
+            Notes for the user about what could not be restored, one line each.
+
+        Raises:
+            InvalidConfig: the state is damaged, or belongs to another task or other settings. This trainer is then
+                unchanged.
+        """
+        try:
+            values = decode(state)
+            if values["format"] != STATE_FORMAT:
+                raise InvalidConfig(
+                    f"the trainer's state has format {values['format']}; this version of p2pfl reads {STATE_FORMAT}"
+                )
+            if values["optimizer"] != self._optimizer_signature():
+                raise InvalidConfig("the trainer's state belongs to another optimizer or model; was the task changed?")
+            optimizer = self._make_optimizer()
+            optimizer.load_state_dict(values["state"])
+            batches, notes = self._batches.resumed(values["examples"], values["order"], values["generator"])
+            held = self._kept.matching(values["held"])
+            self._restore_extra(values)
+            notes += restore_task(self._task, optimizer, values.get("task"))
+        except DECODE_ERRORS as error:
+            raise InvalidConfig(f"not the state of a trainer for this task: {' '.join(str(error).split())}") from error
+        self._optimizer, self._batches = optimizer, batches
+        with torch.no_grad():
+            for tensor, restored in held:
+                tensor.copy_(restored)
+        return notes
+
+    def _deadline(self, number: int, seconds: float) -> float:
+        """Return the time after which no further step starts."""
+        if math.isnan(seconds):
+            raise InvalidConfig(f"round {number}: the time to train is {seconds}; it must be a number of seconds")
+        return self._clock() + seconds
+
+    def _writes_statistics(self, number: int) -> bool:
+        """Let the task write statistics into the model; return whether it did."""
+        if type(self._task).measure is Task.measure:
+            return False
+        model = self._model
+        if self._device != CPU:  # the examples are on the CPU
+            model = make_model(self._task)
+            assign(model, flatten(self._model))
+            share_the_rest(self._model, model)
+        with blame(self._task, "measure", RoundFailed, f"round {number}: "), torch.no_grad():
+            has_written = self._task.measure(model, self._data.train)
+        if model is not self._model:
+            assign(self._model, flatten(model))
+            share_the_rest(model, self._model)
+        return has_written
+
+    def _without_steps(self, number: int, vector: Vector) -> Trained:
+        """Return the model with the statistics that the task wrote into its buffers."""
+        train, context = self._data.train, f"round {number}: "
+        with blame(self._task, "model", RoundFailed, context):
+            outputs = forward(self._model, train.inputs)
+        with blame(self._task, "loss", RoundFailed, context), torch.inference_mode():
+            loss = float(self._task.loss(outputs, train.targets))
+        measured = flatten(self._model)
+        norm = _distance(measured, vector)
+        verify_finite(number, "loss", loss)
+        verify_finite(number, "model", norm)
+        return Trained(measured, loss, norm, clipped=False, steps=0)
+
+    @contextmanager
+    def _verifying_constants(self, number: int) -> Iterator[None]:
+        """Check in the first steps that they leave alone what no peer sends.
+
+        Raises:
+            RoundFailed: they change it.
+        """
+        names = () if self._has_constants else constants_of(self._task)
+        before = fingerprints(self._model, names)
+        yield
+        after = fingerprints(self._model, names)
+        changed = [name for name in names if before[name] != after[name]]
+        if changed:
+            raise RoundFailed(
+                f"round {number}: training changes {changed[0]}, which stays as in the initial model under this "
+                "charter; make it a buffer if it is a frozen parameter, and draw the model again: p2pfl charter model"
+            )
+        self._has_constants = True
+
+    def _optimizer_signature(self) -> list[Any]:
+        """Return the optimizer's class and the shapes of its parameters. A saved state fits no other optimizer."""
+        kind = type(self._optimizer)
+        shapes = [list(p.shape) for group in self._optimizer.param_groups for p in group["params"]]
+        return [kind.__name__, shapes]
+
+    def _extra_state(self) -> dict[str, object]:
+        """Return what a subclass saves in addition."""
+        return {}
+
+    def _restore_extra(self, values: dict[str, Any]) -> None:
+        """Restore what `_extra_state` returned. Must change nothing if it raises an error."""
+
+    def _steps(self, number: int, until: float, steer: Callable[[], None] = lambda: None) -> tuple[float, int]:
+        """Make up to `local_steps` steps; return their mean loss and their number.
+
+        `steer` is called before each step and may change the gradients.
+        """
+        self._model.train()
+        total, steps = 0.0, 0
+        while steps < self._local_steps and (steps == 0 or self._clock() < until):
+            total += self._backward(number)
+            steer()
+            with blame(self._task, "optimizer", RoundFailed, f"round {number}: "):
+                self._optimizer.step()
+            steps += 1
+        return total / steps, steps
+
+    def _backward(self, number: int) -> float:
+        """Compute the gradient of the next minibatch; return its loss."""
+        task, context = self._task, f"round {number}: "
+        inputs, targets = (send(part, self._device) for part in self._batches.take())
+        self._optimizer.zero_grad(set_to_none=True)
+        with blame(task, "model", RoundFailed, context):
+            outputs = self._model(inputs)
+        with blame(task, "loss", RoundFailed, context):
+            loss = task.loss(outputs, targets)
+            value = float(loss.detach())
+            verify_finite(number, "loss", value)
+            loss.backward()
+        return value
+
+    def _make_optimizer(self) -> torch.optim.Optimizer:
+        parameters = [p for p in self._model.parameters() if p.requires_grad]
+        if not parameters:
+            raise InvalidConfig(f"{type(self._task).__name__}.model has no parameters that require a gradient")
+        with blame(self._task, "optimizer"):
+            optimizer = self._task.optimizer(parameters)
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            kind = type(optimizer).__name__
+            raise InvalidConfig(
+                f"{type(self._task).__name__}.optimizer returned {kind}; return a torch.optim.Optimizer"
+            )
+        return optimizer
+
+
+def _verify_settings(local_steps: int, batch_size: int, clip_norm: float, seed: int) -> None:
+    for name, value, minimum in (("local_steps", local_steps, 1), ("batch_size", batch_size, 1), ("seed", seed, 0)):
+        if value < minimum:
+            raise InvalidConfig(f"{name} is {value}; it must be at least {minimum}")
+    if not (math.isfinite(clip_norm) and clip_norm >= 0):
+        raise InvalidConfig(f"clip_norm is {clip_norm}; it must be at least 0, where 0 does not clip")
+
+
+def round_seed(seed: int, number: int) -> int:
+    """Combine the peer's seed and the round into a seed for torch. Knuth's odd multiplier keeps peers apart."""
+    return (seed * 6364136223846793005 + number) % 2**63
+
+
+def _distance(new: Vector, old: Vector) -> float:
+    # In float64, so that large updates do not overflow and the sum over many parameters stays accurate.
+    with np.errstate(over="ignore", invalid="ignore"):  # the caller reports values that are not finite
+        difference = torch.from_numpy(new - old)
+    return float(torch.linalg.vector_norm(difference, dtype=torch.float64))
+
+
+def verify_finite(number: int, what: str, value: float) -> None:
+    """Check that a result of training is finite.
+
+    Raises:
+        RoundFailed: it is not.
+    """
+    if not math.isfinite(value):
+        raise RoundFailed(
+            f"training diverged in round {number}: the {what} is {value}; "
+            "lower the learning rate in the task's optimizer, or bring its inputs to a smaller scale"
+        )

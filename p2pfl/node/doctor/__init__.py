@@ -1,0 +1,1 @@
+"""`p2pfl doctor`: checks of this member, and questions to the others."""

@@ -1,0 +1,145 @@
+"""`p2pfl doctor`: checks everything that a member needs to take part, and reports one line for each check.
+
+It changes nothing, and sends no data. First come the checks of this member (`own_checks`), then visits to the others
+(`visits`, `member_checks`), if there is a key and a charter or a draft.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.text import quoted
+from p2pfl.crypto.charter.signatures import charter_faults
+from p2pfl.crypto.identity import Identity
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.home import Home, open_home, upcoming
+from p2pfl.node.disk.membership import own_membership
+from p2pfl.node.disk.port_lock import commands_turn, has_peer
+from p2pfl.node.disk.store import is_held
+from p2pfl.node.doctor import own_checks
+from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
+from p2pfl.node.doctor.member_checks import member_findings
+from p2pfl.node.doctor.probes import Visits
+from p2pfl.node.doctor.start_checks import monitoring_findings
+from p2pfl.node.monitoring.status import is_finished
+
+
+@dataclass(frozen=True)
+class Report:
+    """The doctor's report about a member: its findings, and the next command to run."""
+
+    member: str
+    findings: tuple[Finding, ...]
+    next: str
+
+    @property
+    def passed(self) -> bool:
+        """Whether no check failed; warnings do not count."""
+        return all(finding.level is not Level.FAIL for finding in self.findings)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the report as values that JSON can hold."""
+        return {
+            "member": self.member,
+            "ok": self.passed,
+            "findings": [finding.to_json() for finding in self.findings],
+            "next": self.next,
+        }
+
+
+def examine(
+    config: Path,
+    environment: Environment | None = None,
+    wait: float = 0.0,
+    tell: Callable[[str], None] = lambda _: None,
+) -> Report:
+    """Check a member, and visit the others.
+
+    Args:
+        config: its `peer.toml`, or the folder with it.
+        environment: the environment to look at; by default the real one.
+        wait: how long to wait for members who do not answer yet, in seconds; meanwhile their doctors get answers.
+        tell: called with a line that names the missing members, whenever they change.
+    """
+    environment = environment or Environment()
+    found = list(own_checks.version_findings(environment))
+    try:
+        home = open_home(config)
+        home = home if is_held(home.run_path) else upcoming(home)
+    except InvalidConfig as error:
+        found.append(failed("settings", error))
+        return Report("", tuple(found), f"p2pfl init NAME, or p2pfl doctor with a member's folder instead of {config}")
+    found.append(Finding("settings", Level.OK, f"{home.path / home.file}: member {home.config.name}"))
+    charter, unreadable = _read_charter(home)
+    found += [*own_checks.extras_findings(home, charter, environment), *unreadable]
+    identity, findings = own_checks.key_findings(home, charter)
+    found += findings
+    if charter is not None:
+        found.append(own_checks.crypto_finding(charter, environment))
+        found += own_checks.charter_findings(home, charter, identity)
+        found.append(own_checks.disk_finding(home, charter, environment))
+    found += [*own_checks.port_findings(home), *monitoring_findings(home)]
+    found.append(own_checks.announce_finding(home, charter))
+    if charter is not None:
+        found += own_checks.training_findings(home, charter, environment)
+        # After the last round the other members may be gone.
+        if identity is not None and _is_member(home, charter, identity) and not is_finished(home, charter):
+            found += _visit_members(home, charter, identity, environment, wait, tell)
+    return Report(home.config.name, tuple(found), _next(home, charter, found))
+
+
+def _read_charter(home: Home) -> tuple[Charter | None, list[Finding]]:
+    try:
+        return load_charter(home.charter_path), []
+    except InvalidConfig as error:
+        todo = f"p2pfl charter join CHARTER --config {quoted(home.path)}, with the draft you were sent"
+        return None, [Finding("charter", Level.FAIL, str(error), todo)]
+
+
+def _is_member(home: Home, charter: Charter, identity: Identity) -> bool:
+    try:
+        own_membership(home, charter, identity)
+    except InvalidConfig:
+        return False
+    return True
+
+
+def _visit_members(
+    home: Home,
+    charter: Charter,
+    identity: Identity,
+    environment: Environment,
+    wait: float,
+    tell: Callable[[str], None],
+) -> list[Finding]:
+    try:
+        with commands_turn(home) as is_free:
+            runs = not is_free
+            # If a port is taken, `port_findings` reports it. The others are visited all the same, but cannot dial back.
+            listens = is_free and all(own_checks.bind_fault(address) is None for address in home.config.listen)
+            visits = Visits(home, charter, identity, environment, listens=listens, peer_runs=runs)
+            trio.run(visits.make, wait, tell)
+    except P2pflError as error:
+        return [failed("reach", error)]
+    except BaseExceptionGroup as group:
+        if group.subgroup(KeyboardInterrupt) is not None:
+            raise KeyboardInterrupt from None
+        raise
+    in_force = not charter_faults(charter)
+    return member_findings(charter, visits.results, environment, in_force, listened=runs or listens)
+
+
+def _next(home: Home, charter: Charter | None, findings: list[Finding]) -> str:
+    failures = sum(finding.level is Level.FAIL for finding in findings)
+    if failures:
+        return f"correct the {f'{failures} checks' if failures > 1 else 'check'} marked FAIL, and run this again"
+    if charter is None or charter_faults(charter):
+        return f"p2pfl status {quoted(home.path)} shows who has not signed the charter"
+    if is_finished(home, charter):
+        return f"p2pfl evaluate {quoted(home.path)}"
+    return "nothing to do: the peer runs" if has_peer(home) else f"p2pfl peer --config {quoted(home.path)}"

@@ -1,0 +1,224 @@
+"""The doctor's findings about the other members, from its visits to them."""
+
+import statistics
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig, RemoteError, WrongCharter, WrongVersion
+from p2pfl.core.text import printable, size_text
+from p2pfl.learning.training_terms import vectors_of
+from p2pfl.node.doctor.findings import Environment, Finding, Level
+from p2pfl.node.doctor.messages import DialResult, MemberInfo
+from p2pfl.node.doctor.probes import Visit
+from p2pfl.node.doctor.protocol import Answers
+from p2pfl.node.network.addresses import parse
+from p2pfl.node.network.proxies import ProxyRefused
+from p2pfl.node.network.racing import NO_ANSWER, NO_WAY, NoRoute
+from p2pfl.node.network.resolving import NameNotFound
+
+CLOCK_WARN = 2.0
+"""Seconds that a clock may be off before records of different members are hard to compare. A guess."""
+CLOCK_FAIL = 60.0
+"""Seconds that a clock may be off before address records of a member that moves are ignored for too long. A guess."""
+ROUND_BYTES = 9.634
+"""Bytes that a peer sends per averaged value and round in groups of four; measured, see docs/benchmarks.md."""
+_COMPARE_CHARTERS = "compare it with that member's copy: p2pfl charter diff"
+_SET_CLOCK = "synchronize the clock with NTP: timedatectl set-ntp true"
+
+
+def member_findings(
+    charter: Charter,
+    visits: Mapping[str, Visit],
+    environment: Environment,
+    in_force: bool,
+    listened: bool = True,
+) -> list[Finding]:
+    """Return the findings about all visited members, in the order of their names.
+
+    Args:
+        charter: the charter, or a draft of it.
+        visits: the last visit to each member, by name.
+        environment: the versions to compare with.
+        in_force: whether all members have signed. Before that, a member that does not answer is only a warning.
+        listened: whether this member could be dialed back during the visits.
+    """
+    found: list[Finding] = []
+    silent = [name for name, visit in visits.items() if _is_silent(visit)]
+    if len(silent) > 1 and all(name in silent or _all_are(NoRoute, visit) for name, visit in visits.items()):
+        found.append(_way_out_finding(in_force))
+    for name in sorted(visits):
+        visit = visits[name]
+        found += _reach_findings(name, visit, in_force)
+        if visit.answers is not None:
+            found.append(link_finding(charter, name, visit.answers))
+            found += _version_findings(charter, name, visit.answers.info, environment)
+            found += [_firewall_finding(name, visit.answers, environment)] if listened else []
+    return [*found, *_clock_findings(visits)]
+
+
+def _is_silent(visit: Visit) -> bool:
+    """Return whether nothing at all came back from any address of a member.
+
+    Behind a proxy, often not even its name can be resolved.
+    """
+    errors = [error for error in visit.failures.values() if not isinstance(error, NoRoute)]
+    has_answered = visit.answers is not None or visit.fault is not None
+    return (
+        bool(errors)
+        and not has_answered
+        and all(isinstance(error, NameNotFound) or str(error).startswith(NO_ANSWER) for error in errors)
+    )
+
+
+def _all_are(kind: type[Exception], visit: Visit) -> bool:
+    """Return whether all addresses of a member failed for the same reason."""
+    return bool(visit.failures) and all(isinstance(error, kind) for error in visit.failures.values())
+
+
+def _way_out_finding(in_force: bool) -> Finding:
+    what = "no address of any member answers: this site seems to let no connection out"
+    todo = "if connections leave it through an HTTP proxy, write the proxy's URL into proxy in peer.toml"
+    return Finding("reach", Level.FAIL if in_force else Level.WARN, what, todo)
+
+
+def _reach_findings(name: str, visit: Visit, in_force: bool) -> list[Finding]:
+    objections = [error for error in visit.failures.values() if isinstance(error, RemoteError)]
+    for error in objections:
+        if isinstance(error, WrongCharter):
+            return [Finding("charter", Level.FAIL, printable(error.reason), _COMPARE_CHARTERS, name)]
+    failures = [f"{address}: {printable(_reason(error))}" for address, error in visit.failures.items()]
+    if visit.answers is None and visit.fault is None:
+        ask = "ask that member to run p2pfl peer, or p2pfl doctor --wait 600"
+        if any(isinstance(error, ProxyRefused) for error in visit.failures.values()):
+            ask = "ask those who run your proxy"
+        elif _all_are(NoRoute, visit):
+            ask = "that member needs an address of the other kind too, or you both need a relay that has both"
+        elif visit.failures and all(str(error).startswith(NO_WAY) for error in visit.failures.values()):
+            ask = "that member needs an address that can be reached from outside, or you both need a relay"
+        elif _all_are(NameNotFound, visit):
+            ask = "compare the name with that member's"
+        elif _is_silent(visit):
+            ask = f"a firewall may block the connection: have its port opened, and {ask}"
+        what = f"does not answer: {'; '.join(failures)}"
+        if objections:
+            return [Finding("reach", Level.FAIL, what, "compare its address and its key with the charter", name)]
+        return [Finding("reach", Level.FAIL if in_force else Level.WARN, what, ask, name)]
+    warnings = [
+        Finding("reach", Level.WARN, f"does not answer at {line}", "another of its addresses works", name)
+        for line in failures
+    ]
+    if visit.fault is not None:
+        what = f"accepts connections, but does not answer the doctor: {printable(_reason(visit.fault))}"
+        todo = "it may run an older p2pfl: compare p2pfl --version"
+        return [*warnings, Finding("reach", Level.WARN, what, todo, name)]
+    serves = "its peer runs" if visit.answers and visit.answers.info.serves == "peer" else "its doctor waits"
+    return [*warnings, Finding("reach", Level.OK, f"answers: {serves}", member=name)]
+
+
+def _reason(error: Exception) -> str:
+    return error.reason if isinstance(error, RemoteError) else str(error)
+
+
+def link_finding(charter: Charter, name: str, answers: Answers) -> Finding:
+    """Return whether a round's data can be sent to a member in time."""
+    speed = answers.bytes_per_second
+    values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
+    seconds = ROUND_BYTES * values / speed
+    what = f"round trip {answers.round_trip * 1e3:.3g} ms, {size_text(speed)}/s to it: sending takes {seconds:.2g} s"
+    what += " per round"
+    if seconds > charter.deadlines.round:
+        todo = f"deadlines.round is {charter.deadlines.round:g} s: agree on a longer deadline or a smaller model"
+        return Finding("link", Level.WARN, what, todo, name)
+    return Finding("link", Level.OK, what, member=name)
+
+
+def _version_findings(charter: Charter, name: str, info: MemberInfo, environment: Environment) -> list[Finding]:
+    found = []
+    if info.charter != charter.hash():
+        what = f"runs under charter {info.charter.hex()[:16]}, but this member under {charter.hash().hex()[:16]}"
+        found.append(Finding("charter", Level.FAIL, what, _COMPARE_CHARTERS, name))
+    else:
+        found.append(Finding("charter", Level.OK, f"the same: {info.charter.hex()[:16]}", member=name))
+    release = printable(info.release)
+    both = f"runs p2pfl {release}, but this member {environment.release}"
+    try:
+        common = environment.wire.common(info.wire)
+    except WrongVersion:
+        what = f"{both}: their protocol versions, {info.wire} and {environment.wire}, are incompatible"
+        todo = _update(info.wire.highest < environment.wire.lowest, name)
+        return [*found, Finding("versions", Level.FAIL, what, todo, name)]
+    if release != environment.release:
+        what = f"{both}; they use protocol version {common}"
+        todo = _update(_numbers(release) < _numbers(environment.release), name)
+        return [*found, Finding("versions", Level.WARN, what, todo, name)]
+    return [*found, Finding("versions", Level.OK, f"runs p2pfl {release}, as this member", member=name)]
+
+
+def _update(theirs: bool, name: str) -> str:
+    return f"update p2pfl on {name if theirs else 'this member'}"
+
+
+def _numbers(release: str) -> list[int]:
+    return [int(part) for part in release.split(".") if part.isdecimal() and len(part) < 10]
+
+
+def _firewall_finding(name: str, answers: Answers, environment: Environment) -> Finding:
+    failures = [each for each in answers.dialed_back if each.reason]
+    if not failures:
+        return Finding("firewall", Level.OK, "can dial this member back", member=name)
+    reasons = "; ".join(f"{printable(each.address)}: {printable(each.reason)}" for each in failures)
+    if len(failures) < len(answers.dialed_back):
+        return Finding("firewall", Level.WARN, f"cannot dial back {reasons}", "another of our addresses works", name)
+    todo = (
+        f"{_cause(failures, environment)}, or announce an address through a relay: two members that cannot be dialed "
+    )
+    return Finding("firewall", Level.WARN, f"cannot dial this member back: {reasons}", f"{todo}never connect", name)
+
+
+def _cause(failures: Sequence[DialResult], environment: Environment) -> str:
+    """Return who probably blocks connections to this member's addresses, and what to do about it."""
+    if all(each.reason.startswith(NO_WAY) for each in failures):
+        return "others have no route to it: announce a public address"
+    announced: set[str] = set()
+    for each in failures:
+        with suppress(InvalidConfig):  # the other member repeats our addresses, so they may be anything
+            parsed = parse(each.address)
+            announced |= {parsed.host} if parsed.is_ip and not parsed.relay else set()
+    if announced and not announced & environment.ips():
+        return "this machine has another address, so a router with NAT stands before it: have it forward that port"
+    if all(each.reason.startswith(NO_ANSWER) for each in failures):
+        return "a firewall drops the connections: open that port for it"
+    return "open that port for it"
+
+
+def _clock_findings(visits: Mapping[str, Visit]) -> list[Finding]:
+    """Compare all clocks, this machine's included, with their median. Of two clocks, either may be wrong."""
+    found = {name: visit.answers for name, visit in visits.items() if visit.answers is not None}
+    if not found:
+        return []
+    median = statistics.median([0.0, *(each.ahead for each in found.values())]) if len(found) > 1 else 0.0
+    lines = []
+    if (level := _clock_level(median)) is not Level.OK:
+        what = f"this machine's clock is {_offset(-median)} the median of all {len(found) + 1} clocks"
+        lines.append(Finding("clock", level, what, _SET_CLOCK))
+    for name, each in sorted(found.items()):
+        off = each.ahead - median
+        if (level := _clock_level(max(0.0, abs(off) - each.within))) is not Level.OK:
+            what = f"{_offset(off)} the median of all {len(found) + 1} clocks"
+            if len(found) == 1:
+                what = f"{_offset(off)} this machine's clock: one of the two is wrong"
+            lines.append(Finding("clock", level, what, _SET_CLOCK, name))
+    if lines:
+        return lines
+    largest = max(abs(each.ahead) for each in found.values())
+    members = "member" if len(found) == 1 else f"{len(found)} members"
+    return [Finding("clock", Level.OK, f"within {largest:.2g} s of the {members} that answered")]
+
+
+def _clock_level(off: float) -> Level:
+    return Level.FAIL if abs(off) > CLOCK_FAIL else Level.WARN if abs(off) > CLOCK_WARN else Level.OK
+
+
+def _offset(ahead: float) -> str:
+    return f"{abs(ahead):.3g} s {'ahead of' if ahead > 0 else 'behind'}"

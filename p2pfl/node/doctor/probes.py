@@ -1,0 +1,193 @@
+"""`p2pfl doctor` visits the other members: dials each of them as a peer does, and asks it the doctor's questions.
+
+If no peer of this member runs, the doctor also listens at the peer's addresses. So other members can dial back, and
+their doctors get answers.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+import trio
+
+from p2pfl.core.charter import Charter, Member
+from p2pfl.core.errors import RemoteError, TransportError
+from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.core.wire import MAX_ADDRESSES
+from p2pfl.crypto.identity import Identity
+from p2pfl.learning.training_terms import vectors_of
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.port_lock import LOOK, has_peer
+from p2pfl.node.doctor.findings import Environment
+from p2pfl.node.doctor.messages import MemberInfo
+from p2pfl.node.doctor.protocol import PROTOCOL, Answers, DoctorServer, ask_member
+from p2pfl.node.libp2p.circuits import Needs
+from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.network.addresses import relay_ids
+from p2pfl.node.network.site import Site
+from p2pfl.node.network.transport import IncomingLane, LaneKind
+
+DIAL_TIMEOUT = Seconds(10.0)
+"""Time-out for each address. A peer gives the same time to all addresses of a member together."""
+MAX_AT_ONCE = 8
+"""Members visited at the same time. With more, they would slow each other's speed measurement. A guess."""
+RETRY = 2.0
+"""Seconds between two visits to a member that does not answer yet. A guess."""
+
+
+@dataclass(frozen=True)
+class Visit:
+    """The result of visiting one member.
+
+    Attributes:
+        failures: the error for each address that failed.
+        answers: the member's answers; None if it gave none.
+        fault: why it gave none, if it could be dialed.
+    """
+
+    failures: Mapping[str, Exception]
+    answers: Answers | None = None
+    fault: Exception | None = None
+
+
+class Visits:
+    """Visits to all other members of a charter or a draft.
+
+    Args:
+        home: this member's folder.
+        charter: the charter. It need not be signed yet, because signatures do not change its hash.
+        identity: this member's key.
+        environment: the clock and the versions to use.
+        listens: whether to listen during the visits.
+        peer_runs: whether this member's peer runs, and so listens itself.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        charter: Charter,
+        identity: Identity,
+        environment: Environment,
+        *,
+        listens: bool,
+        peer_runs: bool,
+    ) -> None:
+        self._home, self._charter, self._environment = home, charter, environment
+        self._listens, self._peer_runs = listens, peer_runs
+        self._others = [member for member in charter.members if member.peer_id != identity.peer_id]
+        own_channel = charter.security.channel == "suite"
+        terms = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
+        values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
+        self._transport = Libp2pTransport(
+            identity.seed(),
+            charter.roster(),
+            terms,
+            relay=home.config.relay,
+            relays=relay_ids(charter.relays or ()),
+            needs=Needs(4 * values, charter.deadlines.round),
+            site=Site.of(home.config, home.path),
+        )
+        addresses = {PeerId(member.peer_id): member.addresses for member in self._others}
+        self._server = DoctorServer(self._info, addresses, self._transport.probe)
+        self._visits: dict[str, Visit] = {}
+        self._limit = trio.CapacityLimiter(MAX_AT_ONCE)
+
+    @property
+    def results(self) -> Mapping[str, Visit]:
+        """The last visit to each member, by name."""
+        return self._visits
+
+    async def make(self, wait: float, tell: Callable[[str], None]) -> None:
+        """Visit every member once; then wait for the missing ones.
+
+        Args:
+            wait: how long to keep visiting members who did not answer, and to answer those who have not visited us yet,
+                in seconds; 0 to visit each member once.
+            tell: called with a line that names the missing members, whenever they change.
+
+        Raises:
+            TransportError: the network cannot be used at all.
+        """
+        listen = self._home.config.listen if self._listens else ()
+        async with self._transport.run(listen, _ignore_lane, _ignore_refusal):
+            self._transport.set_stream_handler(PROTOCOL, self._server.serve)
+            async with trio.open_nursery() as nursery:
+                if self._listens:
+                    nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
+                await self._visit_all(self._others)
+                if wait:
+                    with trio.move_on_after(wait) as scope:
+                        if self._listens:
+                            nursery.start_soon(self._give_way, scope, tell)
+                        await self._wait_for_missing(tell)
+                nursery.cancel_scope.cancel()
+
+    async def _give_way(self, scope: trio.CancelScope, tell: Callable[[str], None]) -> None:
+        while not has_peer(self._home):
+            await trio.sleep(LOOK)
+        tell("waiting no longer: this member's peer starts, and needs the port")
+        scope.cancel()
+
+    async def _wait_for_missing(self, tell: Callable[[str], None]) -> None:
+        reported: list[str] = []
+        while missing := [member.name for member in self._others if not self._is_done(member)]:
+            if missing != reported:
+                tell(f"waiting for {', '.join(missing)}")
+                reported = missing
+            await trio.sleep(RETRY)
+            await self._visit_all([each for each in self._others if self._visits[each.name].answers is None])
+
+    def _is_done(self, member: Member) -> bool:
+        """Return whether a member has answered us, and needs no more answers from us.
+
+        A running peer asks no questions. A doctor does, and must still find us here.
+        """
+        answers = self._visits[member.name].answers
+        return answers is not None and (answers.info.serves == "peer" or PeerId(member.peer_id) in self._server.done)
+
+    async def _visit_all(self, members: list[Member]) -> None:
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                nursery.start_soon(self._visit, member)
+
+    async def _visit(self, member: Member) -> None:
+        async with self._limit:
+            self._visits[member.name] = await self._visited(member)
+
+    async def _visited(self, member: Member) -> Visit:
+        peer, failures = PeerId(member.peer_id), {}
+        connected = False
+        for address in member.addresses[:MAX_ADDRESSES]:
+            if connected and self._peer_runs:
+                break  # the member allows only a few connections, and our running peer needs some of them
+            try:
+                await self._transport.probe(peer, address, DIAL_TIMEOUT, keep=not connected)
+                connected = True
+            except (RemoteError, TransportError) as error:
+                failures[address] = error
+        if not connected and not self._transport.is_connected(peer):
+            return Visit(failures)
+        try:
+            stream = await self._transport.open_stream(peer, PROTOCOL)
+            try:
+                return Visit(failures, await ask_member(stream, self._environment.now))
+            finally:
+                await stream.reset()
+        except (RemoteError, TransportError) as error:
+            return Visit(failures, fault=error)
+
+    def _info(self) -> MemberInfo:
+        environment = self._environment
+        return MemberInfo(
+            environment.release, environment.wire, environment.now(), self._charter.hash(), serves="doctor"
+        )
+
+
+async def _ignore_lane(kind: LaneKind, lane: IncomingLane) -> None:
+    """Leave the messages of a running peer unread: a doctor takes no part in rounds."""
+    del kind, lane
+    await trio.sleep_forever()
+
+
+def _ignore_refusal(who: str, reason: str) -> None:
+    """Report no refused connections: a visit that fails for that reason says so itself."""
+    del who, reason

@@ -1,0 +1,1 @@
+"""What runs in a job's process, with one file for each kind of job."""

@@ -1,0 +1,1 @@
+"""What operators watch: status, logs, metrics and health checks."""

@@ -1,0 +1,310 @@
+"""The status of a member, from its folder alone: nothing here uses the network.
+
+How the other members are doing is known only while the peer runs, from the status file that it keeps.
+"""
+
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import elapsed_text, quoted
+from p2pfl.core.trace import State
+from p2pfl.crypto.charter.signatures import charter_faults, member_faults
+from p2pfl.gossip.contribution import min_survivors
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.draft_desk import invited_step
+from p2pfl.node.disk.home import Home, upcoming
+from p2pfl.node.disk.port_lock import has_peer
+from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE, STATE_FOLDER
+from p2pfl.node.disk.spending import Spendings, spendings
+from p2pfl.node.disk.store import is_held
+from p2pfl.node.disk.tracefile import TRACE_FILE, trace_begins
+from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress, read_progress
+
+
+@dataclass(frozen=True)
+class CharterStatus:
+    """A charter and its signatures.
+
+    Attributes:
+        path: the charter's file.
+        federation: the federation's name.
+        version: the charter's version.
+        hash: its hash, in hexadecimal.
+        in_force: whether all members have signed and nothing is wrong.
+        signed: the members with a valid signature.
+        unsigned: the members without one.
+        faults: why it is not in force, one line each.
+        protection: `averaging.protection`; 1 for the protections of the first release.
+    """
+
+    path: str
+    federation: str
+    version: int
+    hash: str
+    in_force: bool
+    signed: tuple[str, ...]
+    unsigned: tuple[str, ...]
+    faults: tuple[str, ...]
+    protection: int = 1
+
+
+@dataclass(frozen=True)
+class ModelStatus:
+    """The model that a peer saved: its file, its size in bytes, and the number of rounds it was trained for."""
+
+    path: str
+    bytes: int
+    rounds: int | None
+
+
+@dataclass(frozen=True)
+class DiskStatus:
+    """Free bytes on the disk of the run's folder, and the bytes that the run takes there."""
+
+    free_bytes: int
+    run_bytes: int
+
+
+@dataclass(frozen=True)
+class Status:
+    """The status of a member.
+
+    Attributes:
+        member: its name.
+        folder: the folder with its `peer.toml`.
+        running: whether its peer runs now.
+        finished: whether its peer has completed all rounds of this charter.
+        charter: None if it cannot be read.
+        charter_fault: why the charter, the status file or the ledger cannot be read.
+        members: the presence of each other member; `unknown` unless the peer runs.
+        rounds: the number of rounds in the charter.
+        peer: the content of the status file; None if there is none under this charter.
+        model: None until one is saved.
+        privacy: what is spent of the charter's privacy budgets; None if it has none, or the ledger cannot be read.
+        first_round: the first round in the peer's trace; 0 unless older parts were deleted.
+        following: the draft of the next charter; None if there is none.
+        next: the next command to run, or what to wait for.
+    """
+
+    member: str
+    folder: str
+    running: bool
+    finished: bool
+    charter: CharterStatus | None
+    charter_fault: str
+    members: Mapping[str, str]
+    rounds: int | None
+    peer: Progress | None
+    model: ModelStatus | None
+    disk: DiskStatus
+    privacy: Spendings | None = None
+    first_round: int = 0
+    following: CharterStatus | None = None
+    next: str = ""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the status as values that JSON can hold."""
+        values = asdict(replace(self, peer=None))
+        return values | {"peer": None if self.peer is None else self.peer.model_dump(mode="json")}
+
+
+def free_bytes(path: Path) -> int:
+    """Return how many bytes are free on the disk that holds `path`, or will hold it."""
+    while not path.exists():
+        path = path.parent
+    return shutil.disk_usage(path).free
+
+
+def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
+    """Return the status of a member.
+
+    Args:
+        home: its folder.
+        free: returns the number of free bytes for a path.
+    """
+    home = home if is_held(home.run_path) else upcoming(home)
+    name, run = home.config.name, home.run_path
+    charter, fault = None, ""
+    try:
+        charter = load_charter(home.charter_path)
+    except InvalidConfig as error:
+        fault = str(error)
+    running = is_held(run)
+    finished = charter is not None and is_finished(home, charter)
+    peer, digest = None, "" if charter is None else charter.hash().hex()
+    try:
+        peer = read_progress(run / STATUS_FILE)
+    except InvalidConfig as error:
+        fault = fault or str(error)
+    spent = None
+    try:
+        spent = None if charter is None else spendings(home, charter)
+    except InvalidConfig as error:
+        fault = fault or str(error)
+    if peer is not None and peer.charter != digest:
+        peer = None  # it ran under another charter
+    elif peer is not None and charter is not None and running:
+        peer = _with_missing(peer, charter)
+    others = [] if charter is None else [other for other in charter.names() if other != name]
+    seen = {} if peer is None or not running else peer.members
+    found = Status(
+        member=name,
+        folder=str(home.path),
+        running=running,
+        finished=finished,
+        charter=None if charter is None else charter_status(shortest(home.charter_path), charter),
+        charter_fault=fault,
+        members={other: seen.get(other, "unknown") for other in others},
+        rounds=None if charter is None else charter.rounds,
+        peer=peer,
+        model=_model_status(run / MODEL_FILE),
+        disk=DiskStatus(free(run), bytes_in(run)),
+        privacy=spent,
+        first_round=0 if peer is None else trace_begins(run / TRACE_FILE),
+        following=_following(home),
+    )
+    absent = None if charter is None else charter.deadlines.absent
+    step = next_step(found, absent) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
+    if not running and has_peer(home):
+        step = "nothing to do: the peer is starting, or changing to the next charter"
+    return replace(found, next=step)
+
+
+def _with_missing(peer: Progress, charter: Charter) -> Progress:
+    """Note for whom a round waits, also before the peer itself gives up on them: that takes `deadlines.round`."""
+    away = tuple(sorted(name for name, standing in peer.members.items() if standing == "away"))
+    averaging, is_in_round = charter.averaging, peer.state in (State.TRAINING, State.AVERAGING, State.SETTLING)
+    if peer.waiting or not is_in_round or averaging.masks == "off" or averaging.topology != "groups":
+        return peer
+    is_short = len(charter.members) - len(away) < min_survivors(charter)
+    return peer.model_copy(update={"waiting": away, "waits_until": None}) if is_short else peer
+
+
+def _following(home: Home) -> CharterStatus | None:
+    path = home.path / home.config.next
+    if home.config.next:
+        with suppress(InvalidConfig):  # whoever deleted the draft wants no other charter
+            return charter_status(shortest(path), load_charter(path))
+    return None
+
+
+def shortest(path: Path) -> Path:
+    """Return a path without `..` detours, for messages: relative to the working directory unless it was absolute."""
+    return Path(os.path.relpath(path.resolve())) if not path.is_absolute() else path.resolve()
+
+
+def charter_status(path: Path, charter: Charter) -> CharterStatus:
+    """Return who has signed a charter, and what keeps it from being in force."""
+    faults, without = tuple(charter_faults(charter)), member_faults(charter)
+    signed = tuple(name for name in charter.names() if name not in without)
+    unsigned = tuple(sorted(without))
+    digest = charter.hash().hex()
+    protection = charter.averaging.protection or 1
+    return CharterStatus(
+        str(path), charter.name, charter.version, digest, not faults, signed, unsigned, faults, protection
+    )
+
+
+def next_step(status: Status, absent: float | None = None) -> str:
+    """Return the next command to run, or what to wait for; `absent` is the charter's `deadlines.absent`."""
+    charter, following, folder = status.charter, status.following, quoted(status.folder)
+    if charter is None:
+        return f"p2pfl charter join CHARTER --config {folder}, with the draft you were sent"
+    if following is not None and (status.finished or status.member in following.unsigned):
+        return f"p2pfl sign {folder}" if following.unsigned else f"p2pfl peer --config {folder}"
+    if status.running:
+        return _while_running(status.peer, absent)
+    if status.finished:
+        return f"p2pfl evaluate {folder}"
+    if (step := _towards_force(charter, status.member, status.folder)) or status.peer is None:
+        return step or f"p2pfl doctor {folder}, then p2pfl peer --config {folder}"
+    return f"p2pfl peer --config {folder}, which goes on with round {status.peer.rounds}"
+
+
+def lost_key(home: Home) -> str:
+    """Return what to do without a private key."""
+    return f"restore it from your backup; without one, {invitation_again(home.config.name)}"
+
+
+def invitation_again(member: str) -> str:
+    """Return how somebody becomes a member of a charter in force, with a new key or after it has left."""
+    return (
+        f"another member runs p2pfl invite ITS-FOLDER --member {member}, and you join again: p2pfl join INVITATION "
+        f"--name {member}"
+    )
+
+
+def _while_running(peer: Progress | None, absent: float | None) -> str:
+    """Return what a running peer waits for, and how to end it; or that there is nothing to do."""
+    if peer is None or not peer.waiting:
+        return "nothing to do: the peer runs"
+    # Some may have come since then, and others gone.
+    away = {name for name in (*peer.waiting, *peer.members) if peer.members.get(name, "away") == "away"}
+    missing = ", ".join(sorted(away) or peer.waiting)
+    when = "" if peer.waits_until is None else f"{datetime.fromtimestamp(peer.waits_until):%Y-%m-%d at %H:%M:%S}"
+    if peer.state == State.LINKING:
+        return f"the peer waits for {missing}; on {when} it begins without them, or ends if nobody is there"
+    until = f"; it ends on {when}" if when else ""
+    if absent and not when:
+        until = f"; it ends if they stay away for {elapsed_text(absent)} after this round's deadline"
+    return (
+        f"the peer waits for {missing}, and goes on when enough members are back{until}; to end it now, stop it with "
+        "Ctrl-C or SIGTERM"
+    )
+
+
+def _towards_force(charter: CharterStatus, member: str, place: str) -> str:
+    """Return what brings a draft into force; empty if it is in force."""
+    path, folder = quoted(charter.path), quoted(place)
+    if member not in (*charter.signed, *charter.unsigned):
+        if charter.in_force:
+            return f"this member is not in the charter; to take part, {invitation_again(member)}"
+        return f"p2pfl charter join {path} --config {folder}"
+    if not charter.in_force and (step := invited_step(Path(charter.path), place)):
+        return step
+    if len(charter.signed) + len(charter.unsigned) == 1:
+        return "pass the charter's folder on: the other members run p2pfl charter join"
+    if member in charter.unsigned:
+        return f"p2pfl charter sign {path} --config {folder}, once you have read p2pfl charter show"
+    if charter.unsigned:
+        return f"wait until {', '.join(charter.unsigned)} signed, and take a copy of the signed folder"
+    return "" if charter.in_force else f"p2pfl charter check {path}"
+
+
+def is_finished(home: Home, charter: Charter) -> bool:
+    """Return whether a member's peer has completed all rounds of this charter."""
+    try:
+        return (home.run_path / FINISHED_FILE).read_text().strip() == charter.hash().hex()
+    except (OSError, UnicodeDecodeError):
+        return False
+
+
+def _model_status(path: Path) -> ModelStatus | None:
+    if not path.exists():
+        return None
+    from safetensors import SafetensorError, safe_open  # noqa: PLC0415 - not needed before there is a model
+
+    try:
+        with safe_open(path, framework="np") as file:
+            rounds = (file.metadata() or {}).get("rounds", "")
+    except (OSError, SafetensorError):
+        rounds = ""
+    return ModelStatus(str(path), path.stat().st_size, int(rounds) if rounds.isdecimal() else None)
+
+
+def bytes_in(run: Path) -> int:
+    """Return how many bytes the files of a run take, its state folder included."""
+    files = [*run.glob("*"), *(run / STATE_FOLDER).glob("*")]
+    total = 0
+    for file in files:
+        with suppress(OSError):  # the peer replaced it meanwhile
+            total += file.lstat().st_size if file.is_file() else 0
+    return total

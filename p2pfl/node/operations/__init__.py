@@ -1,1 +1,0 @@
-"""What operators use: doctor, status, logs, metrics and health checks."""

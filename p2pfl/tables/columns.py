@@ -1,0 +1,415 @@
+"""Reads single columns of a member's table from a text file, a workbook or a Parquet file, and hides the differences.
+
+Cells are numbers, or text without surrounding spaces. Rows are counted from 1, the first one below the header. Rows
+without any content are not part of the table, and neither are repeated headers and totals at its end.
+"""
+
+import csv
+from collections import Counter
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import size_text
+from p2pfl.tables.database import QUERY, read_query
+from p2pfl.tables.delimited import read_cells, read_layout
+from p2pfl.tables.header import name_of
+from p2pfl.tables.matching import same_texts
+from p2pfl.tables.missing import ALL_MISSING, FIGURES, MARKS, MISSING, TOTALS
+from p2pfl.tables.numerals import (
+    COMMAS_NOTE,
+    PROBE,
+    decimal_mark,
+    has_proof,
+    read_decimal_commas,
+    read_numerals,
+)
+from p2pfl.tables.numerals import MARKS as NUMBER_PATTERNS
+from p2pfl.tables.serial_dates import DATES_NOTE, as_years
+from p2pfl.tables.spreadsheet import WORKBOOKS, read_sheet
+from p2pfl.tables.values import STORED
+
+__all__ = ["MISSING", "Columns", "NumberColumn", "TextColumn", "read_columns"]
+
+TEXT_FILES = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".txt.gz")
+MAX_BYTES = 64 << 30
+"""The largest file. A guess far above what members have: 300 million rows of 30 columns."""
+MAX_FOOT = 10
+"""Rows at the end that may have totals and remarks. A guess."""
+
+
+@dataclass(frozen=True)
+class TextColumn:
+    """A column as text: row i holds `values[codes[i]]`, or nothing if the code is -1. Codes are int64 [rows]."""
+
+    values: tuple[str, ...]
+    codes: NDArray[np.int64]
+
+
+@dataclass(frozen=True)
+class NumberColumn:
+    """A column as numbers.
+
+    Attributes:
+        values: float64 [rows]; nan if the cell does not hold a number.
+        empty: bool [rows], whether the cell is empty. If it is not and the value is nan, it holds something else.
+        notes: how cells were read, where that is not plain.
+        doubt: what is wrong if cells may be two numbers, such as 1.234, and nothing decides; the values are not to be
+            used then.
+    """
+
+    values: NDArray[np.float64]
+    empty: NDArray[np.bool_]
+    notes: tuple[str, ...] = ()
+    doubt: str = ""
+
+
+@dataclass(frozen=True)
+class Columns:
+    """The requested columns of a file.
+
+    Attributes:
+        names: the names of all columns of the file, in order.
+        ragged: the rows with more or fewer cells than the header. They are missing in all columns, so that positions in
+            a column are not row numbers.
+        numbers_of_rows: the number of each row in the file, int64 [rows].
+        notes: how the file was read, where that is not plain, one line each.
+        decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
+        table: the Arrow table; its columns are named by their position in `names`.
+    """
+
+    names: tuple[str, ...]
+    ragged: tuple[int, ...]
+    numbers_of_rows: NDArray[np.int64]
+    notes: tuple[str, ...]
+    decimal: str | None
+    table: Any
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+        return int(self.table.num_rows)
+
+    @cached_property
+    def twice(self) -> frozenset[str]:
+        """The names that occur more than once."""
+        return frozenset(name for name, count in Counter(self.names).items() if count > 1)
+
+    def text(self, name: str) -> TextColumn:
+        """Return a column as text.
+
+        Raises:
+            InvalidConfig: the cells hold lists or other values that are not text.
+        """
+        import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+        cells = self._cells(name)
+        try:
+            cells = _as_text(cells).dictionary_encode().unify_dictionaries().combine_chunks()
+        except pa.ArrowException as error:
+            raise InvalidConfig(f"column {name!r}: holds {cells.type}; write text or numbers") from error
+        codes = cells.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype(np.int64)
+        return TextColumn(tuple(text.removesuffix(STORED) for text in cells.dictionary.to_pylist()), codes)
+
+    def numbers(self, name: str, span: tuple[float, float] | None = None) -> NumberColumn:
+        """Return a column as numbers; `span` is the charter's range, which may decide what 1.234 is."""
+        found = self._numbers(name, span)
+        if found.doubt or (years := as_years(found.values, span)) is None:
+            return found
+        return replace(found, values=years, notes=(*found.notes, DATES_NOTE))
+
+    def _numbers(self, name: str, span: tuple[float, float] | None) -> NumberColumn:
+        import pyarrow as pa  # noqa: PLC0415
+        import pyarrow.compute as pc  # noqa: PLC0415
+
+        cells = self._cells(name)
+        kind = cells.type
+        if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+            values = _floats(pc.cast(cells, pa.float64(), safe=False))
+            return NumberColumn(values, np.isnan(values))
+        try:
+            cells = _as_text(cells)
+        except pa.ArrowException:  # lists and the like
+            return NumberColumn(np.full(len(cells), np.nan), _flags(pc.is_null(cells)))
+        missing = pc.is_in(cells, value_set=pa.array([None, *sorted(ALL_MISSING)], cells.type))
+        marked: tuple[str, ...] = ()
+        if pc.any(missing).as_py():
+            marked = self._marked(cells, missing)
+            cells = pc.if_else(missing, pa.scalar(None, cells.type), cells)
+        try:
+            values = _floats(pc.cast(cells, pa.float64()))
+        except pa.ArrowException:
+            pass
+        else:
+            if _has_plain_points(cells):
+                return NumberColumn(values, _flags(missing), marked)
+        if (commas := read_decimal_commas(cells)) is not None:
+            return NumberColumn(commas, _flags(missing), (COMMAS_NOTE, *marked))
+        encoded = cells.dictionary_encode().unify_dictionaries().combine_chunks()
+        found = read_numerals(encoded.dictionary, self.decimal, span)
+        codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False)
+        doubt = ""
+        if found.doubtful is not None:
+            doubt = found.doubt.replace("{}", f"row {self.numbers_of_rows[np.argmax(codes == found.doubtful)]}")
+        values = np.append(found.values, np.nan)[codes]  # the code of an empty cell is -1, which selects the last entry
+        return NumberColumn(values, _flags(missing), (*found.notes, *marked), doubt)
+
+    def has_codes(self, name: str) -> bool:
+        """Return whether whole numbers in a column begin with a zero, as in keys and postal codes."""
+        import pyarrow.compute as pc  # noqa: PLC0415
+
+        cells = self._cells(name)
+        return _is_text(cells) and bool(pc.any(pc.match_substring_regex(cells, r"^\s*0\d+\s*$")).as_py())
+
+    def named_as(self, wanted: Collection[str]) -> "Columns":
+        """Return the same columns under the charter's names, where names differ in letter case only."""
+        names, notes = _matched(self.names, wanted)
+        return replace(self, names=names, notes=(*self.notes, *notes))
+
+    def where(self, rows: NDArray[np.bool_]) -> str:
+        """Return the number of rows that are marked, bool [rows], and the first, for a message."""
+        count, first = int(rows.sum()), int(self.numbers_of_rows[np.argmax(rows)])
+        return f"row {first}" if count == 1 else f"{count} rows, the first row {first}"
+
+    def _cells(self, name: str) -> Any:
+        return _undictionary(self.table[str(self.names.index(name))])
+
+    def _marked(self, cells: Any, missing: Any) -> tuple[str, ...]:
+        """Say which texts that may be meant as values are read as missing."""
+        import pyarrow as pa  # noqa: PLC0415
+        import pyarrow.compute as pc  # noqa: PLC0415
+
+        texts = sorted(set(pc.unique(cells.filter(missing)).to_pylist()) & MARKS)
+        rows = [_flags(pc.fill_null(pc.equal(cells, pa.scalar(text)), False)) for text in texts]
+        return tuple(
+            f"{text!r} is read as missing in {self.where(each)}" for text, each in zip(texts, rows, strict=True)
+        )
+
+
+def read_columns(path: Path, wanted: Collection[str] | None = None) -> Columns:
+    """Read all columns of a text file with a header, of a workbook or of a Parquet file, or only those `wanted`.
+
+    Raises:
+        InvalidConfig: the file cannot be read, or has another format.
+    """
+    name = path.name.lower()
+    if not name.endswith((*TEXT_FILES, *WORKBOOKS, QUERY, ".parquet")):
+        raise InvalidConfig(f"{path}: not a .csv, .xlsx, .parquet or .sql file; convert it")
+    with _readable(path):
+        if path.stat().st_size > MAX_BYTES:
+            raise InvalidConfig(f"{path}: is larger than {size_text(MAX_BYTES)}; split it")
+        read = _read_text if name.endswith(TEXT_FILES) else _read_parquet
+        read = _read_workbook if name.endswith(WORKBOOKS) else read
+        read = _read_query if name.endswith(QUERY) else read
+        columns = read(path, wanted)
+        is_part = len(columns.table.columns) < len(columns.names)
+        if (outside := _outside(columns)) and is_part:
+            columns = read(path, None)  # only all cells show whether a row is empty, or has totals
+            outside = _outside(columns)
+    columns = _without(columns, outside) if outside else columns
+    return columns if wanted is None else columns.named_as(wanted)
+
+
+@contextmanager
+def _readable(path: Path) -> Iterator[None]:
+    import pyarrow as pa  # noqa: PLC0415
+
+    try:
+        yield
+    except FileNotFoundError as error:
+        raise InvalidConfig(f"there is no file {path}; correct the path") from error
+    except UnicodeDecodeError as error:
+        raise InvalidConfig(f"{path}: is not in the encoding {error.encoding}; save it as CSV in UTF-8") from error
+    except (OSError, EOFError, pa.ArrowException, csv.Error) as error:
+        # Arrow's messages quote cells, which may be confidential, so only the type of the error is reported.
+        what = error.strerror if isinstance(error, OSError) and error.strerror else type(error).__name__
+        kind = path.suffix.lower()[1:]
+        raise InvalidConfig(f"{path}: cannot be read as {kind} ({what}); check the file") from error
+
+
+def _read_text(path: Path, wanted: Collection[str] | None) -> Columns:
+    layout = read_layout(path)
+    names, _ = _matched(layout.names, wanted)
+    # The first column tells rows with content from empty ones, and holds the word for a total.
+    places = [place for place, name in enumerate(names) if wanted is None or name in wanted or place == 0]
+    found = read_cells(path, layout, places)
+    layout = found.layout
+    numbers = np.arange(found.table.num_rows + len(found.ragged) + len(found.blank)) + 1
+    numbers = numbers[~np.isin(numbers, [*found.ragged, *found.blank])]
+    return Columns(layout.names, found.ragged, numbers, layout.notes, layout.decimal, found.table)
+
+
+def _read_parquet(path: Path, wanted: Collection[str] | None) -> Columns:
+    import pyarrow.parquet as pq  # noqa: PLC0415
+
+    with pq.ParquetFile(path) as file:
+        names = tuple(file.schema_arrow.names)
+        shown = tuple(map(name_of, names))
+        matched, _ = _matched(shown, wanted)
+        pairs = enumerate(zip(names, matched, strict=True))
+        chosen = [name for place, (name, meant) in pairs if wanted is None or meant in wanted or place == 0]
+        table = file.read(columns=chosen)
+    table = table.rename_columns([str(names.index(name)) for name in table.column_names])
+    return Columns(shown, (), np.arange(len(table)) + 1, (), None, table)
+
+
+def _read_workbook(path: Path, wanted: Collection[str] | None) -> Columns:  # noqa: ARG001 - a sheet is read as a whole
+    names, table, notes = read_sheet(path)
+    return Columns(names, (), np.arange(len(table)) + 1, notes, _decimal_of(table), table)
+
+
+def _read_query(path: Path, wanted: Collection[str] | None) -> Columns:  # noqa: ARG001 - the query says what is read
+    names, table = read_query(path, MAX_BYTES)
+    return Columns(names, (), np.arange(len(table)) + 1, (), _decimal_of(table), table)
+
+
+def _decimal_of(table: Any) -> str | None:
+    """Return the decimal mark of numbers that are stored as text, if the first rows leave no doubt."""
+    texts = (text for cells in table.columns if _is_text(cells) for text in cells.slice(0, PROBE).to_pylist())
+    return decimal_mark(text for text in texts if text and not text.endswith(STORED))
+
+
+def _matched(names: tuple[str, ...], wanted: Collection[str] | None) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the names with the wanted spelling, and a note about each that differs."""
+    same = same_texts(names, [name for name in wanted or () if name not in names])
+    same = {name: meant for name, meant in same.items() if list(same.values()).count(meant) == 1}
+    notes = tuple(f"the column {name!r} is read as {meant!r}" for name, meant in same.items())
+    return tuple(same.get(name, name) for name in names), notes
+
+
+def _outside(columns: Columns) -> dict[str, NDArray[np.int64]]:
+    """Return the positions of the rows that are not part of the table, by what they have; "" for no content.
+
+    Unless all columns were read, it may return too many.
+    """
+    table = columns.table
+    filled = np.zeros(len(table), np.bool_)
+    for cells in table.columns:
+        filled |= _has_content(cells)
+        if filled.all():
+            break
+    found, rows = {"": np.flatnonzero(~filled)}, np.flatnonzero(filled)
+    if len(rows) > 1:
+        if all(cell in ALL_MISSING or not cell.strip("-") for cell in _row(table, rows[0])):
+            found["no values"] = rows[:1]  # a row of units, all of them "-", or a line below the header
+        found["the header again"] = _headers(columns)
+        foot = _foot(columns, rows[1:][-MAX_FOOT:])
+        found |= {"totals": foot[:1], "a remark below the totals": foot[1:]}
+    return {what: places for what, places in found.items() if len(places)}
+
+
+def _row(table: Any, place: int) -> list[str]:
+    return [str(cells[int(place)].as_py()).strip() for cells in table.columns]
+
+
+def _headers(columns: Columns) -> NDArray[np.int64]:
+    """Return the rows that repeat the header, as where files were joined."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    same = np.full(len(columns), len(columns.names) > 1)
+    for place, cells in zip(columns.table.column_names, columns.table.columns, strict=True):
+        if not _is_text(cells) or not same.any():
+            return np.empty(0, np.int64)
+        same &= _flags(pc.fill_null(pc.equal(pc.utf8_trim(cells, " \ufeff"), columns.names[int(place)]), False))
+    return np.flatnonzero(same)
+
+
+def _foot(columns: Columns, last: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return those of the last rows that are totals, or remarks below totals. Each has no value in some column."""
+    table, start = columns.table, len(last)
+    for place in reversed(range(len(last))):
+        cells = _row(table, last[place])
+        words = {at: cell.lower().rstrip(":\uff1a") for at, cell in enumerate(cells) if cell not in MISSING}
+        if len(words) == len(columns.names):
+            break
+        at = next((at for at, word in words.items() if word in TOTALS), None)
+        if at is not None and not _occurs(table.columns[at].slice(0, int(last[place])), cells[at]):
+            start = place
+        elif len(words) > 1 and FIGURES.isdisjoint(words.values()):
+            break
+    return last[start:]
+
+
+def _is_text(cells: Any) -> bool:
+    import pyarrow as pa  # noqa: PLC0415
+
+    return bool(pa.types.is_string(cells.type) or pa.types.is_large_string(cells.type))
+
+
+def _occurs(cells: Any, text: str) -> bool:
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    return bool(pc.any(pc.equal(_as_text(_undictionary(cells)), text)).as_py())
+
+
+def _has_content(cells: Any) -> NDArray[np.bool_]:
+    import pyarrow as pa  # noqa: PLC0415
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    cells = _undictionary(cells)
+    if _is_text(cells):
+        return _flags(pc.fill_null(pc.greater(pc.binary_length(pc.utf8_trim_whitespace(cells)), 0), False))
+    return ~_flags(pc.is_null(cells, nan_is_null=pa.types.is_floating(cells.type)))
+
+
+def _without(columns: Columns, outside: dict[str, NDArray[np.int64]]) -> Columns:
+    import pyarrow as pa  # noqa: PLC0415
+
+    notes, inside = list(columns.notes), np.ones(len(columns), np.bool_)
+    for what, places in outside.items():
+        inside[places] = False
+        if what:
+            more = f", with {len(places) - 1} more like it" if len(places) > 1 else ""
+            notes.append(f"row {columns.numbers_of_rows[places[0]]} has {what}, and is left out{more}")
+    rows = columns.numbers_of_rows[inside]
+    return replace(columns, numbers_of_rows=rows, notes=tuple(notes), table=columns.table.filter(pa.array(inside)))
+
+
+def _has_plain_points(cells: Any) -> bool:
+    """Return whether the points in a column are decimal points for sure, or there are none."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    if has_proof(cells, "."):
+        return True
+    if not pc.any(pc.match_substring(cells, ".")).as_py():
+        return True
+    return bool(pc.any(pc.match_substring_regex(cells, NUMBER_PATTERNS["."])).as_py())
+
+
+def _undictionary(cells: Any) -> Any:
+    """Return cells without dictionary encoding, which pandas uses for categories."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    return cells.cast(cells.type.value_type) if pa.types.is_dictionary(cells.type) else cells
+
+
+def _as_text(cells: Any) -> Any:
+    """Return cells as pandas would write them to a CSV file: True for true, 3 for a float without a fraction."""
+    import pyarrow as pa  # noqa: PLC0415
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    if pa.types.is_boolean(cells.type):
+        return pc.if_else(cells, "True", "False")
+    if pa.types.is_floating(cells.type):
+        values = _floats(cells.cast(pa.float64()))
+        present = values[~np.isnan(values)]
+        cells = pc.if_else(pc.is_nan(cells), pa.scalar(None, cells.type), cells)
+        if (np.abs(present) < 2**53).all() and (present == np.floor(present)).all():
+            cells = cells.cast(pa.int64())
+    return pc.utf8_trim_whitespace(cells.cast(pa.string()))
+
+
+def _floats(cells: Any) -> NDArray[np.float64]:
+    values: NDArray[np.float64] = np.asarray(cells.to_numpy(zero_copy_only=False), np.float64)
+    return values
+
+
+def _flags(cells: Any) -> NDArray[np.bool_]:
+    values: NDArray[np.bool_] = np.asarray(cells.to_numpy(zero_copy_only=False), np.bool_)
+    return values

@@ -1,0 +1,93 @@
+"""Reads the result of a query over a member's own database: the query is in a `.sql` file.
+
+SQLAlchemy knows all usual databases. The address, with the user's name and password, is in the environment, so that it
+is in no file of the federation.
+"""
+
+import os
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import size_text
+from p2pfl.tables.encoding import encoding_of
+from p2pfl.tables.header import name_of
+from p2pfl.tables.values import column_part, joined
+
+QUERY = ".sql"
+VARIABLE = "P2PFL_DATABASE"
+"""The variable with the database's address, as SQLAlchemy writes it."""
+CHUNK_ROWS = 50_000
+"""Rows that are held as Python objects at once."""
+LONGEST_REASON = 200
+_EXAMPLE = "postgresql+psycopg://USER:PASSWORD@HOST/DATABASE"
+
+
+def read_query(path: Path, max_bytes: int) -> tuple[tuple[str, ...], Any]:
+    """Run the query in a file, in a transaction that is rolled back.
+
+    Args:
+        path: the file.
+        max_bytes: the largest result.
+
+    Returns:
+        The names of the columns; and an Arrow table of numbers and text, whose columns are named by their position.
+
+    Raises:
+        InvalidConfig: there is no database, or it refuses the query. The message has no password.
+        OSError: the file cannot be read.
+    """
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    try:
+        import sqlalchemy  # noqa: PLC0415 - only needed here
+    except ImportError as error:
+        raise InvalidConfig(f"{path}: queries need SQLAlchemy; pip install 'p2pfl-mesh[sql]'") from error
+    query = path.read_text(encoding_of(path)[0]).strip().rstrip(";")
+    if not query:
+        raise InvalidConfig(f"{path}: is empty; write a SELECT")
+    engine = _engine(path)
+    try:
+        with closing(engine.connect()) as connection:
+            # Without parameters, drivers leave percent signs in the query as they are.
+            options = {"no_parameters": True, "stream_results": True}
+            result = connection.exec_driver_sql(query, execution_options=options)
+            if not result.returns_rows:
+                raise InvalidConfig(f"{path}: the query returns no table; write a SELECT")
+            names = tuple(name_of(str(name)) for name in result.keys())  # noqa: SIM118 - no dictionary
+            parts: list[list[Any]] = [[] for _ in names]
+            size = 0
+            for rows in result.partitions(CHUNK_ROWS):
+                for column, cells in zip(parts, zip(*rows, strict=True), strict=True):
+                    column.append(column_part(cells))
+                    size += column[-1].nbytes
+                if size > max_bytes:
+                    raise InvalidConfig(f"{path}: the result is larger than {size_text(max_bytes)}; select fewer rows")
+    except sqlalchemy.exc.SQLAlchemyError as error:
+        raise InvalidConfig(f"{path}: the database refuses the query: {_reason(error, engine)}") from error
+    finally:
+        engine.dispose()
+    return names, pa.table({str(place): joined(column) for place, column in enumerate(parts)})
+
+
+def _engine(path: Path) -> Any:
+    import sqlalchemy  # noqa: PLC0415
+
+    address = os.environ.get(VARIABLE, "")
+    if not address:
+        raise InvalidConfig(f"{path}: set the variable {VARIABLE} to the database, such as {_EXAMPLE}")
+    try:
+        return sqlalchemy.create_engine(address, poolclass=sqlalchemy.pool.NullPool)
+    except ModuleNotFoundError as error:
+        raise InvalidConfig(
+            f"{path}: the driver {error.name} of the database is not installed; pip install it"
+        ) from error
+    except (sqlalchemy.exc.ArgumentError, ValueError) as error:  # its message may quote the address
+        raise InvalidConfig(f"{path}: {VARIABLE} is no address of a database; write it like {_EXAMPLE}") from error
+
+
+def _reason(error: Any, engine: Any) -> str:
+    """Return what the driver says, on one line and without the password."""
+    text = " ".join(str(getattr(error, "orig", None) or type(error).__name__).split())[:LONGEST_REASON]
+    return text.replace(engine.url.password, "***") if engine.url.password else text

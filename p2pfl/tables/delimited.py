@@ -1,0 +1,212 @@
+"""Reads CSV files as text cells: finds the encoding, the separator and the header, and leaves the parsing to Arrow."""
+
+import codecs
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.encoding import encoding_of, open_bytes
+from p2pfl.tables.header import header_of, name_of
+from p2pfl.tables.numerals import decimal_mark
+
+DELIMITERS = ",;\t|"
+SAMPLE_BYTES, SAMPLE_ROWS, SAMPLE_CELLS = 1 << 22, 200, 20_000
+"""What is looked at to find the header: enough for the longest header that a charter allows, 10,000 names."""
+BLOCK_BYTES = 1 << 20
+"""How much Arrow parses at once, and so the longest row, unless the header is long. Larger blocks are slower."""
+_ROW_COUNT = re.compile(r"\(\d+ (?:rows?|row\(s\)|Zeilen?)(?: affected| betroffen)?\)|\d+ rows? selected\.")
+"""What the programs of databases write below a result."""
+
+
+@dataclass(frozen=True)
+class Layout:
+    """Where the table is in the text.
+
+    Attributes:
+        encoding: as Python names it.
+        delimiter: between cells.
+        names: the cells of the header.
+        lines: how many lines end with the header.
+        decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
+        notes: what a reader of the file should know, one line each.
+    """
+
+    encoding: str
+    delimiter: str
+    names: tuple[str, ...]
+    lines: int
+    decimal: str | None
+    notes: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Cells:
+    """The cells of a file.
+
+    Attributes:
+        layout: where they were.
+        table: an Arrow table of strings; its columns are named by their position, as names may not be unique.
+        ragged: the numbers of rows with more or fewer cells than the header, which are missing in the table.
+        blank: the numbers of such rows without any content.
+    """
+
+    layout: Layout
+    table: Any
+    ragged: tuple[int, ...]
+    blank: tuple[int, ...]
+
+
+def read_layout(path: Path, found: tuple[str, str] | None = None) -> Layout:
+    """Find the encoding, the separator and the header of a file.
+
+    Args:
+        path: the file.
+        found: what `encoding_of` returned, if the whole file was looked at already.
+
+    Raises:
+        InvalidConfig: the file is empty, or its encoding is unclear.
+    """
+    with open_bytes(path) as file:
+        head = bytes(file.read(SAMPLE_BYTES))
+    encoding, note = found or _encoding(path, head)
+    notes = (note,) if note else ()
+    text = codecs.getincrementaldecoder(encoding)().decode(head).removeprefix("\ufeff")
+    if not text.strip():
+        raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
+    lines, marked = 0, None
+    first = text.partition("\n")[0].strip().strip('"')
+    if first.lower().startswith("sep=") and len(first) == 5:  # written by and for Excel
+        text, lines, marked = text.partition("\n")[2], 1, first[4]
+    delimiter = marked or _delimiter(text)
+    rows = _rows(text, delimiter)
+    if not rows:
+        raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
+    place = header_of([row for row, _ in rows])
+    header, end = rows[place]
+    if place:
+        notes = (*notes, f"the header is in line {end + lines}; the lines above it are skipped")
+    cells = [cell for row, _ in rows[place + 1 :] for cell in row][:SAMPLE_CELLS]
+    names = tuple(name_of(cell) for cell in header)
+    return Layout(encoding, delimiter, names, end + lines, decimal_mark(cells), notes)
+
+
+def read_cells(path: Path, layout: Layout, places: Collection[int]) -> Cells:
+    """Read the columns at these positions.
+
+    Raises:
+        InvalidConfig: the encoding is unclear.
+        ArrowException: the text is no CSV.
+        UnicodeDecodeError: the text has another encoding than the layout says.
+    """
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    try:
+        return _rows_alike(path, layout, places) or _rows_with_numbers(path, layout, places)
+    except pa.ArrowInvalid:
+        if layout.encoding != "utf-8" or (found := encoding_of(path))[0] == "utf-8":
+            raise
+    return read_cells(path, read_layout(path, found), places)  # the first letter beyond ASCII is far below
+
+
+def _rows_alike(path: Path, layout: Layout, places: Collection[int]) -> Cells | None:
+    """Read a file in which all rows have as many cells as the header, or return None."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    others = []
+
+    def stop(row: Any) -> str:
+        others.append(row)
+        return "error"
+
+    try:
+        return Cells(layout, _parse(path, layout, places, stop, use_threads=True), (), ())
+    except pa.ArrowInvalid:
+        if not others:
+            raise
+    return None
+
+
+def _rows_with_numbers(path: Path, layout: Layout, places: Collection[int]) -> Cells:
+    """Read a file, and note the rows with more or fewer cells. Arrow numbers them only without threads."""
+    ragged: list[int] = []
+    blank: list[int] = []
+
+    def skip(row: Any) -> str:
+        text = row.text.strip(layout.delimiter + '"` \r\n\t\x1a')  # a chat puts ``` below a table, and DOS a Ctrl-Z
+        is_blank = not text or _ROW_COUNT.fullmatch(text)
+        (blank if is_blank else ragged).append(row.number - layout.lines)
+        return "skip"
+
+    return Cells(layout, _parse(path, layout, places, skip, use_threads=False), tuple(ragged), tuple(blank))
+
+
+def _encoding(path: Path, head: bytes) -> tuple[str, str]:
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(head)
+    except UnicodeDecodeError:
+        return encoding_of(path)
+    return ("utf-8", "") if head.count(0) == 0 else encoding_of(path)
+
+
+def _parse(path: Path, layout: Layout, places: Collection[int], skip: Any, *, use_threads: bool) -> Any:
+    import pyarrow as pa  # noqa: PLC0415
+    import pyarrow.csv as arrow_csv  # noqa: PLC0415
+
+    names = [str(place) for place in range(len(layout.names))]
+    with open_bytes(path) as source:
+        return arrow_csv.read_csv(
+            source,
+            # Arrow parses "utf8" without decoding it first.
+            read_options=arrow_csv.ReadOptions(
+                column_names=names, skip_rows=layout.lines, use_threads=use_threads,
+                block_size=max(BLOCK_BYTES, 8 * sum(map(len, layout.names))),
+                encoding="utf8" if layout.encoding in {"utf-8", "utf-8-sig"} else layout.encoding,
+            ),
+            parse_options=arrow_csv.ParseOptions(
+                delimiter=layout.delimiter, newlines_in_values=True, invalid_row_handler=skip
+            ),
+            convert_options=arrow_csv.ConvertOptions(
+                include_columns=[str(place) for place in places], column_types=dict.fromkeys(names, pa.string()),
+                strings_can_be_null=False,
+            ),
+        )  # fmt: skip
+
+
+def _rows(text: str, delimiter: str) -> list[tuple[list[str], int]]:
+    """Return the first rows that are not empty, each with the number of lines up to its end."""
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
+    rows: list[tuple[list[str], int]] = []
+    with suppress(csv.Error):  # a quote without its partner; Arrow finds the row
+        for row in reader:
+            if any(cell.strip() for cell in row):
+                rows.append((row, reader.line_num))
+            if len(rows) == SAMPLE_ROWS:
+                break
+    return rows
+
+
+def _delimiter(text: str) -> str:
+    """Return the separator that makes rows as long as the first line, or else of equal length below titles."""
+    first = next(line for line in text.splitlines() if line.strip())
+    usual = max(DELIMITERS, key=first.count)
+
+    def fit(delimiter: str) -> tuple[float, int]:
+        widths = Counter(len(row) for row, _ in _rows(text, delimiter)) or Counter([1])
+        width, count = widths.most_common(1)[0]
+        return (count / widths.total() if width > 1 else 0.0), width
+
+    fits = {each: fit(each) for each in reversed(DELIMITERS) if each in first}  # commas are also in names and numbers
+    whole = [each for each, (share, width) in fits.items() if share > 0.5 and width == first.count(each) + 1]
+    if whole and '"' not in first:
+        return max(whole, key=fits.__getitem__)
+    if usual in first and fit(usual)[0] > 0.5:
+        return usual
+    best = max(DELIMITERS, key=fit)
+    return best if fit(best)[0] > 0.5 else usual

@@ -1,0 +1,216 @@
+"""Proposes the table of a charter from the members' tables, or from summaries of them.
+
+The proposal leaves the member with the draft of the charter. So it contains no more than a summary, and a person should
+read it first.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import validate
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.tables.faults import listed
+from p2pfl.tables.input_layout import InputLayout
+from p2pfl.tables.matching import folded
+from p2pfl.tables.numerals import NO, YES
+from p2pfl.tables.summary import ColumnSummary, Described, TableSummary, describe_table
+
+MAX_DIFFERENT = 50.0
+"""How many times as large one member's numbers may be as another's, before they are told to compare units. A guess: a
+percent sign makes a factor of 100, and thousands one of 1000."""
+MANY_INPUTS, WIDE_RATE = 500, 10.0
+"""With more inputs, a draft has a linear model, and this by their number as its learning rate. The steps of the task
+`tabular` are made for some tens of inputs: with 2,000, the loss grows to 20. Measured on made-up tables with 2,400 rows
+and 600 or 2,000 independent, correlated or categorical inputs: within 0.011 AUC of the best logistic regression."""
+PATIENCE = 30
+"""Rounds without a lower held-out loss, after which training ends. Waiting costs little, because the best model stays.
+Measured on members' held-out rows of six tables: with 10, the noise of the steps ends training up to 0.02 AUC early."""
+ANSWERS = YES | NO | {"0", "1"}
+
+
+@dataclass(frozen=True)
+class TableDraft:
+    """The proposed terms, and what their author should review, one line each."""
+
+    terms: TableTerms
+    review: tuple[str, ...]
+
+
+def training_for(terms: TableTerms) -> dict[str, Any]:
+    """Return the settings of `[training]` that suit a table."""
+    width = InputLayout.of(terms).width
+    return {"patience": PATIENCE, **({"learning_rate": WIDE_RATE / width} if width > MANY_INPUTS else {})}
+
+
+def draft_table(path: Path, target: str) -> TableDraft:
+    """Propose terms from a single table.
+
+    Raises:
+        InvalidConfig: see `describe_table` and `draft_columns`.
+    """
+    return draft_columns({str(path): describe_table(path, target)}, target)
+
+
+def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
+    """Propose terms that fit the tables of all members: the columns that all have, with wide ranges and common values.
+
+    Args:
+        tables: what is known of each member's table, by the name of its file.
+        target: the column to predict.
+
+    Raises:
+        InvalidConfig: a table does not have the target, or no column can be an input.
+    """
+    members = [_Member(file, each.summary) for file, each in tables.items()]
+    wanted, told = _target([member.target(target) for member in members], target)
+    review = [f"{target}: {told}"]
+    proposed: dict[str, dict[str, Any]] = {}
+    names = {folded(target): target}
+    for member in members:
+        for name in member.summary.columns:
+            known = names.setdefault(folded(name), name)
+            if known != name and known in member.summary.columns:
+                review.append(f"{name}: left out: {member.file} also has {known!r}; rename one")
+    names.pop(folded(target))
+    for name in names.values():
+        column, lines = _input(name, members)
+        if column is not None:
+            proposed[name] = column
+        review += [f"{name}: {line}" for line in lines]
+    review += [note for each in tables.values() for note in each.notes]
+    if not proposed:
+        raise InvalidConfig(
+            f"{members[0].file}: no column can be an input; {'; '.join(review[1:]) or 'it has none but the target'}"
+        )
+    terms = validate(TableTerms, {"target": wanted, "columns": proposed}, members[0].file)
+    if (width := InputLayout.of(terms).width) > MANY_INPUTS:
+        terms = terms.model_copy(update={"hidden": ()})
+        review.append(
+            f"{width:,} inputs: the model is linear; task.table.hidden adds layers, which need many more rows"
+        )
+    return TableDraft(terms, tuple(review))
+
+
+@dataclass(frozen=True)
+class _Member:
+    """The file that a member's summary came from, and the summary."""
+
+    file: str
+    summary: TableSummary
+
+    def target(self, name: str) -> ColumnSummary:
+        """Return the summary of the target.
+
+        Raises:
+            InvalidConfig: there is none, or it cannot be the target.
+        """
+        column = self.find(name)
+        if column is None:
+            names = ", ".join(list(self.summary.columns)[:20])
+            raise InvalidConfig(f"{self.file}: there is no column {name!r}; the columns are {names}")
+        if column.kind == "unused":
+            raise InvalidConfig(f"{self.file}: column {name!r} {column.why}")
+        return column
+
+    def find(self, name: str) -> ColumnSummary | None:
+        """Return the summary of a column, whose name may differ in letter case only."""
+        if name in self.summary.columns:
+            return self.summary.columns[name]
+        same = [known for known in self.summary.columns if folded(known) == folded(name)]
+        return self.summary.columns[same[0]] if len(same) == 1 else None
+
+
+def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None, list[str]]:
+    """Return the terms of a column that all members have, or None if it cannot be an input; and what to review."""
+    columns = {}
+    for member in members:
+        column = member.find(name)
+        if column is None:
+            return None, [f"left out: {member.file} does not have it"]
+        if column.kind == "unused":
+            return None, [f"left out: it {column.why}{f' ({member.file})' if len(members) > 1 else ''}"]
+        columns[member.file] = column
+    found = list(columns.values())
+    missing = {"missing": "zero" if any(column.missing for column in found) else "refuse"}
+    are_flags = all(column.kind == "number" or _are_answers(column.values) for column in found)
+    if all(column.kind == "number" for column in found) or (are_flags and _has_flags(found)):
+        return {"kind": "number", **_range(found), **missing}, _compared(columns)
+    if odd := [each for each, column in columns.items() if not column.values]:
+        return None, [f"left out: it holds numbers in {odd[0]}, and text in others"]
+    values, lines = _united(found)
+    terms: dict[str, Any] = {"kind": "category", "values": sorted(values), **missing}
+    if any(column.rare for column in found):
+        terms |= {"other": True}
+        lines.append("values in few rows count as other; add those that all members use")
+    return terms, lines
+
+
+def _target(found: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], str]:
+    if all(column.kind == "number" for column in found) and not all(column.values for column in found):
+        return {"column": name, **_range(found)}, "the target, a number"
+    if not all(column.values for column in found):
+        raise InvalidConfig(f"target {name!r} is a number in some files, and text in others; write all alike")
+    values, lines = _united(found)
+    if len(values) < 2:
+        what = f"target {name!r} has {len(values)} value in {'this file' if len(found) == 1 else 'these files'}"
+        hint = f"; describe the tables with --target {name}, which tells rare classes too" * any(c.rare for c in found)
+        raise InvalidConfig(f"{what}; it needs two classes or more{hint}")
+    are_numbers = all(column.kind == "number" for column in found)
+    classes = sorted(values, key=lambda value: (float(value) if are_numbers else 0, value.casefold() in YES, value))
+    ranked = f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
+    told = f"the target, {len(classes)} classes{ranked * (len(classes) == 2)}"
+    return {"column": name, "classes": classes}, "; ".join([told, *lines])
+
+
+def _range(found: Iterable[ColumnSummary]) -> dict[str, Any]:
+    """Return the terms for a range that holds the numbers of all members, but for a few that are far away."""
+    numbers = [column for column in found if column.kind == "number"]
+    low, high = min(column.low or 0.0 for column in numbers), max(column.high or 0.0 for column in numbers)
+    return {"low": low, "high": high, **({"outside": "clip"} if any(column.beyond for column in numbers) else {})}
+
+
+def _are_answers(values: Sequence[str]) -> bool:
+    return bool(values) and all(value.casefold() in ANSWERS for value in values)
+
+
+def _has_flags(found: Iterable[ColumnSummary]) -> bool:
+    """Return whether some members write a flag as 1 and 0, so that those who write yes and no can be read alike."""
+    return any(column.kind == "number" and (column.low, column.high) == (0.0, 1.0) for column in found)
+
+
+def _compared(columns: Mapping[str, ColumnSummary]) -> list[str]:
+    """Return a line if the members' numbers differ so much that their units probably do."""
+    sizes = {member: column.size for member, column in columns.items() if column.size}
+    if len(sizes) < 2:
+        return []
+    least, most = min(sizes, key=sizes.__getitem__), max(sizes, key=sizes.__getitem__)
+    factor = sizes[most] / sizes[least]
+    if factor < MAX_DIFFERENT:
+        return []
+    return [f"numbers in {most} are about {factor:,.0f} times as large as in {least}; agree on one unit"]
+
+
+def _united(found: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
+    """Return the values of all members, each once, although they may write it differently; and what to review."""
+    told: list[str] = []
+    # In a single table, letters alone may be codes: F, N and T.
+    has_words = any(len(value) > 1 for value in found[0].values)
+    if (len(found) > 1 or has_words) and all(_are_answers(column.values) for column in found):
+        words = [
+            [value for column in found for value in column.values if value.casefold() in each]
+            for each in (NO | {"0"}, YES | {"1"})
+        ]
+        if all(words):
+            if any(len(column.values) > 2 for column in found):
+                told = [f"{listed(tuple(dict.fromkeys(each)))} are one value" for each in words if len(set(each)) > 1]
+            return [each[0] for each in words], told
+    united: dict[str, str] = {}
+    for value in (value for column in found for value in column.values):
+        known = united.setdefault(folded(value), value)
+        if known != value and value not in united.values():
+            how = "letter case" if value.casefold() == known.casefold() else "notation"
+            told.append(f"{value!r} and {known!r} differ in {how} only, and are one value")
+    return list(united.values()), told

@@ -1,0 +1,115 @@
+"""Tells the owner of a table what the model will learn from each column, and what looks wrong there.
+
+Profiles quote the table. They are for the terminal of its owner, and never leave the machine.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.table_terms import ColumnTerms, TargetTerms
+from p2pfl.tables.categories import REFUSED_MISSING
+from p2pfl.tables.columns import NumberColumn
+from p2pfl.tables.summary import MIN_COUNT, is_key
+
+MIN_PART = 200
+"""A range this many times as wide as the deviation hides the differences: `MIN_DEVIATION` of the task `tabular`."""
+MAX_OTHER = 0.5
+"""The share of a category's rows that may count as other without a warning. A guess."""
+SHOWN, LONGEST = 4, 24
+"""How many values of a column are shown, and the most characters of each."""
+
+
+@dataclass(frozen=True)
+class ColumnProfile:
+    """What the model learns from a column.
+
+    Attributes:
+        name: as in the charter.
+        kind: `number`, `category` or `target`.
+        missing: the share of rows without a value.
+        other: the share of rows whose value counts as other, or None if the charter refuses such values.
+        content: the range of the numbers; or the values, each with its share of the rows.
+        warnings: what looks wrong, a line each.
+    """
+
+    name: str
+    kind: str
+    missing: float
+    other: float | None
+    content: str
+    warnings: tuple[str, ...]
+
+
+def profile_number(name: str, column: NumberColumn, terms: ColumnTerms | TargetTerms) -> ColumnProfile:
+    """Describe a column of numbers."""
+    present = column.values[np.isfinite(column.values)]
+    is_input = isinstance(terms, ColumnTerms)
+    missing = float(column.empty.mean()) if len(column.empty) else 0.0
+    kind = "number" if is_input else "target"
+    if not len(present):
+        return ColumnProfile(name, kind, missing, None, "", (f"{name!r} has no numbers in this file",))
+    low, high = terms.low or 0.0, terms.high or 0.0
+    least, most = float(present.min()), float(present.max())
+    warnings = []
+    if is_input and is_key(name, present):
+        warnings.append(
+            f"{name!r} looks like an identifier, which says nothing of new rows; remove it from the charter"
+        )
+    elif 0 < float(present.std()) * MIN_PART < high - low and not np.isin(present, (0.0, 1.0)).all():
+        warnings.append(
+            f"{name!r} hardly varies within the charter's range, {low:.15g} to {high:.15g}; "
+            "is the unit the same, or a thousand times as large?"
+        )
+    return ColumnProfile(name, kind, missing, None, f"{least:.6g} to {most:.6g}", tuple(warnings))
+
+
+def profile_category(
+    name: str, slots: NDArray[np.int64], values: Sequence[str], terms: ColumnTerms | None
+) -> ColumnProfile:
+    """Describe a category, or the target if `terms` is None.
+
+    Args:
+        name: of the column.
+        slots: for each row the position of its value among `values`, then those of other and of missing values if the
+            charter has them; negative for values that it refuses.
+        values: the charter's values.
+        terms: the charter's terms for the column.
+    """
+    rows = max(1, len(slots))
+    counts = np.bincount(slots[slots >= 0], minlength=len(values) + 2)
+    has_other = terms is not None and bool(terms.other)
+    other = counts[len(values)] / rows if has_other else None
+    missing = (counts[len(values) + has_other] + np.count_nonzero(slots == REFUSED_MISSING)) / rows
+    if terms is None:
+        order, warnings = list(range(len(values))), _rare_classes(name, counts[: len(values)], values)
+    else:
+        order, warnings = np.argsort(-counts[: len(values)], kind="stable").tolist(), []
+        if other is not None and other > MAX_OTHER:
+            warnings.append(f"{name!r}: {other:.0%} of the rows count as other; are its values written differently?")
+    held = [f"{_short(values[place])} {_percent(counts[place] / rows)}" for place in order[:SHOWN]]
+    more = f" and {len(values) - SHOWN} more" if len(values) > SHOWN else ""
+    kind = "target" if terms is None else "category"
+    return ColumnProfile(name, kind, float(missing), other, f"{', '.join(held)}{more}", tuple(warnings))
+
+
+def _rare_classes(name: str, counts: NDArray[np.int64], classes: Sequence[str]) -> list[str]:
+    """Return a line for each class that hardly occurs; for many classes, only one."""
+    rare = [(classes[place], int(count)) for place, count in enumerate(counts) if count < MIN_COUNT]
+    if len(classes) > 2 and rare:
+        return [f"target {name!r}: {len(rare)} of {len(classes)} classes have fewer than {MIN_COUNT} rows"]
+    told = {0: "no row is", 1: "only 1 row is"}
+    return [
+        f"target {name!r}: {told.get(count, f'only {count} rows are')} {value!r}; check the column, unless it is right"
+        for value, count in rare
+    ]
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.3g} %"
+
+
+def _short(value: str) -> str:
+    return value if len(value) <= LONGEST else f"{value[: LONGEST - 1]}…"
