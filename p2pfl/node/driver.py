@@ -155,7 +155,7 @@ class Driver:
         Raises:
             P2pflError: the machine ended with this error, or the transport could not start.
         """
-        async with self._transport.run(listen, self._links.accept, self._on_refused) as bound:
+        async with self._transport.run(listen, self._links.reader.accept, self._on_refused) as bound:
             ready(bound)
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -194,7 +194,7 @@ class Driver:
         """
         while True:
             self._handle_inputs()
-            self._links.rested()
+            self._links.reader.rested()
             await self._idle.park()
 
     def _feed_soon(self, input: Input) -> None:
@@ -206,7 +206,7 @@ class Driver:
         if self._handling or not self._inputs or self._finished.is_set():
             return
         self._handling = True
-        self._links.hold()
+        self._links.writer.hold()
         try:
             while self._inputs:
                 for effect in self._machine.handle(self._next_input(), Seconds(trio.current_time())):
@@ -216,7 +216,7 @@ class Driver:
             self._finished.set()
         finally:
             self._handling = False
-            self._links.flush()
+            self._links.writer.flush()
 
     def _next_input(self) -> Input:
         input = self._inputs.popleft()
@@ -233,10 +233,10 @@ class Driver:
             case Send(peer, message):
                 if isinstance(message, Ping):
                     self._round = message.round
-                self._links.send(peer, message)
+                self._links.writer.send(peer, message)
             case SendBulk(peers, message, payload):
                 self._round = message.round
-                self._links.send_bulk(peers, message, payload.data.cast("B"))
+                self._links.writer.send_bulk(peers, message, payload.data.cast("B"))
             case AcceptBulk():
                 self._accepted = True
             case RefuseBulk():
@@ -316,7 +316,7 @@ class Driver:
 
     async def _compute_beside(self, effect: Compute) -> None:
         if effect.is_sent:
-            await self._links.make_room(effect.size)
+            await self._links.writer.make_room(effect.size)
         done = await trio.to_thread.run_sync(_computed, effect, limiter=self._computing, abandon_on_cancel=True)  # type: ignore[call-arg]
         self.feed(done)
 

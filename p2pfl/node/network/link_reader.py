@@ -1,5 +1,6 @@
 """Reads the incoming lanes: messages go to the protocol, and address records to the other neighbors."""
 
+from collections.abc import Mapping
 from functools import partial
 
 import trio
@@ -10,10 +11,12 @@ from p2pfl.core.wire import (
     MAX_HEADER_BYTES,
     MAX_MESSAGE_BYTES,
     Hello,
+    Versions,
     Whereabouts,
     payload_length,
 )
-from p2pfl.node.network.budget import SKIPPED_BYTES, SLICE, receive_seconds
+from p2pfl.node.network.budget import SKIPPED_BYTES, SLICE, Allowance, ReceiveCredit, receive_seconds
+from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.framing import (
     first_frame,
     read_bulk_header,
@@ -21,25 +24,39 @@ from p2pfl.node.network.framing import (
     read_payload,
     skip_payload,
 )
-from p2pfl.node.network.link_state import Link, is_banned
+from p2pfl.node.network.link_state import Link, LinkEvents
 from p2pfl.node.network.link_writer import LinkWriter
 from p2pfl.node.network.transport import IncomingLane, LaneKind
 
 
-class LinkReader(LinkWriter):
-    """The part of `p2pfl.node.network.links.Links` that receives."""
+class LinkReader:
+    """Receives messages on a peer's links."""
+
+    def __init__(
+        self,
+        links: Mapping[PeerId, Link],
+        writer: LinkWriter,
+        directory: Directory,
+        events: LinkEvents,
+        versions: Versions,
+    ) -> None:
+        self._links, self._writer, self._directory = links, writer, directory
+        self._events, self._versions = events, versions
+        self._credit = ReceiveCredit()
+        self._tired: set[Allowance] = set()
+        """The allowances that will soon ask for a rest."""
 
     async def accept(self, kind: LaneKind, lane: IncomingLane) -> None:
         """Read an incoming lane until it ends. This is the transport's `LaneHandler`."""
         link = self._links.get(lane.peer)
-        if link is None or is_banned(link):
+        if link is None or link.is_banned:
             await lane.reset()
             return
         reading = trio.CancelScope()
         if kind in link.incoming:
             link.incoming[kind].cancel()
         link.incoming[kind] = reading
-        self._retry_now(link)
+        link.retry_now()
         reason = "sent an announced payload too slowly"
         with reading:
             try:
@@ -59,14 +76,14 @@ class LinkReader(LinkWriter):
             link.greeted = False
         # If one lane is closed cleanly, the last messages on the other may still be on their way.
         if reason != "closed by the neighbor" or not link.incoming:
-            self._take_down(link, reason)
+            link.take_down(reason)
 
     async def _read(self, link: Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> None:
         if kind is LaneKind.CONTROL and not await self._read_hello(link, lane):
             return
         max_header = MAX_HEADER_BYTES if kind is LaneKind.BULK else MAX_MESSAGE_BYTES
         take = partial(self._take, link, kind is LaneKind.BULK, max_header, reading)
-        while not is_banned(link):
+        while not link.is_banned:
             lane.divert(take)
             found = await read_bulk_header(lane, max_header, link.allowance, self._versions)
             if found is None:
@@ -86,13 +103,13 @@ class LinkReader(LinkWriter):
                     reading.deadline = float("inf")
                 self._events.bulk(link.peer, message, payload)
                 del payload  # or it would stay in memory until the next one has arrived
-            elif not is_banned(link):
+            elif not link.is_banned:
                 await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
 
     def _take(self, link: Link, is_bulk: bool, max_header: int, reading: trio.CancelScope, data: memoryview) -> int:
         """Pass on the ordinary messages at the start of `data`, and return their length; `_read` gets the rest."""
         taken = 0
-        while taken < len(data) and not reading.cancel_called and not is_banned(link):
+        while taken < len(data) and not reading.cancel_called and not link.is_banned:
             found = first_frame(data[taken:], max_header, link.allowance, self._versions)
             if found is None:
                 break
@@ -106,7 +123,7 @@ class LinkReader(LinkWriter):
                 self._events.bulk(link.peer, message, memoryview(bytearray(payload)))
             else:
                 link.allowance.note(len(payload) / SKIPPED_BYTES)
-        if is_banned(link):
+        if link.is_banned:
             reading.cancel()
             return len(data)
         if not link.allowance.has_room(SLICE / 2):
@@ -128,7 +145,7 @@ class LinkReader(LinkWriter):
             raise Malformed("did not send Hello as its first message", link.peer)
         link.version = self._versions.common(message.versions)
         self._events.message(link.peer, message)
-        if not is_banned(link):
+        if not link.is_banned:
             link.greeted = True
             link.notify()
         return True
@@ -144,7 +161,7 @@ class LinkReader(LinkWriter):
             return
         for other in self._links.values():
             if other.up and (other is not link or news is not record):
-                self.send(other.peer, news)
+                self._writer.send(other.peer, news)
         moved = self._links.get(PeerId(news.member))
         if moved is not None and not moved.up:
-            self._retry_now(moved)
+            moved.retry_now()

@@ -1,8 +1,6 @@
-"""The state of a peer's links, which opening, writing and reading share: a break on one lane takes down all."""
+"""The state of the link to one neighbor, which opening, writing and reading share: a break on one lane takes down all."""
 
-import random
 from collections import deque
-from collections.abc import Callable, Collection
 from typing import Protocol
 
 import trio
@@ -11,14 +9,10 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.machine import Block
 from p2pfl.core.wire import (
-    SPOKEN,
-    Hello,
     Message,
-    Versions,
 )
-from p2pfl.node.network.budget import Allowance, ReceiveCredit
-from p2pfl.node.network.discovery import Directory
-from p2pfl.node.network.transport import LaneKind, OutgoingLane, Transport
+from p2pfl.node.network.budget import Allowance
+from p2pfl.node.network.transport import LaneKind, OutgoingLane
 
 MAX_CONTROL, MAX_BULK = 256, 4
 """Most messages queued for a neighbor that reads slowly. Beyond that the oldest are dropped, because newer messages
@@ -50,8 +44,9 @@ class LinkEvents(Protocol):
 class Link:
     """The state of the link to one neighbor."""
 
-    def __init__(self, peer: PeerId, sought: bool, version: int) -> None:
+    def __init__(self, peer: PeerId, sought: bool, version: int, events: LinkEvents) -> None:
         self.peer = peer
+        self._events = events
         self.version = version
         self.sought = sought
         self.retry = trio.Event()
@@ -84,53 +79,23 @@ class Link:
         self.changed.set()
         self.changed = trio.Event()
 
+    @property
+    def is_banned(self) -> bool:
+        """Whether the neighbor is ignored for having broken the protocol."""
+        return self.banned_until > 0 and self.banned_until > trio.current_time()
 
-class LinkState:
-    """The state of `p2pfl.node.network.links.Links`."""
-
-    def __init__(
-        self,
-        transport: Transport,
-        directory: Directory,
-        hello: Callable[[], Hello],
-        events: LinkEvents,
-        sought: Collection[PeerId],
-        versions: Versions = SPOKEN,
-    ) -> None:
-        self._transport = transport
-        self._directory = directory
-        self._hello = hello
-        self._events = events
-        self._leaving = False
-        self._nursery: trio.Nursery | None = None
-        self._credit = ReceiveCredit()
-        self._payload_left = trio.Event()
-        self._versions = versions
-        self._tired: set[Allowance] = set()
-        """The allowances that will soon ask for a rest."""
-        self._held: dict[tuple[Link, LaneKind], None] | None = None
-        """Between `hold` and `flush`, the lanes that got messages, in order."""
-        self._links = {peer: Link(peer, peer in sought, versions.lowest) for peer in directory.members}
-        # Only to spread attempts in time; the protocol does not depend on it.
-        self._jitter = random.Random(transport.identity)  # noqa: S311
-
-    @staticmethod
-    def _retry_now(link: Link) -> None:
+    def retry_now(self) -> None:
         """Skip the pause before the next attempt."""
-        link.retry.set()
-        link.notify()
+        self.retry.set()
+        self.notify()
 
-    def _take_down(self, link: Link, reason: str) -> None:
-        for queue in link.queues.values():
+    def take_down(self, reason: str) -> None:
+        """Drop what is queued, end the outgoing lanes, and report the loss if the link was up."""
+        for queue in self.queues.values():
             queue.clear()
-        if link.outgoing is not None:
-            link.outgoing.cancel()
-        if link.up:
-            link.up = False
-            self._events.link_down(link.peer, reason)
-        link.notify()
-
-
-def is_banned(link: Link) -> bool:
-    """Return whether the neighbor is ignored for having broken the protocol."""
-    return link.banned_until > 0 and link.banned_until > trio.current_time()
+        if self.outgoing is not None:
+            self.outgoing.cancel()
+        if self.up:
+            self.up = False
+            self._events.link_down(self.peer, reason)
+        self.notify()

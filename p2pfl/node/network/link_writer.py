@@ -1,7 +1,7 @@
 """Queues messages for neighbors, and writes them to the outgoing lanes."""
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import trio
 
@@ -20,8 +20,8 @@ from p2pfl.node.network.framing import (
     write_bulk,
     write_message,
 )
-from p2pfl.node.network.link_state import Link, LinkState
-from p2pfl.node.network.transport import LaneKind, OutgoingLane
+from p2pfl.node.network.link_state import Link
+from p2pfl.node.network.transport import LaneKind, OutgoingLane, Transport
 
 MAX_JOINED = 16
 """Most messages without a payload in one write. They have a few hundred bytes each, and at most 40 KiB."""
@@ -31,8 +31,14 @@ STALLED, FEW_BYTES = Seconds(0.25), 64 * 1024
 """If fewer bytes leave this peer in this time, the receivers of waiting payloads read nothing. Guesses."""
 
 
-class LinkWriter(LinkState):
-    """The part of `p2pfl.node.network.links.Links` that sends."""
+class LinkWriter:
+    """Sends messages on a peer's links."""
+
+    def __init__(self, links: Mapping[PeerId, Link], transport: Transport) -> None:
+        self._links, self._transport = links, transport
+        self._payload_left = trio.Event()
+        self._held: dict[tuple[Link, LaneKind], None] | None = None
+        """Between `hold` and `flush`, the lanes that got messages, in order."""
 
     def send(self, peer: PeerId, message: Message) -> None:
         """Queue a message without a payload. It is dropped if the link is down."""
@@ -89,7 +95,8 @@ class LinkWriter(LinkState):
             if waiting.cancelled_caught and self._transport.bytes_out - before < FEW_BYTES:
                 return
 
-    async def _write(self, link: Link, kind: LaneKind, lane: OutgoingLane) -> None:
+    async def write(self, link: Link, kind: LaneKind, lane: OutgoingLane) -> None:
+        """Write what is queued for a lane, until the link goes down."""
         queue = link.queues[kind]
         try:
             is_writing = False
@@ -104,10 +111,10 @@ class LinkWriter(LinkState):
                         await self._write_queued(link, queue, lane, progress)
                         is_writing = False
                         link.notify()
-            self._take_down(link, "reads nothing")
+            link.take_down("reads nothing")
         except StreamReset as error:
             # Not raised: both writers of a broken connection fail, and the first failure cancels the other writer.
-            self._take_down(link, str(error))
+            link.take_down(str(error))
 
     async def _write_queued(
         self,

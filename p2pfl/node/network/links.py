@@ -11,19 +11,23 @@ as it wants. Address records are stored and passed on here; the protocol does no
 This file opens and closes links. `link_state.py` has their state, `link_writer.py` sends, `link_reader.py` receives.
 """
 
-from collections.abc import Iterable
+import random
+from collections.abc import Callable, Collection, Iterable
 
 import trio
 
 from p2pfl.core.errors import StreamReset, TransportError
 from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.core.wire import SPOKEN, Hello, Versions
 from p2pfl.node.network.budget import send_seconds
+from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.framing import (
     write_message,
 )
 from p2pfl.node.network.link_reader import LinkReader
-from p2pfl.node.network.link_state import Link, is_banned
-from p2pfl.node.network.transport import LaneKind, OutgoingLane
+from p2pfl.node.network.link_state import Link, LinkEvents
+from p2pfl.node.network.link_writer import LinkWriter
+from p2pfl.node.network.transport import LaneKind, OutgoingLane, Transport
 
 DIAL_TIMEOUT = Seconds(10.0)
 PATIENCE = Seconds(2.0)
@@ -41,8 +45,31 @@ FLUSH_TIMEOUT, CLOSE_TIMEOUT = Seconds(5.0), Seconds(2.0)
 """How long a leaving peer waits for queued messages to be sent, and for lanes to close. Guesses."""
 
 
-class Links(LinkReader):
-    """All links of a peer."""
+class Links:
+    """All links of a peer.
+
+    Attributes:
+        writer: sends on them.
+        reader: receives on them.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        directory: Directory,
+        hello: Callable[[], Hello],
+        events: LinkEvents,
+        sought: Collection[PeerId],
+        versions: Versions = SPOKEN,
+    ) -> None:
+        self._transport, self._directory, self._hello, self._events = transport, directory, hello, events
+        self._leaving = False
+        self._nursery: trio.Nursery | None = None
+        self._links = {peer: Link(peer, peer in sought, versions.lowest, events) for peer in directory.members}
+        # Only to spread attempts in time; the protocol does not depend on it.
+        self._jitter = random.Random(transport.identity)  # noqa: S311
+        self.writer = LinkWriter(self._links, transport)
+        self.reader = LinkReader(self._links, self.writer, directory, events, versions)
 
     async def maintain(self) -> None:
         """Open the links to sought members, and reopen them when they break, until cancelled."""
@@ -56,7 +83,7 @@ class Links(LinkReader):
         link = self._links.get(peer)
         if link is not None:
             link.sought = True
-            self._retry_now(link)
+            link.retry_now()
 
     def forsake(self, peer: PeerId) -> None:
         """Close the link to this member, and do not open another."""
@@ -68,7 +95,7 @@ class Links(LinkReader):
     def hint(self, peer: PeerId, address: str) -> None:
         """Store a member's address from the local network, and try it soon."""
         if self._directory.hint(peer, address) and (link := self._links.get(peer)) is not None and not link.up:
-            self._retry_now(link)
+            link.retry_now()
 
     async def leave(self) -> None:
         """Send all queued messages, close all lanes, and wait a little until the neighbors have closed theirs.
@@ -92,10 +119,10 @@ class Links(LinkReader):
     def ban(self, peer: PeerId, reason: str) -> None:
         """Close the link to a neighbor that broke the protocol, and ignore it for `PENALTY` seconds."""
         link = self._links.get(peer)
-        if link is None or is_banned(link):
+        if link is None or link.is_banned:
             return
         link.banned_until = Seconds(trio.current_time() + PENALTY)
-        self._take_down(link, reason)
+        link.take_down(reason)
         if self._nursery is not None:
             self._nursery.start_soon(self._disconnect_later, peer)
 
@@ -103,7 +130,7 @@ class Links(LinkReader):
         """Close the link to a silent neighbor, and open it again at once."""
         link = self._links.get(peer)
         if link is not None:
-            self._take_down(link, reason)
+            link.take_down(reason)
             if self._nursery is not None:
                 self._nursery.start_soon(self._transport.disconnect, peer)
 
@@ -126,7 +153,7 @@ class Links(LinkReader):
             try:
                 await self._run_outgoing(link)
             except TransportError as error:
-                self._take_down(link, str(error))
+                link.take_down(str(error))
             pause = FIRST_PAUSE if link.came_up else Seconds(min(2 * pause, LONGEST_PAUSE))
             await trio.sleep(MIN_PAUSE)
             with trio.move_on_after(max(0.0, pause * self._jitter.uniform(0.5, 1.0) - MIN_PAUSE)):
@@ -150,7 +177,7 @@ class Links(LinkReader):
                 self._mark_up(link)
                 async with trio.open_nursery() as nursery:
                     for kind, lane in lanes.items():
-                        nursery.start_soon(self._write, link, kind, lane)
+                        nursery.start_soon(self.writer.write, link, kind, lane)
         except trio.Cancelled:
             taken_down = False  # this peer leaves: let everything arrive
             raise
@@ -196,7 +223,7 @@ class Links(LinkReader):
         if link.outgoing is not None and not link.outgoing.cancel_called:
             link.up = link.came_up = True
             for record in self._directory.records():
-                self.send(link.peer, record)
+                self.writer.send(link.peer, record)
             self._events.link_up(link.peer)
 
 

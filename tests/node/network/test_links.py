@@ -96,7 +96,7 @@ async def living(
         others.keys() if sought is None else sought,
         versions,
     )
-    async with transport.run(listen, watch.links.accept, lambda *_: None), trio.open_nursery() as nursery:
+    async with transport.run(listen, watch.links.reader.accept, lambda *_: None), trio.open_nursery() as nursery:
         nursery.start_soon(watch.links.maintain)
         yield watch
         nursery.cancel_scope.cancel()
@@ -176,7 +176,7 @@ def test_an_idle_link_outlasts_the_deadline_of_its_last_message() -> None:
             with trio.move_on_after(3 * SEND_SECONDS):
                 await sender.until(lambda: not sender.up)
             assert sender.up
-            sender.links.send(right, ping)
+            sender.links.writer.send(right, ping)
             await receiver.until(lambda: (left, ping) in receiver.heard)
 
     on_a_jumping_clock(run)
@@ -203,14 +203,14 @@ def test_room_for_a_payload_is_there_once_others_have_left_or_nothing_moves(monk
         ):
             await sender.until(lambda: sender.up == {right})
             began, message = trio.current_time(), Chunk(CHARTER, Round(0), bytes(32), Part.UPLOAD, 0, size)
-            sender.links.send_bulk((right,), message, memoryview(bytearray(size)))
-            await sender.links.make_room(size)
+            sender.links.writer.send_bulk((right,), message, memoryview(bytearray(size)))
+            await sender.links.writer.make_room(size)
             assert trio.current_time() == began, "one payload may wait"
-            sender.links.send_bulk((right,), message, memoryview(bytearray(size)))
-            await sender.links.make_room(size)
+            sender.links.writer.send_bulk((right,), message, memoryview(bytearray(size)))
+            await sender.links.writer.make_room(size)
             assert trio.current_time() == began + STALLED, "who reads nothing holds nobody up"
             reads.set()
-            await sender.links.make_room(0)
+            await sender.links.writer.make_room(0)
             assert trio.current_time() == began + STALLED
 
     on_a_jumping_clock(run)
@@ -231,7 +231,7 @@ def test_who_is_not_sought_is_linked_while_it_seeks_us() -> None:
             seeker.links.seek(left)
             await seeker.until(lambda: seeker.up == {left})
             await idle.until(lambda: idle.up == {right})
-            seeker.links.send(left, Ping(CHARTER, Round(3)))
+            seeker.links.writer.send(left, Ping(CHARTER, Round(3)))
             await idle.until(lambda: (right, Ping(CHARTER, Round(3))) in idle.heard)
             seeker.links.forsake(left)
             await seeker.until(lambda: not seeker.up)
@@ -305,7 +305,7 @@ def test_a_forged_record_costs_its_sender_its_link_and_leads_nobody_astray() -> 
         ):
             await watch.until(lambda: watch.up == {liar, honest})
             await sender.until(lambda: sender.up == {victim})
-            sender.links.send(victim, forged)
+            sender.links.writer.send(victim, forged)
             await watch.until(lambda: bool(watch.faults))
             assert watch.faults == [(liar, "sent an address record with an invalid signature")]
             assert watch.up == {honest}
@@ -326,7 +326,7 @@ def test_no_machine_sees_an_address_record() -> None:
         ):
             await watch.until(lambda: watch.up == {moved})
             await mover.until(lambda: mover.up == {other})
-            mover.links.send(other, Ping(CHARTER, Round(1)))
+            mover.links.writer.send(other, Ping(CHARTER, Round(1)))
             await watch.until(lambda: (moved, Ping(CHARTER, Round(1))) in watch.heard)
             assert {type(message) for _, message in watch.heard} == {Hello, Ping}
 
@@ -434,7 +434,7 @@ def test_real_peers_of_two_releases_talk_in_the_highest_version_in_common(
             await left.until(lambda: left.up == {two})
             await right.until(lambda: right.up == {one})
             for watch, other in ((left, two), (right, one)):
-                watch.links.send(other, Ping(CHARTER, Round(7)))
+                watch.links.writer.send(other, Ping(CHARTER, Round(7)))
             for watch, other in ((left, two), (right, one)):
                 await watch.until(lambda watch=watch, other=other: (other, Ping(CHARTER, Round(7))) in watch.heard)
             assert (left.faults, right.faults) == ([], [])
