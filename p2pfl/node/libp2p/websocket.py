@@ -5,6 +5,7 @@ balancer before it. WebSocket is spoken by wsproto, which does no I/O, so it nee
 """
 
 import ssl
+from contextlib import suppress
 
 import trio
 from libp2p.abc import IRawConnection
@@ -13,6 +14,7 @@ from libp2p.io.exceptions import ConnectionClosedError
 from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.transport.exceptions import OpenConnectionError
 from wsproto import ConnectionType, WSConnection
+from wsproto.connection import ConnectionState
 from wsproto.events import AcceptConnection, BytesMessage, CloseConnection, Ping, RejectConnection, Request, TextMessage
 from wsproto.utilities import ProtocolError, RemoteProtocolError
 
@@ -116,6 +118,10 @@ class WebSocketStream(trio.abc.Stream):
         view = memoryview(data)
         async with self._turn:
             for start in range(0, len(view), MESSAGE):
+                if self._ended:
+                    answers, self._answers = self._answers, b""
+                    await self._below.send_all(answers)
+                    raise trio.BrokenResourceError("the other end has closed the WebSocket")
                 message = self._protocol.send(BytesMessage(data=bytes(view[start : start + MESSAGE])))
                 answers, self._answers = self._answers, b""
                 await self._below.send_all(answers + message)
@@ -132,7 +138,8 @@ class WebSocketStream(trio.abc.Stream):
             if self._answers and not self._turn.locked():  # else the running `send_all` may wait for this end to read
                 async with self._turn:
                     answers, self._answers = self._answers, b""
-                    await self._below.send_all(answers)
+                    with suppress(*GONE):  # what has arrived is still read
+                        await self._below.send_all(answers)
         size = min(max_bytes or len(self._received), len(self._received))
         data = bytes(self._received[:size])
         del self._received[:size]
@@ -157,6 +164,8 @@ class WebSocketStream(trio.abc.Stream):
                 self._answers = self._protocol.send(event.response())  # the newest is enough (RFC 6455, 5.5.3)
             case CloseConnection():
                 self._ended = True
+                if self._protocol.state is ConnectionState.REMOTE_CLOSING:  # else the connection is gone already
+                    self._answers = self._protocol.send(event.response())  # RFC 6455, 5.5.1
             case TextMessage():
                 raise trio.BrokenResourceError("the other end sends text")
 
@@ -255,9 +264,15 @@ async def _wrapped(socket: SocketConnection, address: Address, proxy: Proxy | No
         if address.tls:
             stream = _tls(stream, host)
         web = WebSocketStream(stream, ConnectionType.CLIENT)
-        await web.open(host if address.port in (80, 443) else f"{host}:{address.port}")
+        await web.open(host_header(host, address.port, address.tls))
         return WebConnection(socket, web)
     return socket if proxy is None or not proxy.secure else WebConnection(socket, stream, rest)
+
+
+def host_header(host: str, port: int, is_tls: bool) -> str:
+    """Return the header `Host` (RFC 6455, 4.1): an IPv6 address in brackets, and any port but the usual one."""
+    host = f"[{host}]" if ":" in host else host
+    return host if port == (443 if is_tls else 80) else f"{host}:{port}"
 
 
 def _tls(below: trio.abc.Stream, name: str) -> trio.abc.Stream:

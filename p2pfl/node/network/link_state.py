@@ -1,4 +1,4 @@
-"""The state of the link to one neighbor, which opening, writing and reading share: a break on one lane takes down all."""
+"""The state of one link, which opening, writing and reading share: a break on one lane takes down all."""
 
 from collections import deque
 from typing import Protocol

@@ -2,6 +2,7 @@
 
 import base64
 import ipaddress
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +14,8 @@ import h11
 
 from p2pfl.core.errors import InvalidConfig, Unreachable
 from p2pfl.node.network.addresses import Address
+
+logger = logging.getLogger(__name__)
 
 PORTS = {"http": 80, "https": 443}
 MAX_ANSWER = 16 * 1024
@@ -45,6 +48,7 @@ class Proxy:
         credentials: user name and password, as the header `Proxy-Authorization` has them.
         only: whether all connections must use it. Otherwise addresses are tried directly first.
         bypass: hosts that are reached without it: names with all names below them, IP addresses and networks, or `*`.
+            A host with a port counts for that port only.
     """
 
     host: str
@@ -65,8 +69,11 @@ class Proxy:
             InvalidConfig: it is not such a URL. The message begins with `where`. It does not contain the URL, which may
                 have a password.
         """
+        scheme, _, rest = url.partition("://") if re.match(r"\w+://", url) else ("http", "", url)
+        # People do not escape their passwords, and `urlsplit` would end the host at a # or / in one.
+        login, at, place = rest.rpartition("@")
         try:
-            parts = urlsplit(url if "://" in url else f"http://{url}")
+            parts = urlsplit(f"{scheme}://{place}")
             usual = PORTS[parts.scheme]
             port = parts.port or usual
         except (ValueError, KeyError) as error:
@@ -74,8 +81,9 @@ class Proxy:
         if not parts.hostname or parts.path not in ("", "/"):
             raise InvalidConfig(f"{where}: not the URL of an HTTP proxy; write one like http://proxy:8080")
         credentials = ""
-        if parts.username is not None:
-            pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+        if at:
+            user, _, password = login.partition(":")
+            pair = f"{unquote(user)}:{unquote(password)}"
             credentials = f"Basic {base64.b64encode(pair.encode()).decode()}"
         return cls(parts.hostname, port, parts.scheme == "https", credentials, only, tuple(bypass))
 
@@ -87,7 +95,7 @@ class Proxy:
         ip = ipaddress.ip_address(address.host) if address.is_ip else None
         if ip is not None and (ip.is_loopback or ip.is_link_local):
             return False
-        return not any(_covers(rule, name, ip) for rule in self.bypass)
+        return not any(_covers(rule, name, ip, address.port) for rule in self.bypass)
 
     async def connect(self, stream: ByteStream, address: Address) -> bytes:
         """Have the proxy connect to an address; return what was received beyond its answer.
@@ -127,24 +135,31 @@ def proxy_from(environment: Mapping[str, str]) -> Proxy | None:
     """Return the proxy that the usual variables name: `https_proxy`, else `all_proxy`, and `no_proxy`.
 
     They count in lower and upper case, as for curl. They are meant for all programs, so addresses are tried directly
-    first. A proxy that is not an HTTP proxy, such as a SOCKS proxy, is left out.
+    first. A proxy that is not an HTTP proxy, such as a SOCKS proxy, is left out with a warning.
     """
-
-    def read(name: str) -> str:
-        return environment.get(name) or environment.get(name.upper()) or ""
-
-    url = read("https_proxy") or read("all_proxy")
-    if not url:
+    name = next((name for name in ("https_proxy", "all_proxy") if _variable(environment, name)), None)
+    if name is None:
         return None
-    with suppress(InvalidConfig):
-        return Proxy.parse(
-            url, "https_proxy", only=False, bypass=[each.strip() for each in read("no_proxy").split(",")]
-        )
-    return None
+    try:
+        return Proxy.parse(_variable(environment, name), name, only=False, bypass=bypass_from(environment))
+    except InvalidConfig as error:
+        logger.warning("%s; it is not used", error)
+        return None
 
 
-def _covers(rule: str, name: str, ip: ipaddress.IPv4Address | ipaddress.IPv6Address | None) -> bool:
+def bypass_from(environment: Mapping[str, str]) -> list[str]:
+    """Return the entries of `no_proxy`, which commas or spaces divide."""
+    return _variable(environment, "no_proxy").replace(",", " ").split()
+
+
+def _variable(environment: Mapping[str, str], name: str) -> str:
+    return (environment.get(name) or environment.get(name.upper()) or "").strip()
+
+
+def _covers(rule: str, name: str, ip: ipaddress.IPv4Address | ipaddress.IPv6Address | None, port: int) -> bool:
     """Return whether an entry of `no_proxy` covers a host."""
+    if with_port := re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", rule):
+        return int(with_port[2]) == port and _covers(with_port[1], name, ip, port)
     rule = rule.lower().removeprefix("*").strip(".")
     if not rule:
         return False

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.network.proxies import Proxy, proxy_from
+from p2pfl.node.network.proxies import Proxy, bypass_from, proxy_from
 
 
 @dataclass(frozen=True)
@@ -67,11 +67,9 @@ class Site:
         Raises:
             InvalidConfig: a setting is wrong.
         """
-        proxy = proxy_from(environment)
-        if config.proxy == "none":
-            proxy = None
-        elif config.proxy:
-            proxy = Proxy.parse(config.proxy, "proxy", bypass=() if proxy is None else proxy.bypass)
+        proxy = None if config.proxy else proxy_from(environment)
+        if config.proxy and config.proxy != "none":
+            proxy = Proxy.parse(config.proxy, "proxy", bypass=bypass_from(environment))
         certificate = None
         if config.certificate:
             certificate = Certificate(

@@ -8,11 +8,15 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import BytesMessage, CloseConnection, Request
 
 from p2pfl.core.errors import InvalidConfig, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.demo.launcher import free_ports
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.websocket import WebSocketStream, host_header
 from p2pfl.node.network.proxies import Proxy
 from p2pfl.node.network.site import Certificate, Site
 from tests.certificates import self_signed
@@ -244,3 +248,25 @@ async def test_a_web_address_without_a_peer_behind_it_is_explained() -> None:
         with pytest.raises(Unreachable, match="a web server answers, but has no peer behind it: HTTP 404"):
             await a.transport.probe(b.identity, address, 10)
         nursery.cancel_scope.cancel()
+
+
+def test_the_host_header_has_brackets_and_each_unusual_port():
+    assert host_header("2001:db8::1", 4001, False) == "[2001:db8::1]:4001"
+    assert host_header("2001:db8::1", 443, True) == "[2001:db8::1]"
+    assert host_header("peer.example", 443, False) == "peer.example:443"
+
+
+@trio_test
+async def test_a_close_frame_is_answered():
+    ours, theirs = trio.testing.memory_stream_pair()
+    server, client = WebSocketStream(ours, ConnectionType.SERVER), WSConnection(ConnectionType.CLIENT)
+    await theirs.send_all(client.send(Request(host="peer.example", target="/")))
+    await server.accept()
+    client.receive_data(await theirs.receive_some())
+    list(client.events())
+    await theirs.send_all(client.send(BytesMessage(b"last")) + client.send(CloseConnection(1001)))
+    assert [await server.receive_some(), await server.receive_some()] == [b"last", b""]
+    client.receive_data(await theirs.receive_some())
+    assert [event.code for event in client.events()] == [1001]
+    with pytest.raises(trio.BrokenResourceError):
+        await server.send_all(b"late")

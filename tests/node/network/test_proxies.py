@@ -1,12 +1,16 @@
 """Which proxy is used for which host, and what its answers mean."""
 
+import base64
 import re
+from pathlib import Path
 
 import pytest
 
+from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.network.addresses import parse
 from p2pfl.node.network.proxies import Proxy, ProxyRefused, proxy_from
+from p2pfl.node.network.site import Site
 from tests.trio_tools import trio_test
 
 
@@ -47,7 +51,7 @@ def test_the_usual_variables_name_a_proxy() -> None:
         {"https_proxy": "http://a:1", "HTTPS_PROXY": "http://b:2", "NO_PROXY": "bank.example, 10.0.0.0/8"}
     )
     assert proxy == Proxy("a", 1, only=False, bypass=("bank.example", "10.0.0.0/8"))
-    assert proxy_from({"ALL_PROXY": "http://c:3"}) == Proxy("c", 3, only=False, bypass=("",))
+    assert proxy_from({"ALL_PROXY": "http://c:3"}) == Proxy("c", 3, only=False, bypass=())
 
 
 @pytest.mark.parametrize(
@@ -62,6 +66,30 @@ def test_hosts_inside_are_reached_without_it(address: str, serves: bool) -> None
     bypass = ("bank.example", "10.0.0.0/8", "2001:db8::/32", ".corp", "")
     assert Proxy("proxy", 1, bypass=bypass).serves(parse(address)) is serves
     assert not Proxy("proxy", 1, bypass=("*",)).serves(parse(address))
+
+
+@pytest.mark.parametrize("password", ["a#b", "a/b", "a?b", "a@b", "a:b", "[a]"])
+def test_a_password_need_not_be_escaped(password):
+    proxy = proxy_from({"https_proxy": f"http://user:{password}@proxy:8080/"})
+    assert (proxy.host, proxy.port) == ("proxy", 8080)
+    assert base64.b64decode(proxy.credentials.split()[1]).decode() == f"user:{password}"
+
+
+def test_a_variable_that_is_not_used_is_named_without_its_password(caplog):
+    assert proxy_from({"all_proxy": "socks5://user:s3cret@proxy:1"}) is None
+    assert "all_proxy: not the URL of an HTTP proxy" in caplog.text
+    assert "s3cret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("address", "serves"),
+    [("a.example:4001", False), ("a.example:4002", True), ("b.example:1", False), ("[2001:db8::1]:4001", False),
+     ("[2001:db8::1]:1", True), ("[2001:db8::2]:1", False)],
+)  # fmt: skip
+def test_entries_of_no_proxy_may_have_ports_and_spaces_between_them(address, serves):
+    environment = {"no_proxy": "a.example:4001 b.example, [2001:db8::1]:4001 2001:db8::2"}
+    site = Site.of(PeerConfig.model_construct(proxy="http://proxy:1"), Path(), environment)
+    assert site.proxy.serves(parse(address)) is serves
 
 
 class Talk:
