@@ -9,31 +9,26 @@ from dataclasses import dataclass
 
 import trio
 
-from p2pfl.core.errors import P2pflError, RemoteError, StreamReset, TransportError
+from p2pfl.core.errors import Malformed, P2pflError, RemoteError, StreamReset, TooLarge, TransportError
 from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.core.text import printable
 from p2pfl.core.wire import MAX_ADDRESSES
 from p2pfl.node.doctor.messages import (
     LENGTH_BYTES,
+    LONGEST_TEXT,
     MAX_ANSWER,
     MAX_QUESTION,
     MAX_TRANSFER,
+    QUESTIONS,
     DialBack,
     DialResult,
+    DialResults,
     InfoRequest,
     MemberInfo,
-    Question,
     Transfer,
-    decode_dial_results,
-    decode_info,
-    decode_question,
-    encode_dial_results,
-    encode_info,
-    encode_question,
-    encode_received,
-    verify_received,
 )
 from p2pfl.node.network.budget import Allowance
-from p2pfl.node.network.requests import read_answer, read_frame, write_frame
+from p2pfl.node.network.requests import M, Message, decode, encode, read_answer, read_frame, write_frame
 from p2pfl.node.network.transport import DuplexStream
 
 PROTOCOL = "/p2pfl/doctor/1.0.0"
@@ -121,33 +116,33 @@ class DoctorServer:
                     self.done.add(stream.peer)
                     break
                 await allowance.spend(1.0)
-                answer = await self._answer(stream, decode_question(body, stream.peer), allowance)
-                await write_frame(stream, answer, LENGTH_BYTES)
+                answer = await self._answer(stream, decode(body, stream.peer, *QUESTIONS), allowance)
+                await write_frame(stream, encode(answer), LENGTH_BYTES)
 
-    async def _answer(self, stream: DuplexStream, question: Question, allowance: Allowance) -> bytes:
+    async def _answer(self, stream: DuplexStream, question: Message, allowance: Allowance) -> Message:
         match question:
-            case InfoRequest():
-                return encode_info(self._info())
             case Transfer(size):
                 await _receive(stream, size, allowance)
-                return encode_received(size)
+                return question
             case DialBack():
                 await allowance.spend(DIAL_COST)
                 addresses = self._addresses[stream.peer][:MAX_ADDRESSES]
-                return encode_dial_results([await self._dial_back(stream.peer, address) for address in addresses])
+                return DialResults(tuple([await self._dial_back(stream.peer, address) for address in addresses]))
+        return self._info()
 
     async def _dial_back(self, peer: PeerId, address: str) -> DialResult:
         try:
             await self._dial(peer, address, DIAL_SECONDS)
-        except RemoteError as error:
-            return DialResult(address, error.reason)
         except P2pflError as error:
-            return DialResult(address, str(error))
+            reason = error.reason if isinstance(error, RemoteError) else str(error)
+            return DialResult(address, printable(reason[:LONGEST_TEXT]))
         return DialResult(address)
 
 
 async def _receive(stream: DuplexStream, size: int, allowance: Allowance) -> None:
     """Read and discard the bytes of a transfer."""
+    if size > MAX_TRANSFER:
+        raise TooLarge(f"announced a transfer of {size} bytes; at most {MAX_TRANSFER} are allowed", stream.peer)
     scratch = memoryview(bytearray(min(size, PIECE_BYTES)))
     while size:
         piece = min(size, PIECE_BYTES)
@@ -183,10 +178,10 @@ async def _ask_member(stream: DuplexStream, now: Callable[[], float]) -> Answers
     trips = [await _measure_transfer(stream, 0) for _ in range(ROUND_TRIPS)]
     asked = now()
     started = trio.current_time()
-    info = decode_info(await _ask(stream, InfoRequest()), stream.peer)
+    info = await _ask(stream, InfoRequest(), MemberInfo)
     trip = trio.current_time() - started
     ahead = info.clock - (asked + trip / 2)
-    dialed_back = decode_dial_results(await _ask(stream, DialBack()), stream.peer)
+    dialed_back = (await _ask(stream, DialBack(), DialResults)).results
     size, seconds = FIRST_TRANSFER, await _measure_transfer(stream, FIRST_TRANSFER)
     if seconds < SHORT:
         size, seconds = MAX_TRANSFER, await _measure_transfer(stream, MAX_TRANSFER)
@@ -196,17 +191,18 @@ async def _ask_member(stream: DuplexStream, now: Callable[[], float]) -> Answers
     return Answers(info, ahead, trip / 2, fastest, size / max(seconds - fastest / 2, 1e-6), dialed_back)
 
 
-async def _ask(stream: DuplexStream, question: Question) -> bytes:
-    await write_frame(stream, encode_question(question), LENGTH_BYTES)
-    return await read_answer(stream, MAX_ANSWER, LENGTH_BYTES)
+async def _ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:
+    await write_frame(stream, encode(question), LENGTH_BYTES)
+    return decode(await read_answer(stream, MAX_ANSWER, LENGTH_BYTES), stream.peer, answer)
 
 
 async def _measure_transfer(stream: DuplexStream, size: int) -> float:
     """Send `size` bytes; return the seconds until the member confirms them."""
     started = trio.current_time()
-    await write_frame(stream, encode_question(Transfer(size)), LENGTH_BYTES)
+    await write_frame(stream, encode(Transfer(size)), LENGTH_BYTES)
     piece = memoryview(bytes(min(size, PIECE_BYTES)))
     for start in range(0, size, PIECE_BYTES):
         await stream.write(piece[: size - start])
-    verify_received(await read_answer(stream, MAX_ANSWER, LENGTH_BYTES), size, stream.peer)
+    if decode(await read_answer(stream, MAX_ANSWER, LENGTH_BYTES), stream.peer, Transfer).size != size:
+        raise Malformed("answered another question than was asked", stream.peer)
     return trio.current_time() - started

@@ -1,19 +1,17 @@
 """The messages with which members pass a draft on: what they ask each other, and what they answer.
 
-A message is a frame: its length (4 bytes, big endian) and a msgpack array [version, kind, ...]. The bytes of a file
-follow its announcement.
+See `p2pfl.node.network.requests` for the encoding. The bytes of a file follow its announcement.
 """
 
 import re
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
-from p2pfl.core.errors import Malformed
-from p2pfl.core.ids import PeerId
+from pydantic import Field
+
 from p2pfl.core.statements import MAX_ROUND
-from p2pfl.core.text import printable
 from p2pfl.node.disk.start_file import Start
-from p2pfl.node.network.requests import decode, encode
+from p2pfl.node.network.requests import Hash
 
 LENGTH_BYTES = 4
 STATE_BYTES = 32
@@ -33,7 +31,7 @@ class DraftRequest:
     """
 
     kind: ClassVar[int] = 0
-    known: bytes
+    known: Hash
 
 
 @dataclass(frozen=True)
@@ -49,7 +47,7 @@ class FileRequest:
     """Asks for a file beside the draft."""
 
     kind: ClassVar[int] = 2
-    name: str
+    name: Annotated[str, Field(max_length=LONGEST_NAME)]
 
 
 @dataclass(frozen=True)
@@ -59,101 +57,43 @@ class StartRequest:
     kind: ClassVar[int] = 3
 
 
-DraftQuestion = DraftRequest | DraftOffer | FileRequest | StartRequest
+QUESTIONS = DraftRequest, DraftOffer, FileRequest, StartRequest
 
 
-def encode_draft_question(question: DraftQuestion) -> bytes:
-    """Return the body of a question's frame."""
-    match question:
-        case DraftRequest(value) | DraftOffer(value) | FileRequest(value):
-            return encode(question.kind, value)
-        case StartRequest():
-            return encode(question.kind)
+@dataclass(frozen=True)
+class DraftText:
+    """The draft, as TOML; empty if both have the same one, or if there is none."""
+
+    kind: ClassVar[int] = DraftRequest.kind
+    text: str
 
 
-def decode_draft_question(body: bytes, peer: PeerId) -> DraftQuestion:
-    """Read a question from a frame's body.
+@dataclass(frozen=True)
+class Verdict:
+    """Why an offered copy was refused; empty if it was added."""
 
-    Raises:
-        Malformed: it is not a question.
-    """
-    match decode(body, peer):
-        case [DraftRequest.kind, bytes(known)] if len(known) == STATE_BYTES:
-            return DraftRequest(known)
-        case [DraftOffer.kind, str(text)]:
-            return DraftOffer(text)
-        case [FileRequest.kind, str(name)] if len(name) <= LONGEST_NAME:
-            return FileRequest(name)
-        case [StartRequest.kind]:
-            return StartRequest()
-    raise Malformed("sent an unknown question about a draft", peer)
+    kind: ClassVar[int] = DraftOffer.kind
+    reason: Annotated[str, Field(max_length=LONGEST_REASON)]
 
 
-def encode_draft(text: str) -> bytes:
-    """Return the answer to a `DraftRequest`; an empty text says that both have the same draft."""
-    return encode(DraftRequest.kind, text)
+@dataclass(frozen=True)
+class FileSize:
+    """How many bytes follow; -1 if there is no such file."""
+
+    kind: ClassVar[int] = FileRequest.kind
+    size: Annotated[int, Field(ge=-1, le=MAX_FILE)]
 
 
-def encode_verdict(reason: str) -> bytes:
-    """Return the answer to a `DraftOffer`; the reason is empty if the copy was added."""
-    return encode(DraftOffer.kind, reason[:LONGEST_REASON])
+@dataclass(frozen=True)
+class StartAnswer:
+    """The model with which the member begins."""
 
+    kind: ClassVar[int] = StartRequest.kind
+    start: Start
 
-def encode_size(size: int) -> bytes:
-    """Return the answer to a `FileRequest`: how many bytes follow, or -1 if there is no such file."""
-    return encode(FileRequest.kind, size)
-
-
-def encode_start(start: Start) -> bytes:
-    """Return the answer to a `StartRequest`."""
-    return encode(StartRequest.kind, start.rounds, start.sha256)
-
-
-def decode_start(body: bytes, peer: PeerId) -> Start:
-    """Read the answer to a `StartRequest`.
-
-    Raises:
-        Malformed: it is something else.
-    """
-    match decode(body, peer):
-        case [StartRequest.kind, int(rounds), str(sha256)] if -1 <= rounds <= MAX_ROUND and re.fullmatch(
-            "[0-9a-f]{64}" if rounds >= 0 else "", sha256
-        ):
-            return Start(rounds, sha256)
-    raise Malformed("answered another question about a draft than was asked", peer)
-
-
-def decode_draft(body: bytes, peer: PeerId) -> str:
-    """Read the answer to a `DraftRequest`.
-
-    Raises:
-        Malformed: it is something else.
-    """
-    match decode(body, peer):
-        case [DraftRequest.kind, str(text)]:
-            return text
-    raise Malformed("answered another question about a draft than was asked", peer)
-
-
-def decode_verdict(body: bytes, peer: PeerId) -> str:
-    """Read the answer to a `DraftOffer`.
-
-    Raises:
-        Malformed: it is something else.
-    """
-    match decode(body, peer):
-        case [DraftOffer.kind, str(reason)] if len(reason) <= LONGEST_REASON:
-            return printable(reason)
-    raise Malformed("answered another question about a draft than was asked", peer)
-
-
-def decode_size(body: bytes, peer: PeerId) -> int:
-    """Read the answer to a `FileRequest`.
-
-    Raises:
-        Malformed: it is something else, or announces more than `MAX_FILE` bytes.
-    """
-    match decode(body, peer):
-        case [FileRequest.kind, int(size)] if -1 <= size <= MAX_FILE:
-            return size
-    raise Malformed("answered another question about a draft than was asked", peer)
+    def valid(self) -> bool:
+        """Return whether it names a model by its rounds and its hash, or none."""
+        rounds = self.start.rounds
+        return -1 <= rounds <= MAX_ROUND and bool(
+            re.fullmatch("[0-9a-f]{64}" if rounds >= 0 else "", self.start.sha256)
+        )

@@ -15,6 +15,7 @@ import trio
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, StreamReset, TransportError
 from p2pfl.core.ids import PeerId
+from p2pfl.core.text import printable
 from p2pfl.crypto.charter.merge import state_of
 from p2pfl.node.disk.charter_file import parse_charter, render_charter
 from p2pfl.node.disk.draft_desk import DraftDesk
@@ -22,26 +23,21 @@ from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.disk.start_file import Start, start_in
 from p2pfl.node.joining.messages import (
     LENGTH_BYTES,
+    LONGEST_REASON,
     MAX_FRAME,
+    QUESTIONS,
     STATE_BYTES,
     DraftOffer,
-    DraftQuestion,
     DraftRequest,
+    DraftText,
     FileRequest,
+    FileSize,
+    StartAnswer,
     StartRequest,
-    decode_draft,
-    decode_draft_question,
-    decode_size,
-    decode_start,
-    decode_verdict,
-    encode_draft,
-    encode_draft_question,
-    encode_size,
-    encode_start,
-    encode_verdict,
+    Verdict,
 )
 from p2pfl.node.network.budget import Allowance
-from p2pfl.node.network.requests import read_answer, read_frame, write_frame
+from p2pfl.node.network.requests import M, Message, decode, encode, read_answer, read_frame, write_frame
 from p2pfl.node.network.transport import DuplexStream
 
 PROTOCOL = "/p2pfl/draft/1.0.0"
@@ -94,25 +90,25 @@ class DraftServer:
         with trio.move_on_after(STREAM_SECONDS):
             while (body := await read_frame(stream, MAX_FRAME, LENGTH_BYTES)) is not None:
                 await allowance.spend(1.0)
-                await self._answer(stream, decode_draft_question(body, stream.peer), allowance)
+                await self._answer(stream, decode(body, stream.peer, *QUESTIONS), allowance)
 
-    async def _answer(self, stream: DuplexStream, question: DraftQuestion, allowance: Allowance) -> None:
+    async def _answer(self, stream: DuplexStream, question: Message, allowance: Allowance) -> None:
         desk, charter = self._desk(), self._in_force
         match question:
             case DraftRequest(known) if charter and known == self._hash and stream.peer in charter.roster():
-                await write_frame(stream, encode_draft(render_charter(charter)), LENGTH_BYTES)
+                await _send(stream, DraftText(render_charter(charter)))
             case DraftRequest(known):
                 self.states[stream.peer] = known
-                await write_frame(stream, encode_draft(_unless_known(desk, known)), LENGTH_BYTES)
+                await _send(stream, DraftText(_unless_known(desk, known)))
             case DraftOffer(text):
                 await allowance.spend(OFFER_COST)
                 reason = await trio.to_thread.run_sync(_take, desk, text, stream.peer)
-                await write_frame(stream, encode_verdict(reason), LENGTH_BYTES)
+                await _send(stream, Verdict(reason[:LONGEST_REASON]))
             case FileRequest(name):
                 path = self._start() if name == START_FILE else None if desk is None else desk.files().get(name)
                 await _send_file(stream, path, allowance)
             case StartRequest():
-                await write_frame(stream, encode_start(start_in(self._start())), LENGTH_BYTES)
+                await _send(stream, StartAnswer(start_in(self._start())))
                 self.know_start.add(stream.peer)
 
 
@@ -136,11 +132,11 @@ def _take(desk: DraftDesk | None, text: str, sender: PeerId) -> str:
 
 async def _send_file(stream: DuplexStream, path: Path | None, allowance: Allowance) -> None:
     if path is None:
-        await write_frame(stream, encode_size(-1), LENGTH_BYTES)
+        await _send(stream, FileSize(-1))
         return
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
-        await write_frame(stream, encode_size(size), LENGTH_BYTES)
+        await _send(stream, FileSize(size))
         while size > 0:
             piece = file.read(min(size, PIECE_BYTES))
             if not piece:
@@ -160,7 +156,7 @@ async def fetch_draft(stream: DuplexStream, known: bytes = NOTHING) -> str:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    return decode_draft(await _ask(stream, DraftRequest(known)), stream.peer)
+    return (await _ask(stream, DraftRequest(known), DraftText)).text
 
 
 async def offer_draft(stream: DuplexStream, text: str) -> None:
@@ -171,9 +167,9 @@ async def offer_draft(stream: DuplexStream, text: str) -> None:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    reason = decode_verdict(await _ask(stream, DraftOffer(text)), stream.peer)
+    reason = (await _ask(stream, DraftOffer(text), Verdict)).reason
     if reason:
-        raise InvalidConfig(reason)
+        raise InvalidConfig(printable(reason))
 
 
 async def fetch_start(stream: DuplexStream) -> Start:
@@ -183,7 +179,7 @@ async def fetch_start(stream: DuplexStream) -> Start:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    return decode_start(await _ask(stream, StartRequest()), stream.peer)
+    return (await _ask(stream, StartRequest(), StartAnswer)).start
 
 
 async def exchange(stream: DuplexStream, desk: DraftDesk) -> bytes:
@@ -219,7 +215,7 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str) -
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time, or the stream broke.
     """
-    size = decode_size(await _ask(stream, FileRequest(name)), stream.peer)
+    size = (await _ask(stream, FileRequest(name), FileSize)).size
     if size < 0:
         raise InvalidConfig(f"{name}: the member who invites does not have this file; ask for the draft's folder")
     digest, temporary = hashlib.sha256(), path.with_name(f".{path.name}.part")
@@ -242,10 +238,14 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str) -
         temporary.unlink(missing_ok=True)
 
 
-async def _ask(stream: DuplexStream, question: DraftQuestion) -> bytes:
+async def _send(stream: DuplexStream, message: Message) -> None:
+    await write_frame(stream, encode(message), LENGTH_BYTES)
+
+
+async def _ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:
     with _in_time():
-        await write_frame(stream, encode_draft_question(question), LENGTH_BYTES)
-        return await read_answer(stream, MAX_FRAME, LENGTH_BYTES)
+        await _send(stream, question)
+        return decode(await read_answer(stream, MAX_FRAME, LENGTH_BYTES), stream.peer, answer)
 
 
 @contextmanager

@@ -1,6 +1,24 @@
-"""Frames on a two-way stream: a length in some bytes, big endian, and a msgpack array [version, kind, ...]."""
+"""Requests and answers on a two-way stream, and their one encoding.
+
+A frame is a length in some bytes, big endian, and a msgpack array [version, kind, fields...]. A message is a dataclass
+with a `kind`. Its annotations say what a receiver accepts, with pydantic's constraints and without conversions:
+
+    @dataclass(frozen=True)
+    class Pull:
+        kind: ClassVar[int] = 4
+        hashes: Annotated[tuple[Hash, ...], Field(max_length=100)]
+
+A sequence is a tuple, and a record in it a `NamedTuple`. The fields of a dataclass in a message stand in its place. A
+message may have a method `valid`, for conditions on several fields.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import fields, is_dataclass
+from functools import cache
+from typing import Annotated, Any, ClassVar, Protocol, TypeVar, get_type_hints
 
 import msgpack
+from pydantic import AfterValidator, Field, TypeAdapter
 
 from p2pfl.core.errors import Malformed, StreamReset, TooLarge
 from p2pfl.core.ids import PeerId
@@ -8,6 +26,26 @@ from p2pfl.node.network.transport import DuplexStream
 
 VERSION = 1
 """Of the messages; a protocol that changes them gets another name."""
+
+
+class Message(Protocol):
+    """A request, or an answer, which has the `kind` of its request."""
+
+    kind: ClassVar[int]
+
+
+M = TypeVar("M", bound=Message)
+
+
+def _printable(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("has control characters")
+    return text
+
+
+PRINTABLE = AfterValidator(_printable)
+"""Annotates a text that must be safe to print and to log."""
+Hash = Annotated[bytes, Field(min_length=32, max_length=32)]
 
 
 async def write_frame(stream: DuplexStream, body: bytes, length_bytes: int) -> None:
@@ -46,22 +84,50 @@ async def read_answer(stream: DuplexStream, max_bytes: int, length_bytes: int) -
     return body
 
 
-def encode(kind: int, *fields: object) -> bytes:
-    """Return the body of a frame."""
-    body: bytes = msgpack.packb([VERSION, kind, *fields])
+def encode(message: Message) -> bytes:
+    """Return the body of a message's frame."""
+    body: bytes = msgpack.packb([VERSION, message.kind, *_values(message)])
     return body
 
 
-def decode(body: bytes, peer: PeerId) -> list[object]:
-    """Return the kind and the fields in the body of a frame that `peer` sent.
+def decode(body: bytes, peer: PeerId, *expected: type[M]) -> M:
+    """Return the message in the body of a frame that `peer` sent.
 
     Raises:
-        Malformed: it is no array in msgpack, or has another version.
+        Malformed: it is of none of the `expected` classes, or has a value that its class does not allow.
     """
     try:
-        fields = msgpack.unpackb(body, use_list=True, max_ext_len=0)
+        values = msgpack.unpackb(body, use_list=False, max_ext_len=0)
     except Exception as error:  # msgpack raises many types
         raise Malformed("sent a frame that is not msgpack", peer) from error
-    if not isinstance(fields, list) or not fields or fields[0] != VERSION:
+    if not isinstance(values, tuple) or values[:1] != (VERSION,):
         raise Malformed(f"sent a frame of another version than {VERSION}", peer)
-    return fields[1:]
+    shape = next((each for each in expected if values[1:2] == (each.kind,)), None)
+    if shape is None:
+        raise Malformed(f"sent another message than {' or '.join(each.__name__ for each in expected)}", peer)
+    rest = iter(values[2:])
+    try:
+        message: M = _reader(shape)(rest)
+        valid = not list(rest) and getattr(message, "valid", lambda: True)()
+    except (ValueError, StopIteration):  # pydantic's text is not passed on: it quotes what was sent
+        valid = False
+    if not valid:
+        raise Malformed(f"sent an invalid {shape.__name__}", peer)
+    return message
+
+
+def _values(value: Any) -> list[object]:
+    if not is_dataclass(value):
+        return [value]
+    return [each for field in fields(value) for each in _values(getattr(value, field.name))]
+
+
+@cache
+def _reader(shape: Any) -> Callable[[Iterator[object]], Any]:
+    """Return the function that takes a value of this type from the values of a frame."""
+    if not (isinstance(shape, type) and is_dataclass(shape)):
+        adapter = TypeAdapter(shape)
+        return lambda values: adapter.validate_python(next(values), strict=True)
+    hints = get_type_hints(shape, include_extras=True)
+    readers = [_reader(hints[field.name]) for field in fields(shape)]
+    return lambda values: shape(*[read(values) for read in readers])

@@ -20,17 +20,14 @@ from p2pfl.node.doctor.protocol import (
     MAX_TRANSFER,
     DialBack,
     DialResult,
+    DialResults,
     DoctorServer,
     InfoRequest,
     MemberInfo,
     Transfer,
     ask_member,
-    decode_dial_results,
-    decode_info,
-    decode_question,
-    encode_dial_results,
-    encode_info,
 )
+from p2pfl.node.network.requests import decode, encode
 from p2pfl.node.network.transport import DuplexStream
 from tests.memory import MemoryLane
 from tests.trio_tools import trio_test
@@ -210,28 +207,43 @@ async def test_an_answer_to_another_question_is_refused() -> None:
 )
 def test_facts_that_cannot_be_are_refused(fields: dict[str, Any]) -> None:
     with pytest.raises(Malformed):
-        decode_info(encode_info(replace(INFO, **fields)), BEE)
+        decode(encode(replace(INFO, **fields)), BEE, MemberInfo)
 
 
-def test_what_is_encoded_is_decoded() -> None:
-    assert decode_info(encode_info(INFO), BEE) == INFO
-    tried = [DialResult(ADDRESS), DialResult("/" * 300, "a\x1b" + "\N{REPLACEMENT CHARACTER}" * 300)] * 8
-    told = encode_dial_results(tried)
-    assert len(told) <= MAX_ANSWER
-    decoded = decode_dial_results(told, BEE)
-    assert len(decoded) == 8
-    assert decoded[0] == DialResult(ADDRESS)
-    assert decoded[1].reason == "a" + "\N{REPLACEMENT CHARACTER}" * 199
-    for question in (InfoRequest(), Transfer(5), DialBack()):
-        fields = [5] if isinstance(question, Transfer) else []
-        assert decode_question(msgpack.packb([1, question.kind, *fields]), ANT) == question
+@pytest.mark.parametrize(
+    ("message", "fields"),
+    [
+        (InfoRequest(), [0]),
+        (Transfer(5), [1, 5]),
+        (DialBack(), [2]),
+        (INFO, [0, "0.1.0", 4, 5, 1000.0, bytes(32), "peer"]),
+        (DialResults((DialResult(ADDRESS, "no"),)), [2, [[ADDRESS, "no"]]]),
+    ],
+)
+def test_messages_have_the_bytes_of_the_releases(message, fields) -> None:
+    assert encode(message) == msgpack.packb([1, *fields])
+    assert decode(encode(message), BEE, type(message)) == message
+    for wrong in (fields[:-1], [*fields, None], [*fields[:-1], 0.5]):
+        with pytest.raises(Malformed):
+            decode(msgpack.packb([1, *wrong]), BEE, type(message))
+
+
+@trio_test
+async def test_the_longest_reasons_fit_into_an_answer() -> None:
+    async def dial(*_: object) -> None:
+        raise Unreachable("a\x1b" + "\N{REPLACEMENT CHARACTER}" * 300)
+
+    answered, _ = await asked(frame(1, 2), DoctorServer(lambda: INFO, {ANT: ["/" * 300] * 16}, dial))
+    assert len(answered) <= MAX_ANSWER
+    results = decode(answered[2:], BEE, DialResults).results
+    assert [each.reason for each in results] == ["a" + "\N{REPLACEMENT CHARACTER}" * 199] * 8
 
 
 @given(st.binary(max_size=80))
 def test_any_bytes_are_read_or_refused(body: bytes) -> None:
-    for decode in (decode_question, decode_info, decode_dial_results):
+    for expected in (module.QUESTIONS, [MemberInfo], [DialResults]):
         try:
-            decode(body, BEE)  # type: ignore[operator]
+            decode(body, BEE, *expected)
         except RemoteError:
             continue
 
