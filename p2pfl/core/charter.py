@@ -6,7 +6,7 @@ not signed yet. What concerns only one peer is in `p2pfl.core.config`.
 
 import hashlib
 import re
-from typing import Annotated, Any
+from typing import Annotated, Any, Self, TypeVar
 
 from pydantic import Field, field_validator, model_validator
 
@@ -29,7 +29,9 @@ from p2pfl.core.terms import (
 )
 
 # Users' copies of the built-in tasks import ColumnTerms and TableTerms from here.
-__all__ = ["Charter", "ColumnTerms", "Member", "TableTerms", "check_name"]
+__all__ = [
+    "AnyCharter", "BaseCharter", "Charter", "ColumnTerms", "ConsortiumCharter", "Member", "TableTerms", "check_name",
+]  # fmt: skip
 
 Sm2Key = Annotated[str, Field(pattern=r"^04[0-9a-f]{128}$")]
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -68,8 +70,8 @@ class Member(Settings):
     _check_name = field_validator("name")(check_name)
 
 
-class Charter(Settings):
-    """The agreement of a federation.
+class BaseCharter(Settings):
+    """What every charter has: who agrees, and how their traffic is protected. Each kind of job adds its own terms.
 
     Attributes:
         name: the federation's name.
@@ -86,13 +88,7 @@ class Charter(Settings):
     name: str
     version: Annotated[int, Field(ge=1)] = 1
     relays: Annotated[tuple[str, ...], Field(strict=False, min_length=1, max_length=16)] | None = None
-    task: TaskTerms
-    model: ModelTerms
-    training: TrainingTerms = TrainingTerms()
-    averaging: AveragingTerms = AveragingTerms()
     security: SecurityTerms = SecurityTerms()
-    privacy: PrivacyTerms | None = None
-    deadlines: Deadlines = Deadlines()
     continues: Sha256 | None = None
     invited: Annotated[Names, Field(min_length=2)] | None = None
     members: Annotated[tuple[Member, ...], Field(strict=False)] = ()
@@ -102,7 +98,7 @@ class Charter(Settings):
     _check_name = field_validator("name")(check_name)
 
     @model_validator(mode="after")
-    def _check_members(self) -> "Charter":
+    def _check_members(self) -> Self:
         for key in ("name", "peer_id", "sm2_public_key"):
             values = [value for member in self.members if (value := getattr(member, key)) is not None]
             repeated = sorted({value for value in values if values.count(value) > 1})
@@ -116,13 +112,67 @@ class Charter(Settings):
         return self
 
     @model_validator(mode="after")
-    def _check_invited(self) -> "Charter":
+    def _check_invited(self) -> Self:
         for name in self.invited or ():
             check_name(name)
         uninvited = [name for name in self.names() if self.invited is not None and name not in self.invited]
         if uninvited:
             raise ValueError(f"{uninvited[0]} is not invited; add it to invited, or remove that member")
         return self
+
+    def terms(self) -> dict[str, Any]:
+        """Return what the hash covers, as plain values: everything but signatures and salts, members sorted by name.
+
+        Keys that a member does not have are left out, as in the file.
+        """
+        values: dict[str, Any] = self.model_dump(exclude={"signatures", "salts"}, exclude_none=True)
+        values["members"] = sorted(values["members"], key=lambda member: member["name"])
+        return values
+
+    def hash(self) -> bytes:
+        """Return the 32-byte hash that identifies this charter: SHA-256 over the canonical encoding of its terms."""
+        return hashlib.sha256(canonical(["p2pfl/charter/3", self.terms()])).digest()
+
+    def roster(self) -> tuple[PeerId, ...]:
+        """Return the members' peer ids, sorted by member name. Messages refer to members by their place in it.
+
+        Sorting by name instead of peer id gives a run with new keys the same graph.
+        """
+        return tuple(PeerId(member.peer_id) for member in sorted(self.members, key=lambda member: member.name))
+
+    def names(self) -> tuple[str, ...]:
+        """Return the members' names in the order of the roster."""
+        return tuple(sorted(member.name for member in self.members))
+
+    def awaited(self) -> tuple[str, ...]:
+        """Return the names of those who are invited and have not joined.
+
+        Members of an earlier version are there from the start, but join when they commit to a new salt.
+        """
+        joined = {member.name for member in self.members if member.salt_commitment is not None}
+        return tuple(sorted(set(self.invited or ()) - joined))
+
+    def member(self, name: str) -> Member | None:
+        """Return the member with this name, or None."""
+        return next((member for member in self.members if member.name == name), None)
+
+
+AnyCharter = TypeVar("AnyCharter", bound=BaseCharter)
+
+
+class ConsortiumCharter(BaseCharter):
+    """The charter of a consortium that has no training of its own, and only runs jobs. Release 0.1 cannot read it."""
+
+
+class Charter(BaseCharter):
+    """The agreement on one training."""
+
+    task: TaskTerms
+    model: ModelTerms
+    training: TrainingTerms = TrainingTerms()
+    averaging: AveragingTerms = AveragingTerms()
+    privacy: PrivacyTerms | None = None
+    deadlines: Deadlines = Deadlines()
 
     @model_validator(mode="after")
     def _check_scaling(self) -> "Charter":
@@ -243,39 +293,3 @@ class Charter(Settings):
         A limit on the norm of updates, and noise, are for vectors in which all values have the same unit.
         """
         return self.model.averaged is not None and self.averaging.masks == "on" and not self.training.clip_norm
-
-    def terms(self) -> dict[str, Any]:
-        """Return what the hash covers, as plain values: everything but signatures and salts, members sorted by name.
-
-        Keys that a member does not have are left out, as in the file.
-        """
-        values: dict[str, Any] = self.model_dump(exclude={"signatures", "salts"}, exclude_none=True)
-        values["members"] = sorted(values["members"], key=lambda member: member["name"])
-        return values
-
-    def hash(self) -> bytes:
-        """Return the 32-byte hash that identifies this charter: SHA-256 over the canonical encoding of its terms."""
-        return hashlib.sha256(canonical(["p2pfl/charter/3", self.terms()])).digest()
-
-    def roster(self) -> tuple[PeerId, ...]:
-        """Return the members' peer ids, sorted by member name. Messages refer to members by their place in it.
-
-        Sorting by name instead of peer id gives a run with new keys the same graph.
-        """
-        return tuple(PeerId(member.peer_id) for member in sorted(self.members, key=lambda member: member.name))
-
-    def names(self) -> tuple[str, ...]:
-        """Return the members' names in the order of the roster."""
-        return tuple(sorted(member.name for member in self.members))
-
-    def awaited(self) -> tuple[str, ...]:
-        """Return the names of those who are invited and have not joined.
-
-        Members of an earlier version are there from the start, but join when they commit to a new salt.
-        """
-        joined = {member.name for member in self.members if member.salt_commitment is not None}
-        return tuple(sorted(set(self.invited or ()) - joined))
-
-    def member(self, name: str) -> Member | None:
-        """Return the member with this name, or None."""
-        return next((member for member in self.members if member.name == name), None)

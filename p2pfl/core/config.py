@@ -7,6 +7,10 @@ from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.charter import check_name
 from p2pfl.core.settings import Settings
+from p2pfl.core.terms import Names, Sha256
+
+DEFAULT_DATASET = "default"
+"""The name of the data set that the table `[data]` describes."""
 
 _LABEL = "[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 HostName = Annotated[str, Field(pattern=rf"^{_LABEL}(\.{_LABEL})*$", max_length=253)]
@@ -63,6 +67,45 @@ class MetricsConfig(Settings):
         return self
 
 
+class DatasetLimits(Settings):
+    """What jobs may reveal of a data set. These keys stand beside its `path`.
+
+    Attributes:
+        epsilon: the privacy budget of all jobs together. With it, jobs without noise are refused. None for no budget.
+        min_rows: the fewest rows that a cell of a study may show.
+    """
+
+    epsilon: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
+    min_rows: Annotated[int, Field(ge=1)] = 5
+
+
+class Policy(Settings):
+    """Jobs that the peer approves without asking a person: a table `[[approve]]`.
+
+    Attributes:
+        kinds: the kinds of job.
+        proposers: the members whose proposals it applies to.
+        members: all who may take part beside this member. A proposer picks among the approvals, so all count.
+        dataset: the data set that such jobs use.
+        columns: the columns that a job may read; None for all.
+        min_members: the fewest members with which a job may run.
+        per_day: the most jobs that this policy approves in 24 hours. It also limits how often a proposer can have the
+            groups drawn again.
+        tasks: the SHA-256 of each task file that may run. Built-in tasks need none.
+        expressions: the filters, groupings and cuts that a study may use, word for word.
+    """
+
+    kinds: Annotated[Names, Field(min_length=1)]
+    proposers: Annotated[Names, Field(min_length=1)]
+    members: Annotated[Names, Field(min_length=1)]
+    dataset: str = DEFAULT_DATASET
+    columns: Names | None = None
+    min_members: Annotated[int, Field(ge=2)] = 3
+    per_day: Annotated[int, Field(ge=1, le=200)] = 10
+    tasks: Annotated[tuple[Sha256, ...], Field(strict=False)] = ()
+    expressions: Names = ()
+
+
 class PeerConfig(Settings):
     """The settings of one peer.
 
@@ -98,6 +141,8 @@ class PeerConfig(Settings):
             guess: the default of `deadlines.round`, and some time to leave.
         logging: the log for the operator.
         metrics: the endpoint for monitoring.
+        datasets: further data sets by name, for jobs. Each has the keys of `data`, and those of `DatasetLimits`.
+        approve: the policies. Without one, no job runs before a person approves it.
         data: passed to the task unchanged. It is the last table of a new file, so that members can append to it.
     """
 
@@ -125,6 +170,19 @@ class PeerConfig(Settings):
     stop_seconds: Annotated[float, Field(gt=0, le=86400)] = 75.0
     logging: LoggingConfig = Field(default_factory=LoggingConfig)
     metrics: MetricsConfig = Field(default_factory=MetricsConfig)
+    datasets: dict[str, dict[str, Any]] = Field(default_factory=dict)
+    approve: Annotated[tuple[Policy, ...], Field(strict=False)] = ()
     data: dict[str, Any] = Field(default_factory=dict)
 
     _check_name = field_validator("name")(check_name)
+
+    @model_validator(mode="after")
+    def _check_datasets(self) -> "PeerConfig":
+        for name in self.datasets:
+            check_name(name)
+        for policy in self.approve:
+            if policy.dataset not in (DEFAULT_DATASET, *self.datasets):
+                raise ValueError(
+                    f"approve: there is no data set {policy.dataset!r}; add a table [datasets.NAME] for it"
+                )
+        return self

@@ -7,7 +7,7 @@ keys, so signing the charter binds a member's two keys to each other.
 
 from dataclasses import dataclass
 
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.errors import BadSignature, InvalidConfig, Malformed
 from p2pfl.core.ids import PeerId
 from p2pfl.core.statements import DOMAIN, message_to_sign
@@ -80,7 +80,7 @@ class Keyring:
     Members are numbered by their place in the roster.
     """
 
-    def __init__(self, signer: Signer, charter: Charter) -> None:
+    def __init__(self, signer: Signer, charter: BaseCharter) -> None:
         self._signer = signer
         self._suite = charter.security.suite
         self._charter = charter.hash()

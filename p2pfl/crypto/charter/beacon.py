@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Mapping
 
 from p2pfl.core.canonical import canonical
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter
 
 COMMITMENT_DOMAIN = "p2pfl/salt-commitment/1"
 
@@ -25,7 +25,7 @@ def commitment_to(salt: bytes, federation: str, version: int, peer: str) -> str:
     return hashlib.sha256(canonical([COMMITMENT_DOMAIN, federation, version, peer, salt])).hexdigest()
 
 
-def beacon_of(charter: Charter) -> bytes:
+def beacon_of(charter: BaseCharter) -> bytes:
     """Return the 32-byte beacon.
 
     It covers the salts but not the charter's terms. Otherwise the last member to sign, who knows all salts, could try
@@ -36,7 +36,7 @@ def beacon_of(charter: Charter) -> bytes:
     return hashlib.sha256(canonical(["p2pfl/beacon/2", charter.name, charter.version, drawn])).digest()
 
 
-def drawn_from(charter: Charter) -> str:
+def drawn_from(charter: BaseCharter) -> str:
     """Return a digest of what decides about the beacon: names, keys and commitments. Addresses and terms may change.
 
     Whoever knows all salts could replace its own, and have the same version signed again. So a member that has revealed

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from p2pfl.core.canonical import canonical
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import AnyCharter, BaseCharter, Member
 from p2pfl.core.errors import BadSignature, InvalidConfig
 from p2pfl.crypto.charter.beacon import commitment_to
 from p2pfl.crypto.identity import Identity
@@ -35,12 +35,12 @@ def salt_of(identity: Identity, federation: str, version: int) -> bytes:
 
 
 def sign_charter(
-    charter: Charter,
+    charter: AnyCharter,
     name: str,
     identity: Identity,
     sm2_key: Sm2SigningKey | None = None,
     salt: bytes | None = None,
-) -> Charter:
+) -> AnyCharter:
     """Return the charter with the signature and the salt of the member `name`.
 
     Args:
@@ -86,7 +86,7 @@ def sign_charter(
     return charter.model_copy(update=added)
 
 
-def charter_faults(charter: Charter) -> list[str]:
+def charter_faults(charter: BaseCharter) -> list[str]:
     """Return what keeps the charter from being in force, one line for each fault; an empty list if nothing does."""
     faults = [] if len(charter.members) > 1 else ["a federation needs at least two members"]
     if SUITES[charter.security.suite].sm2_signatures:
@@ -98,7 +98,7 @@ def charter_faults(charter: Charter) -> list[str]:
     return [*faults, *member_faults(charter).values()]
 
 
-def member_faults(charter: Charter) -> dict[str, str]:
+def member_faults(charter: BaseCharter) -> dict[str, str]:
     """Return what is wrong with members' signatures and salts, by name. Valid entries are left out."""
     digest, faults = charter.hash(), {}
     for member in charter.members:
@@ -109,7 +109,7 @@ def member_faults(charter: Charter) -> dict[str, str]:
     return faults
 
 
-def has_revealed(charter: Charter, member: Member) -> bool:
+def has_revealed(charter: BaseCharter, member: Member) -> bool:
     """Return whether the charter has the member's salt, and the salt matches the member's commitment."""
     salt = charter.salts.get(member.name)
     if salt is None:
@@ -117,7 +117,7 @@ def has_revealed(charter: Charter, member: Member) -> bool:
     return member.salt_commitment == commitment_to(bytes.fromhex(salt), charter.name, charter.version, member.peer_id)
 
 
-def _salt_fault(charter: Charter, member: Member) -> str:
+def _salt_fault(charter: BaseCharter, member: Member) -> str:
     if member.salt_commitment is None:
         return f"{member.name} has not committed to a salt; run `p2pfl charter join` again"
     if member.name not in charter.salts:

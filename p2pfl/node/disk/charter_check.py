@@ -10,7 +10,7 @@ from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import ModelTerms, TaskTerms
 from p2pfl.gossip.group.feasibility import (
@@ -29,13 +29,15 @@ def purpose_of(task: TaskTerms, parameters: int) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
 
 
-def terms_faults(path: Path, charter: Charter) -> list[str]:
+def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
     """Return what is wrong with a charter's terms and with the files it names, one line each; signatures aside.
 
     Args:
         path: the charter's file.
         charter: its content.
     """
+    if not isinstance(charter, Charter):
+        return []
     if _is_plain(charter) and _is_unchanged(path, charter.task, charter.model):
         return topology_faults(charter)
     from p2pfl.node.disk.federation import task_faults  # noqa: PLC0415 - loads torch

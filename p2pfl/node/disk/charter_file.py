@@ -5,7 +5,7 @@ from pathlib import Path
 
 import tomlkit
 
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.crypto.identity import public_key
@@ -17,21 +17,49 @@ CHARTER_FILE = "charter.toml"
 
 
 def load_charter(path: Path) -> Charter:
-    """Read a charter or a draft. Does not check its signatures; `open_federation` does.
+    """Read the charter of a training, or its draft. Does not check its signatures; `open_federation` does.
 
     Raises:
-        InvalidConfig: the file is missing, or an entry is wrong.
+        InvalidConfig: the file is missing, an entry is wrong, or the charter has no task.
     """
     return parse_charter(read_text(path, "the charter"), str(path))
 
 
 def parse_charter(text: str, where: str) -> Charter:
-    """Read a charter from its TOML; `where` is what errors call it.
+    """Read the charter of a training from its TOML; `where` is what errors call it.
+
+    Raises:
+        InvalidConfig: an entry is wrong, or the charter has no task.
+    """
+    charter = parse_any_charter(text, where)
+    if not isinstance(charter, Charter):
+        raise InvalidConfig(
+            f"{where}: has no task: this consortium trains only in jobs; run `p2pfl serve`, and see `p2pfl jobs`"
+        )
+    return charter
+
+
+def load_any_charter(path: Path) -> Charter | ConsortiumCharter:
+    """Read a consortium's charter or its draft, with a task or without.
+
+    Raises:
+        InvalidConfig: the file is missing, or an entry is wrong.
+    """
+    return parse_any_charter(read_text(path, "the charter"), str(path))
+
+
+def parse_any_charter(text: str, where: str) -> Charter | ConsortiumCharter:
+    """Read a consortium's charter from its TOML, with a task or without; `where` is what errors call it.
 
     Raises:
         InvalidConfig: an entry is wrong.
     """
-    charter = validate(Charter, parse_toml(text, where), where)
+    values = parse_toml(text, where)
+    charter: Charter | ConsortiumCharter
+    if "name" in values and values.keys() <= ConsortiumCharter.model_fields.keys():
+        charter = validate(ConsortiumCharter, values, where)
+    else:
+        charter = validate(Charter, values, where)
     for member in charter.members:
         _check_peer_id(member, where)
         for address in member.addresses:
@@ -52,7 +80,7 @@ def _check_peer_id(member: Member, where: str) -> None:
         raise InvalidConfig(f"{where}: members.{member.name}.peer_id: {error}") from error
 
 
-def save_charter(path: Path, charter: Charter) -> None:
+def save_charter(path: Path, charter: BaseCharter) -> None:
     """Write a charter to a file that `load_charter` reads.
 
     Raises:
@@ -61,7 +89,7 @@ def save_charter(path: Path, charter: Charter) -> None:
     write_atomic(path, render_charter(charter).encode())
 
 
-def render_charter(charter: Charter) -> str:
+def render_charter(charter: BaseCharter) -> str:
     """Return the charter as TOML.
 
     Raises:
@@ -73,6 +101,7 @@ def render_charter(charter: Charter) -> str:
     )
     values = charter.model_dump(mode="json", exclude_none=True)
     members, signatures, salts = values.pop("members"), values.pop("signatures"), values.pop("salts")
+    values["security"] = values.pop("security")  # after the task and the training, which people look for first
     for key, value in values.items():
         document.add(key, tomlkit.item(value))
     tables = tomlkit.aot()

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import tomlkit
 
-from p2pfl.core.charter import Charter, Member
-from p2pfl.core.config import PeerConfig
+from p2pfl.core.charter import BaseCharter, Member
+from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits, PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.crypto.charter.beacon import commitment_to
@@ -20,7 +20,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.sm2.signature import Sm2SigningKey
 from p2pfl.crypto.suite import SUITES
 from p2pfl.node.disk.addresses import check_address
-from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.run_owner import owner_of, run_folder
 from p2pfl.node.disk.store import (
     ask_passphrase,
@@ -37,6 +37,21 @@ if TYPE_CHECKING:
     from p2pfl.crypto.keyring import Signer
 
 CONFIG_FILE = "peer.toml"
+
+
+@dataclass(frozen=True)
+class Dataset:
+    """One of a member's data sets.
+
+    Attributes:
+        name: its name in `peer.toml`; `default` for the table `[data]`.
+        data: what a task or the reader of tables gets, like `Home.data`.
+        limits: what jobs may reveal of it.
+    """
+
+    name: str
+    data: dict[str, Any]
+    limits: DatasetLimits
 
 
 @dataclass(frozen=True)
@@ -68,7 +83,7 @@ class Home:
         base = self.path / self.config.run
         if owner_of(base):
             with suppress(InvalidConfig):  # whoever opens the charter reports it
-                return run_folder(base, load_charter(self.charter_path))
+                return run_folder(base, load_any_charter(self.charter_path))
         return base
 
     @property
@@ -85,7 +100,24 @@ class Home:
     @property
     def data(self) -> dict[str, Any]:
         """The `[data]` table for the task, with absolute paths in `path` and `test_path`; URLs stay as they are."""
-        data = self.config.data
+        return self._with_absolute_paths(self.config.data)
+
+    def dataset(self, name: str = DEFAULT_DATASET) -> Dataset:
+        """Return a data set. `default` is `[data]`, together with `[datasets.default]` if there is such a table.
+
+        Raises:
+            InvalidConfig: `peer.toml` has no such data set, or one of its limits is wrong.
+        """
+        where, known = str(self.path / self.file), self.config.datasets
+        if name != DEFAULT_DATASET and name not in known:
+            others = f", or choose one of {', '.join(known)}" if known else ""
+            raise InvalidConfig(f"{where}: has no data set {name!r}; add a table [datasets.NAME] with its path{others}")
+        values = {**(self.config.data if name == DEFAULT_DATASET else {}), **known.get(name, {})}
+        limits = {key: values.pop(key) for key in DatasetLimits.model_fields if key in values}
+        checked = validate(DatasetLimits, limits, f"{where}: datasets.{name}")
+        return Dataset(name, self._with_absolute_paths(values), checked)
+
+    def _with_absolute_paths(self, data: Mapping[str, Any]) -> dict[str, Any]:
         named = {key: data[key] for key in ("path", "test_path") if isinstance(data.get(key), str)}
         files = {key: str(self.path.absolute() / name) for key, name in named.items() if "://" not in name}
         return {**data, **files}
@@ -117,7 +149,7 @@ class Home:
             )
         return Signer(identity, load_sm2_key(self.sm2_key_path, passphrase))
 
-    def member(self, charter: Charter, salt: bytes | None = None) -> Member:
+    def member(self, charter: BaseCharter, salt: bytes | None = None) -> Member:
         """Return this member's entry for a draft. Creates the SM2 key if the charter's suite needs one.
 
         Args:
@@ -139,7 +171,7 @@ class Home:
         return self.entry(charter, identity, key, salt)
 
     def entry(
-        self, charter: Charter, identity: Identity, sm2_key: Sm2SigningKey | None, salt: bytes | None = None
+        self, charter: BaseCharter, identity: Identity, sm2_key: Sm2SigningKey | None, salt: bytes | None = None
     ) -> Member:
         """Return this member's entry for a draft with these keys; see `member`.
 
@@ -206,7 +238,7 @@ def create_home(path: Path, config: PeerConfig, passphrase: bytes | None = None)
 def has_run(home: Home) -> bool:
     """Return whether a peer of this member has run under the charter that `peer.toml` names."""
     try:
-        return owner_of(home.run_path) == load_charter(home.charter_path).hash().hex()
+        return owner_of(home.run_path) == load_any_charter(home.charter_path).hash().hex()
     except InvalidConfig:
         return False
 
@@ -261,7 +293,7 @@ def upcoming(home: Home) -> Home:
         return home
     following = replace(home, config=home.config.model_copy(update={"charter": home.config.next, "next": ""}))
     try:
-        is_in_force = not charter_faults(load_charter(following.charter_path))
+        is_in_force = not charter_faults(load_any_charter(following.charter_path))
     except InvalidConfig:
         return home
     return following if is_in_force else home
@@ -296,7 +328,7 @@ def render_config(config: PeerConfig) -> str:
         "metrics": "port 0: nothing listens",
     }
     for key, value in values.items():
-        if key == "next" and not value:
+        if key in ("next", "datasets", "approve") and not value:
             continue  # releases before it refuse files with this key
         item = tomlkit.item(value)
         if key in notes:

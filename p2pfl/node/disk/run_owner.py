@@ -3,7 +3,7 @@
 from contextlib import suppress
 from pathlib import Path
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter
 from p2pfl.node.disk.run_files import FINISHED_FILE, STATE_FOLDER
 from p2pfl.node.disk.upload_log import read_owner
 
@@ -18,7 +18,7 @@ def owner_of(run: Path) -> str:
     return ""
 
 
-def run_folder(base: Path, charter: Charter) -> Path:
+def run_folder(base: Path, charter: BaseCharter) -> Path:
     """Return the run folder of a charter: the one that it has, or else the first of its names that is free.
 
     Args:

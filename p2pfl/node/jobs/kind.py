@@ -1,0 +1,340 @@
+"""The contract for a kind of job. A new kind is one file with a subclass of `Kind`, and a line in `kinds.KINDS`.
+
+| who calls | what |
+|---|---|
+| the proposer's command | `draft` |
+| anybody who shows a job, the standing peer too | `charter`, `name_of`, `summary`, `scope`, `cost`, `describe` |
+| the approver's command, or a process of its own for a policy | `check` |
+| the standing peer, under the ledger's lock, before it signs | `verify_members` |
+| the job's process | `run`; after the end, `answerer` |
+| commands and notebooks, after the end | `result`, `evaluate`, `predict`, `export`, `report` |
+
+The standing peer imports the kind's file, and must stay small. So import torch, pandas, scipy and Arrow only inside the
+methods that other processes call. Terms come from another member: the charter's class must bound and check them.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol
+
+from p2pfl.core.charter import AnyCharter
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.settings import Settings, validate
+from p2pfl.crypto.keyring import Signer
+from p2pfl.node.disk.home import Dataset, Home
+from p2pfl.node.network.transport import DuplexStream, PeerTransport, StreamHandler
+
+Values = Mapping[str, Any]
+"""Plain values, as JSON has them."""
+
+
+class JobFailed(P2pflError):
+    """The job cannot succeed, so its process is not started again. After any other error it is, three times.
+
+    The message stays with this member, because it may hold data.
+    """
+
+
+class Summary(NamedTuple):
+    """The six lines that a person reads before approving. Each is a plain sentence or two, without its heading."""
+
+    reads: str
+    sends: str
+    others_learn: str
+    noise: str
+    code: str
+    members: str
+
+
+@dataclass(frozen=True)
+class Scope:
+    """What a policy must list to approve a job.
+
+    Attributes:
+        columns: the columns that the job reads; None if it may read anything.
+        tasks: the SHA-256 of each file of code that it runs.
+        expressions: its filters, groupings and cuts, word for word.
+        needs_person: why no policy may approve it; empty if one may.
+    """
+
+    columns: tuple[str, ...] | None = None
+    tasks: tuple[str, ...] = ()
+    expressions: tuple[str, ...] = ()
+    needs_person: str = ""
+
+
+@dataclass(frozen=True)
+class Checked:
+    """What the check of a member's own data found.
+
+    Attributes:
+        notes: lines for the approver, such as the number of rows.
+        warnings: lines that a person must read. With any, no policy approves.
+        conditions: goes into the approval, so **every member of the consortium sees it**, and from there into
+            `Kind.charter`. At most 4 KiB as JSON.
+    """
+
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    conditions: Values = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Result:
+    """How a job ended well at one member. All of it goes into the ledger, where every member sees it.
+
+    Attributes:
+        digest: names the result: 32 bytes, in hexadecimal. Members with the same result give the same.
+        rounds: how many rounds, sums or steps it took.
+        figures: at most 16 numbers that this member publishes.
+    """
+
+    digest: str
+    rounds: int = 0
+    figures: Mapping[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class EarlierJob:
+    """Another job that somebody has signed, under any version of the consortium's charter.
+
+    Attributes:
+        id: the hash of its proposal.
+        kind: its name in `kinds.KINDS`.
+        datasets: its members, each with its own name for the data set that it gave.
+        is_own: whether this member has signed it. If not, its folder may not exist.
+        folder: its folder at this member.
+    """
+
+    id: str
+    kind: str
+    datasets: Mapping[str, str]
+    is_own: bool
+    folder: Path
+
+
+@dataclass(frozen=True)
+class Job(Generic[AnyCharter]):
+    """A job as every invited member sees it.
+
+    Attributes:
+        id: the hash of its proposal, in hexadecimal.
+        kind: its name in `kinds.KINDS`.
+        charter: before the start, a draft with all who are invited; after it, with those who take part.
+        proposer: the name of the member that proposed it. It always takes part.
+        min_members: the fewest members with which it can run; after the start, their number.
+        continues: the id of the job with whose model it begins; None for none.
+        folder: the job's own folder at this member. The proposal's files are in `files`.
+    """
+
+    id: str
+    kind: str
+    charter: AnyCharter
+    proposer: str
+    min_members: int
+    continues: str | None
+    folder: Path
+
+    @property
+    def files(self) -> Path:
+        """The folder with the files that `Kind.draft` wrote. Their hashes were checked when they arrived."""
+        return self.folder / "files"
+
+    def who(self) -> str:
+        """Return the usual sixth line of a summary."""
+        names = self.charter.names()
+        listed = ", ".join(f"{name} (proposes)" if name == self.proposer else name for name in names)
+        return listed if self.min_members == len(names) else f"at least {self.min_members} of {listed}"
+
+
+@dataclass(frozen=True)
+class OwnJob(Job[AnyCharter]):
+    """A job with what this member brings to it.
+
+    Attributes:
+        home: the member.
+        dataset: the data set that the approver chose.
+        options: what else the approver gave, as an instance of `Kind.options`. It stays with this member.
+        earlier: returns the other jobs that somebody has signed, in the order in which this member learned of them.
+        ask: `async with job.ask("shop") as stream` reaches that member's `Kind.answerer` after the job has ended. Both
+            members' peers must be up; else it raises `Unreachable`.
+    """
+
+    home: Home
+    dataset: Dataset
+    options: Any
+    earlier: Callable[[], tuple[EarlierJob, ...]]
+    ask: Callable[[str], AbstractAsyncContextManager[DuplexStream]]
+
+    @property
+    def member(self) -> str:
+        """The name of this member."""
+        return self.home.config.name
+
+    def addresses(self) -> dict[PeerId, tuple[str, ...]]:
+        """Return the other members with their addresses, as `p2pfl.node.driver.Driver` takes them."""
+        return {PeerId(each.peer_id): each.addresses for each in self.charter.members if each.name != self.member}
+
+
+@dataclass(frozen=True)
+class Request:
+    """What a proposer asks for.
+
+    Attributes:
+        kind: its name in `kinds.KINDS`.
+        values: the job's file, or the command's options, without the keys that all kinds have.
+        beside: the folder in which to look for files that `values` names.
+        files: an empty folder. All plain files that `Kind.draft` writes there go to the invited members.
+        home: the proposer.
+        dataset: its data set.
+        options: as in `OwnJob`. A proposer approves its own job.
+        invited: the names of all who are invited, the proposer too.
+        continues: the job with whose model this one begins; None for none.
+        tell: prints a line for the proposer.
+    """
+
+    kind: str
+    values: Values
+    beside: Path
+    files: Path
+    home: Home
+    dataset: Dataset
+    options: Any
+    invited: tuple[str, ...]
+    continues: Job[Any] | None
+    tell: Callable[[str], None]
+
+
+class Progress(Protocol):
+    """Says how far a job is, for `p2pfl jobs` and the page. It is cheap, and may be called from any thread."""
+
+    def __call__(self, text: str, done: int = 0, total: int = 0) -> None:
+        """Note what the job does now, and that `done` of `total` steps are made; 0 if the total is unknown."""
+
+
+@dataclass(frozen=True)
+class Runtime:
+    """What a job's process gets from the standing peer.
+
+    Attributes:
+        transport: lanes and streams to the job's members. Give `run` no addresses: the standing peer listens.
+        signer: the member's keys.
+        progress: see `Progress`.
+    """
+
+    transport: PeerTransport
+    signer: Signer
+    progress: Progress
+
+
+class NoOptions(Settings):
+    """The options of a kind whose approvers choose only a data set."""
+
+
+class Kind(ABC, Generic[AnyCharter]):
+    """A kind of job. Every method reports a fault as a `P2pflError` of one line.
+
+    Attributes:
+        charter_type: its subclass of `BaseCharter`.
+        options: what an approver may give. `approve --id a --id b --consent trees --min-rows 10 --option k=v` gives
+            `{"id": ["a", "b"], "consent": ["trees"], "min_rows": 10, "k": "v"}`.
+        can_continue: whether `propose --continue` applies.
+        shared_result: the file in the job's folder that is the same at all members, so that one that was away can fetch
+            it; `digest_of` checks it. None for none.
+    """
+
+    charter_type: type[AnyCharter]
+    options: ClassVar[type[Settings]] = NoOptions
+    can_continue: ClassVar[bool] = False
+    shared_result: ClassVar[str | None] = None
+
+    @abstractmethod
+    def draft(self, request: Request) -> tuple[str, Values]:
+        """Return a title, and the terms: the keys that `charter_type` adds to `BaseCharter`, with all defaults."""
+
+    def charter(self, values: Values, proposer: str, conditions: Mapping[str, Values]) -> AnyCharter:  # noqa: ARG002
+        """Return the job's charter, the same at every member.
+
+        Args:
+            values: the terms, and the keys of `BaseCharter` from the consortium.
+            proposer: the proposer's name.
+            conditions: `Checked.conditions` of the members that take part, by name, unchecked; before the start, none.
+        """
+        return validate(self.charter_type, dict(values), "the job's terms")
+
+    @abstractmethod
+    def name_of(self, charter: AnyCharter) -> str:
+        """Return the name in `kinds.KINDS` that these terms have. A proposal under another name is not valid."""
+
+    @abstractmethod
+    def summary(self, job: Job[AnyCharter]) -> Summary:
+        """Return the six lines, for the worst case of `job.min_members` members. Never runs a proposer's code."""
+
+    def scope(self, job: Job[AnyCharter]) -> Scope:  # noqa: ARG002
+        """Return what a policy must list to approve the job."""
+        return Scope(needs_person="no policy approves this kind of job")
+
+    def cost(self, charter: AnyCharter) -> Mapping[str, float]:  # noqa: ARG002
+        """Return the epsilon for each unit that the noise protects, `member` or `example`; empty without noise."""
+        return {}
+
+    @abstractmethod
+    def check(self, job: OwnJob[AnyCharter]) -> Checked:
+        """Check this member's data and options, and that the job can run with `job.min_members` members."""
+
+    def verify_members(self, job: OwnJob[AnyCharter]) -> None:
+        """Check the members that the start names, also against `job.earlier()`. Must be quick.
+
+        After an error the peer does not sign, and `p2pfl jobs` shows the message. The operator can refuse the job, or
+        approve it again with other options.
+        """
+
+    @abstractmethod
+    def run(self, job: OwnJob[AnyCharter], runtime: Runtime) -> Result:
+        """Run the job in the main thread of its own process, and write its results into `job.folder`.
+
+        It is called again after a crash or a restart of the peer, also if it had returned a moment before. SIGTERM asks
+        it to stop, and ends the process unless the kind handles it.
+        """
+
+    def answerer(self, job: OwnJob[AnyCharter], runtime: Runtime) -> StreamHandler:  # noqa: ARG002
+        """Return what serves the streams of `OwnJob.ask` from the job's members. Its process ends when it is idle."""
+        raise InvalidConfig(f"a job of the kind {job.kind} answers no requests")
+
+    def digest_of(self, path: Path) -> str:
+        """Return `Result.digest` of a file that another member sent as `shared_result`."""
+        raise InvalidConfig(f"{path}: this kind of job has no shared result")
+
+    @abstractmethod
+    def result(self, job: OwnJob[AnyCharter]) -> Any:
+        """Return what a notebook gets from a job that is done."""
+
+    @abstractmethod
+    def describe(self, job: OwnJob[AnyCharter]) -> list[str]:
+        """Return the lines that `p2pfl jobs` prints about the result of a job that is done."""
+
+    def evaluate(self, job: OwnJob[AnyCharter], table: Path | None) -> Values:  # noqa: ARG002
+        """Return the model's metrics by name, on a table or on this member's held-out rows."""
+        raise _lacks(job, "model to evaluate")
+
+    def predict(self, job: OwnJob[AnyCharter], table: Path, out: Path) -> list[str]:  # noqa: ARG002
+        """Write predictions for a table to `out`, and return lines to print."""
+        raise _lacks(job, "model to predict with")
+
+    def export(self, job: OwnJob[AnyCharter], out: Path | None, form: str | None) -> list[Path]:  # noqa: ARG002
+        """Write the model in the format `form`, and return the files. None leaves the choice to the kind."""
+        raise _lacks(job, "model to export")
+
+    def report(self, job: OwnJob[AnyCharter], out: Path | None) -> list[Path]:  # noqa: ARG002
+        """Write a report into the folder `out`, and return the files."""
+        raise _lacks(job, "report")
+
+
+def _lacks(job: Job[Any], what: str) -> InvalidConfig:
+    return InvalidConfig(
+        f"job {job.id[:8]} is of the kind {job.kind}, and has no {what}; `p2pfl jobs` shows its result"
+    )
