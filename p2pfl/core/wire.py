@@ -34,7 +34,7 @@ from p2pfl.core.statements import (
     Statement,
     decode_statement,
 )
-from p2pfl.core.untrusted import ascii_text, finite, fixed_bytes, integer, place
+from p2pfl.core.untrusted import ascii_text, finite, fixed_bytes, integer, place, short_bytes
 from p2pfl.core.upload_log import SESSION_BYTES
 
 VERSION = 5
@@ -55,6 +55,8 @@ MAX_PEER_ID_BYTES = 64
 SIGNATURE_BYTES = 64
 MAX_WEIGHT = 2**16
 """The weight of a whole member: `WEIGHT_ONE` of `p2pfl.crypto.masking.sum_header`."""
+MAX_TOPIC, MAX_BODY_BYTES = 255, 128
+"""Limits of a `JobMessage`. With them its header has at most `MAX_HEADER_BYTES`."""
 MAX_PAYLOAD_BYTES = 2**36
 """64 GiB. This only bounds the arithmetic; the real limit is the size of the charter's model."""
 
@@ -271,12 +273,36 @@ class Withheld:
     uploader: int
 
 
-Message = Hello | Ping | Update | Bye | StatementMessage | Have | Want | Chunk | Proof | Whereabouts | Withheld
+@dataclass(frozen=True, slots=True)
+class JobMessage:
+    """A message of a job that is no training, such as a study. The job's machine gives the fields their meaning.
+
+    It goes only to members that have signed the job's charter. Older releases cannot read such a charter, so they never
+    get this message, and it needs no new protocol version.
+
+    Attributes:
+        round: the number of a step.
+        topic: what the message is about; 0 to `MAX_TOPIC`.
+        body: at most `MAX_BODY_BYTES`.
+        length: the payload's bytes; 0 if there is none. The machine bounds it before memory is allocated.
+    """
+
+    kind: ClassVar[int] = 11
+    charter: bytes
+    round: Round
+    topic: int
+    body: bytes = b""
+    length: int = 0
+
+
+Message = (
+    Hello | Ping | Update | Bye | StatementMessage | Have | Want | Chunk | Proof | Whereabouts | Withheld | JobMessage
+)
 
 
 def payload_length(message: Message) -> int:
     """Return the length of the payload that follows the header of `message`."""
-    return message.length if isinstance(message, (Update, Chunk)) else 0
+    return message.length if isinstance(message, (Update, Chunk, JobMessage)) else 0
 
 
 def has_digest(message: Message, version: int) -> bool:
@@ -322,6 +348,8 @@ def _fields(message: Message) -> list[object]:
             return [message.session, int(message.part), message.chunk, *length, *uploader]
         case Withheld():
             return [message.session, message.uploader]
+        case JobMessage():
+            return [int(message.topic), message.body, message.length]
         case Proof():
             return [[_packed(statement) for statement in message.statements]]
         case Whereabouts():
@@ -440,6 +468,9 @@ def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> 
             signed = fixed_bytes("signature", signature, SIGNATURE_BYTES)
             who = ascii_text("peer id", member, MAX_PEER_ID_BYTES)
             return Whereabouts(charter, round, who, number, _addresses(addresses), signed)
+        case JobMessage.kind, [topic, body, length]:
+            about, size = integer("topic", topic, MAX_TOPIC), integer("length", length, MAX_PAYLOAD_BYTES)
+            return JobMessage(charter, round, about, short_bytes("body", body, MAX_BODY_BYTES), size)
     raise Malformed(f"a message of unknown kind {ascii(kind)[:20]} with {len(rest)} further fields")
 
 

@@ -27,6 +27,7 @@ from p2pfl.core.wire import (
     Bye,
     Chunk,
     Hello,
+    JobMessage,
     Message,
     Ping,
     Update,
@@ -88,6 +89,11 @@ def test_every_message_at_its_largest_fits(kind: type[Hello] | type[Ping] | type
     for message in (kind(LONGEST.charter, LONGEST.round), LONGEST):
         assert len(header_of(message)) <= MAX_HEADER_BYTES
         assert decode_header(header_of(message)) == message
+
+
+def test_a_message_of_a_job_at_its_largest_fits_before_a_payload() -> None:
+    message = JobMessage(LONGEST.charter, LONGEST.round, 255, bytes(128), MAX_PAYLOAD_BYTES)
+    assert payload_length(decode_header(header_of(message))) == MAX_PAYLOAD_BYTES
 
 
 LARGEST_RECORD = Whereabouts(
@@ -152,7 +158,10 @@ WRONG: dict[str, bytes] = {
     "version-is-a-float": packed(1.0, *OK[1:]),
     "version-is-text": packed("1\n\x1b[2J", *OK[1:]),
     "version-is-nothing": packed(None, *OK[1:]),
-    "unknown-kind": packed(VERSION, 11, *OK[2:]),
+    "unknown-kind": packed(VERSION, 99, *OK[2:]),
+    "job-message-of-too-high-a-topic": packed(VERSION, JobMessage.kind, CHARTER, 3, 256, b"", 0),
+    "job-message-with-a-long-body": packed(VERSION, JobMessage.kind, CHARTER, 3, 1, bytes(129), 0),
+    "job-message-with-a-negative-length": packed(VERSION, JobMessage.kind, CHARTER, 3, 1, b"", -1),
     "want-to-forward-of-nobody": packed(VERSION, Want.kind, CHARTER, 3, bytes(32), 5, 0),
     "want-to-forward-of-two": packed(VERSION, Want.kind, CHARTER, 3, bytes(32), 5, 0, 1, 2),
     "want-to-forward-of-no-place": packed(VERSION, Want.kind, CHARTER, 3, bytes(32), 5, 0, -1),

@@ -54,6 +54,7 @@ from p2pfl.core.wire import (
     Chunk,
     Have,
     Hello,
+    JobMessage,
     Message,
     Part,
     Ping,
@@ -116,6 +117,7 @@ def frames(version: int) -> Mapping[str, Message]:
         "Want-forwarded": Want(CHARTER, ROUND, SESSION, Part.FORWARDED, 63, 200),
         "Chunk-forwarded": Chunk(CHARTER, ROUND, SESSION, Part.FORWARDED, 7, 100_000, 0),
         "Withheld": Withheld(CHARTER, ROUND, SESSION, 200),
+        "JobMessage": JobMessage(CHARTER, ROUND, 3, SESSION, 100_000),
     }
     return {
         "Hello": Hello(CHARTER, ROUND, Versions(version, version)),
