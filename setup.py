@@ -11,4 +11,12 @@ LOOPS = Extension(
     optional=True,  # where it cannot be compiled, numpy computes the same more slowly
 )
 
-setup(ext_modules=[LOOPS])
+HISTOGRAM = Extension(
+    "p2pfl.studies.boosting._histogram",
+    ["p2pfl/studies/boosting/_histogram.c"],
+    extra_compile_args=["-O3"],
+    py_limited_api=True,
+    optional=True,
+)
+
+setup(ext_modules=[LOOPS, HISTOGRAM])

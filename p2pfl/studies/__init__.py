@@ -1,0 +1,1 @@
+"""Statistics and models over the rows of all members, computed from masked sums."""

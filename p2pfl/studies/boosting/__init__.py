@@ -1,0 +1,1 @@
+"""Gradient-boosted trees from histograms. Only `grow.py` knows that these are sums over members."""

@@ -1,0 +1,114 @@
+"""The best split of a node, by the gain of XGBoost (Chen and Guestrin 2016, equation 7).
+
+Only + - * / of single numbers decide. They give the same bits on every processor, so all members find the same split.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.studies.boosting.bins import Array, Layout
+
+UNIT = 2**20
+"""The integer that stands for a gradient or hessian of 1."""
+Bounds = tuple[float, float]
+"""The lowest and highest weight that a node may get, so that the model stays monotone."""
+FREE: Bounds = (-math.inf, math.inf)
+
+
+@dataclass(frozen=True)
+class Rules:
+    """What makes a split allowed and good.
+
+    Attributes:
+        l2: the penalty on the weights of leaves; XGBoost's `lambda`.
+        leaf_rows: the least number of rows in a leaf; 0 if histograms have no counts.
+        leaf_weight: the least sum of hessians in a leaf; XGBoost's `min_child_weight`.
+        unit: the entry of a histogram that stands for 1.
+        monotone: for each column 1 if predictions may only rise with it, -1 if only fall, else 0. Empty for all 0.
+        least_gain: a split must gain more than this.
+    """
+
+    l2: float = 1.0
+    leaf_rows: int = 20
+    leaf_weight: float = 1.0
+    unit: float = UNIT
+    monotone: tuple[int, ...] = ()
+    least_gain: float = 1e-6
+
+
+class Split(NamedTuple):
+    """A split of one column.
+
+    Attributes:
+        bin: of a number, the last bin that goes left; of a category, the one level that goes right.
+        goes_left: for each bin of the column; the last is for missing values.
+        left: the sums of gradients, hessians and ones on the left.
+        bounds: those of the left and of the right child.
+    """
+
+    gain: float
+    column: int
+    bin: int
+    goes_left: Array
+    left: Array
+    bounds: tuple[Bounds, Bounds]
+
+
+def weight(sums: Array, rules: Rules, bounds: Bounds = FREE) -> Array:
+    """Return the best output, before the learning rate, for sums [..., 3] of gradients, hessians and ones."""
+    return np.asarray(np.clip(-(sums[..., 0] / rules.unit) / _curvature(sums, rules), *bounds))
+
+
+def _curvature(sums: Array, rules: Rules) -> Array:
+    return np.abs(sums[..., 1]) / rules.unit + rules.l2 + 1e-12
+
+
+def best_split(
+    layout: Layout, sums: Array, rules: Rules, bounds: Bounds = FREE, allowed: Array | None = None
+) -> Split | None:
+    """Return the first best split of a node; None if it stays a leaf. Missing values are tried on both sides.
+
+    Args:
+        layout: of the histogram.
+        sums: the node's histogram [bins, 3], as integers or floats. The first column's bins give the node's total.
+        rules: see `Rules`.
+        bounds: the node's; see `Bounds`.
+        allowed: bool [bins], the bins at which a split may be. None for all.
+    """
+    total, missing = sums[: layout.starts[1]].sum(0), sums[layout.starts[1:] - 1][layout.column_of]
+    below = sums.cumsum(0)
+    below -= (below - sums)[layout.starts[:-1]][layout.column_of]
+    left = np.where(layout.is_category[:, None], total - missing - sums, below)
+    left = np.stack([left, left + missing])
+    right = total - left
+
+    def worth(part: Array) -> Array:
+        best = weight(part, rules, bounds)
+        return np.asarray(-best * (2 * (part[..., 0] / rules.unit) + _curvature(part, rules) * best))
+
+    is_allowed = (np.minimum(left[..., 2], right[..., 2]) >= rules.leaf_rows) & ~layout.is_missing
+    is_allowed &= np.minimum(left[..., 1], right[..., 1]) >= rules.leaf_weight * rules.unit
+    if allowed is not None:
+        is_allowed &= allowed
+    if any(rules.monotone):
+        rise = weight(right, rules, bounds) - weight(left, rules, bounds)
+        is_allowed &= np.array(rules.monotone)[layout.column_of] * rise >= 0
+    gains = np.where(is_allowed, worth(left) + worth(right) - worth(total), 0)
+    missing_left, at = divmod(int(gains.argmax()), len(sums))
+    if gains[missing_left, at] <= rules.least_gain:
+        return None
+    column = int(layout.column_of[at])
+    bins = np.arange(layout.starts[column], layout.starts[column + 1])
+    goes_left = bins != at if layout.is_category[at] else bins <= at
+    goes_left[-1] = missing_left
+    children = bounds, bounds
+    if rules.monotone and rules.monotone[column]:
+        middle = (
+            float(weight(left[missing_left, at], rules, bounds) + weight(right[missing_left, at], rules, bounds)) / 2
+        )
+        lower, upper = (bounds[0], middle), (middle, bounds[1])
+        children = (lower, upper) if rules.monotone[column] > 0 else (upper, lower)
+    return Split(float(gains[missing_left, at]), column, int(at - bins[0]), goes_left, left[missing_left, at], children)
