@@ -431,7 +431,7 @@ def _versions(lowest: int, rest: list[object]) -> Versions:
     raise Malformed(f"a Hello has at most 1 further field, got {len(rest)}")
 
 
-def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> Message:
+def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> Message:  # noqa: PLR0912 - all kinds
     match kind, rest:
         case StatementMessage.kind, [signer, body, signature]:
             return StatementMessage(charter, round, _statement([signer, body, signature]))
