@@ -18,17 +18,6 @@ from typing import Any
 
 from safetensors import safe_open
 
-SIMULATED = "sim-runs/topologies-403e872eed79"
-COMMANDS = (
-    *(f"status {state}/bank-{bank}" for state in ("finished", "half") for bank in "abc"),
-    *(f"charter check {folder}/charter.toml" for folder in ("finished/federation", "half/federation", "demo-run")),
-    *(f"report {run}" for run in ("demo-run", "finished/bank-a", SIMULATED)),
-    *(
-        f"{command} {run}"
-        for command in ("evaluate", "export")
-        for run in ("demo-run", "finished/bank-a", "half/bank-a")
-    ),
-)
 PASSING = {"next", "free_bytes"}
 """Keys of JSON output that hold a sentence, or what only this moment's disk knows."""
 
@@ -49,7 +38,7 @@ def answer(command: str, stored: Path) -> Any:
             case "export":
                 output(*command.split(), "exported.safetensors")
                 return exported(Path("exported.safetensors"))
-            case "report" if path != SIMULATED:
+            case "report" if not path.startswith("sim-runs/"):
                 output(*command.split())
                 (summary,) = Path(path).glob("**/summary.json")
                 return json.loads(summary.read_text())
@@ -96,8 +85,8 @@ def figures(text: str) -> dict[str, Any]:
 
 
 def record(released: Path) -> Iterator[tuple[str, Any]]:
-    """Yield each command with its answer, each on folders just unpacked."""
-    for command in COMMANDS:
+    """Yield each command in `answers.json` with its answer, each on folders just unpacked."""
+    for command in json.loads((released / "answers.json").read_text("utf-8")):
         with TemporaryDirectory() as folder:
             unpack(released, Path(folder))
             yield command, answer(command, Path(folder))

@@ -1,5 +1,6 @@
 """Folders, programs and commands of released versions still work. README.md says what is stored here."""
 
+import csv
 import json
 import os
 import signal
@@ -9,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +21,35 @@ import typer.main
 from p2pfl import cli
 from p2pfl.core.trace import PeerStarted, RoundEnded
 from p2pfl.learning.baselines import Training, alone
+from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_task, read_data
 from p2pfl.learning.vector import initial
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.released.answers import answer, output, unpack
+from tests.released.task_versions import SAMPLES, behavior
 
+
+@dataclass(frozen=True)
+class Release:
+    """What differs between the folders of releases.
+
+    Attributes:
+        stopped_at: the number of rounds that the members in `half/` have made.
+        programs: files that run as programs.
+        tasks: tasks in `examples/`.
+    """
+
+    stopped_at: int
+    programs: tuple[str, ...]
+    tasks: tuple[str, ...]
+
+
+RELEASES = {
+    "5d62572": Release(
+        9, ("program.py", "examples/lab.py"), ("own_task.py:SmallCnn", "next_character.py:NextCharacter")
+    ),
+    "1a3f03c": Release(8, ("program.py", "examples/lab.py", "examples/engine.py"), ("own_task.py:SmallCnn",)),
+}
 HERE = Path(__file__).parent
 RELEASED = sorted(path.parent for path in HERE.glob("*/commands.json"))
 ANSWERS = [
@@ -38,6 +64,15 @@ BANKS = ("bank-a", "bank-b", "bank-c")
 each_release = pytest.mark.parametrize("released", RELEASED, ids=lambda released: released.name)
 
 
+def each(kind: str) -> list[Any]:
+    """Return each release with each of its programs or tasks."""
+    return [
+        pytest.param(released, name, id=f"{released.name}-{name}")
+        for released in RELEASED
+        for name in getattr(RELEASES[released.name], kind)
+    ]
+
+
 @pytest.mark.parametrize(("released", "command", "expected"), ANSWERS)
 def test_commands_answer_about_stored_folders_as_the_release_did(
     released: Path, command: str, expected: Any, tmp_path: Path
@@ -46,24 +81,24 @@ def test_commands_answer_about_stored_folders_as_the_release_did(
     check(answer(command, tmp_path), expected)
 
 
-def check(found: Any, expected: Any, key: str = "") -> None:
+def check(found: Any, expected: Any, key: str = "", tolerance: float = 1e-9) -> None:
     """Check that all that is expected is in what was found, which may have more keys and figures."""
     match expected:
         case dict():
             assert expected.keys() <= found.keys(), key
             for name, value in expected.items():
-                check(found[name], value, name)
+                check(found[name], value, name, tolerance)
         case list() if key == "fractions":
             assert set(expected) <= set(found)
         case float():
-            assert found == pytest.approx(expected, rel=1e-6, abs=0.01 if key in TRAINED_AGAIN else 1e-9), key
+            assert found == pytest.approx(expected, rel=1e-6, abs=0.01 if key in TRAINED_AGAIN else tolerance), key
         case _:
             assert found == expected, key
 
 
 @pytest.fixture
 def stopped(released: Path, tmp_path: Path) -> Path:
-    """Return the folder of three members that were stopped after 9 rounds; its charter has their ports."""
+    """Return the folder of three members that were stopped while they trained; its charter has their ports."""
     unpack(released, tmp_path)
     for bank in BANKS:
         listen = json.loads(output("status", str(tmp_path / "half" / bank), "--json"))["peer"]["listen"]
@@ -96,10 +131,11 @@ def rounds_of(folder: Path) -> list[int]:
 @pytest.mark.timeout(300)
 @each_release
 def test_members_that_the_release_stopped_go_on_where_they_were(
-    stopped: Path, running: dict[str, subprocess.Popen[str]]
+    released: Path, stopped: Path, running: dict[str, subprocess.Popen[str]]
 ) -> None:
+    stopped_at = RELEASES[released.name].stopped_at
     # Two new rounds show it; the time limit ends the test if they never come.
-    while any(len(rounds_of(stopped / bank)) < 11 for bank in BANKS):
+    while any(len(rounds_of(stopped / bank)) < stopped_at + 2 for bank in BANKS):
         assert all(peer.poll() is None for peer in running.values()), "a peer ended before it was stopped"
         time.sleep(0.05)
     for peer in running.values():
@@ -108,15 +144,14 @@ def test_members_that_the_release_stopped_go_on_where_they_were(
     for bank in BANKS:
         assert running[bank].returncode == 0
         events = [entry.event for entry in read_trace(stopped / bank / "run" / TRACE_FILE)]
-        assert [event.resumed_at for event in events if isinstance(event, PeerStarted)] == [0, 9]
+        assert [event.resumed_at for event in events if isinstance(event, PeerStarted)] == [0, stopped_at]
         ended = [event for event in events if isinstance(event, RoundEnded)]
         assert [event.round for event in ended] == list(range(len(ended)))
-        assert {(event.outcome, len(event.heard)) for event in ended[:11]} == {("full", 2)}
+        assert {(event.outcome, len(event.heard)) for event in ended[: stopped_at + 2]} == {("full", 2)}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("program", ["program.py", "examples/lab.py"])
-@each_release
+@pytest.mark.parametrize(("released", "program"), each("programs"))
 def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) -> None:
     root = str(HERE.parents[1])
     ended = subprocess.run(
@@ -126,8 +161,28 @@ def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) ->
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("source", ["own_task.py:SmallCnn", "next_character.py:NextCharacter"])
-@each_release
+def test_a_scenario_with_classes_of_its_own_runs_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    output("sweep", str(HERE / "1a3f03c" / "examples" / "own" / "scenario.toml"))
+    assert list(tmp_path.glob("**/summary.json"))
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        ("finished", [0.0334513, 0.0658122, 0.356933, 0.110641, 0.144826]),
+        ("changed", [0.0173838, 0.0394458, 0.315173, 0.080727, 0.0917377]),
+    ],
+)
+def test_stored_models_predict_as_the_release_did(state: str, expected: list[float], tmp_path: Path) -> None:
+    unpack(HERE / "1a3f03c", tmp_path)
+    printed = output("predict", str(tmp_path / state / "bank-a"), str(tmp_path / state / "bank-a.csv"))
+    rows = list(csv.DictReader(printed.splitlines()))[:5]
+    assert [row["label"] for row in rows] == ["no"] * 5
+    assert [float(row["p(yes)"]) for row in rows] == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.parametrize(("released", "source"), each("tasks"))
 def test_tasks_train_unchanged(released: Path, source: str) -> None:
     task = load_task(source, released / "examples").task
     data = read_data(task, {"peers": 3, "index": 0})
@@ -136,9 +191,22 @@ def test_tasks_train_unchanged(released: Path, source: str) -> None:
 
 
 @each_release
-def test_built_in_tasks_have_the_hashes_that_charters_contain(released: Path) -> None:
+def test_built_in_tasks_have_the_versions_that_charters_name(released: Path) -> None:
     for name, sha256 in json.loads((released / "tasks.json").read_text()).items():
         assert load_task(name, released, sha256).sha256 == sha256
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [pytest.param(name, version, id=f"{name}-{version[:8]}") for name in BUILT_IN for version in BUILT_IN[name]],
+)
+def test_each_version_of_a_built_in_task_computes_what_it_did(name: str, version: str) -> None:
+    stored = json.loads((HERE / "task_versions.json").read_text())
+    assert version in stored.get(name, {}), "a new version: add it to task_versions.json, as README.md describes"
+    for sample, expected in zip(SAMPLES[name], stored[name][version], strict=False):
+        _, found = behavior(name, version, sample)
+        # Processors round float32 differently.
+        check(found, expected, tolerance=1e-4)
 
 
 @each_release
