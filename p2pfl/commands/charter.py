@@ -21,14 +21,15 @@ from p2pfl.commands.common import (
     counted,
     data_of,
     emit,
+    read_options,
     say,
-    table_answers,
 )
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
     from p2pfl.tables.draft import TableDraft
+    from p2pfl.tables.read_options import ReadOptions
 
 charter_app = typer.Typer(
     help="Write, join, sign and check the charter: the settings and members that all members agree on.",
@@ -85,8 +86,7 @@ def charter_new(
         raise InvalidConfig(f"{path}: exists already; name another folder")
     if (not data) != (target is None) or (task == "tabular" and not data):
         raise InvalidConfig("--task tabular needs both --data FILE and --target COLUMN; other tasks need neither")
-    with table_answers(config):
-        drafted = _draft_columns(data, target) if data and target is not None else None
+    drafted = _draft_columns(data, target, read_options(config)) if data and target is not None else None
     averaging = {**topology_terms(topology), "regroup": regroup, **({} if masks else {"masks": "off"})}
     terms = {"training": {"rounds": rounds}, "averaging": averaging, "security": {"suite": suite}, "invited": invited}
     columns = drafted.terms if drafted is not None else None
@@ -102,14 +102,16 @@ def charter_new(
     say(f"next: every member runs p2pfl charter join {quoted(path)} --config THEIR-FOLDER, and passes the folder on")
 
 
-def _draft_columns(files: Sequence[Path], target: str) -> "TableDraft":
+def _draft_columns(files: Sequence[Path], target: str, options: "ReadOptions") -> "TableDraft":
     """Draft the columns from tables of this member and summaries of others."""
     from p2pfl.node.disk.summary_file import SUFFIX, load_summary
     from p2pfl.tables.draft import draft_columns
     from p2pfl.tables.summary import Described, describe_table
 
     found = {
-        str(file): Described(load_summary(file)) if file.suffix.lower() == SUFFIX else describe_table(file, target)
+        str(file): Described(load_summary(file))
+        if file.suffix.lower() == SUFFIX
+        else describe_table(file, target, options)
         for file in files
     }
     return draft_columns(found, target)

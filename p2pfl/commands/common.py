@@ -3,14 +3,16 @@
 import json
 import math
 import sysconfig
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from p2pfl.core.text import printable
+
+if TYPE_CHECKING:
+    from p2pfl.tables.read_options import ReadOptions
 
 
 def page(name: str) -> str:
@@ -103,10 +105,8 @@ def data_of(config: Path | None) -> Mapping[str, Any]:
     return {} if config is None else open_home(config).data
 
 
-@contextmanager
-def table_answers(config: Path | None) -> Iterator[None]:
-    """Read tables within the context as a member's `peer.toml` says, if it is given."""
-    from p2pfl.tables.read_options import reading_of
+def read_options(config: Path | None) -> "ReadOptions":
+    """Return how a member's `peer.toml` says to read tables, if it is given."""
+    from p2pfl.tables.read_options import options_of
 
-    with reading_of(data_of(config)):
-        yield
+    return options_of(data_of(config))

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import CharterFile, ReadingConfig, counted, say, table_answers
+from p2pfl.commands.common import CharterFile, ReadingConfig, counted, read_options, say
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -43,8 +43,7 @@ def data_describe(
     from p2pfl.tables.summary import describe_table
 
     path = output or Path(f"{data.name.removesuffix('.gz').rpartition('.')[0]}.toml")
-    with table_answers(config):
-        described = describe_table(data, target)
+    described = describe_table(data, target, read_options(config))
     if target is not None and target not in described.summary.columns:
         raise InvalidConfig(
             f"{data}: there is no column {target!r}; the columns are {_names(described.summary.columns)}"
@@ -70,8 +69,7 @@ def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = No
     table = load_charter(charter).task.table
     if table is None:
         raise InvalidConfig(f"{charter}: describes no table (task.table), so there is nothing to check a file against")
-    with table_answers(config):
-        found = check_table(data, table, with_inputs=False)
+    found = check_table(data, table, read_options(config), with_inputs=False)
     for line in _lines(found.profiles):
         say(line)
     for note in found.notes:

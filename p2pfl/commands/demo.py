@@ -12,9 +12,9 @@ from p2pfl.commands.common import (
     TOPOLOGIES_HELP,
     ReadingConfig,
     page,
+    read_options,
     say,
     show,
-    table_answers,
 )
 from p2pfl.core.text import quoted
 
@@ -92,7 +92,7 @@ def demo(
     from p2pfl.demo.launcher import interrupted_by_signals, preload
 
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
-    with interrupted_by_signals(), table_answers(config):
+    with interrupted_by_signals():
         # Peers load torch and libp2p while the charter is made here.
         preload()
         (_run_liars if liar else _run)(
@@ -106,6 +106,7 @@ def demo(
             task=task,
             data="" if data is None else str(data),
             target=target,
+            reading=read_options(config).model_dump(mode="json", exclude_defaults=True) or None,
             patience=patience,
             alpha=alpha,
             seed=seed,

@@ -306,7 +306,7 @@ def _draft(
     from p2pfl.node.disk.draft import change_draft, draft_charter
     from p2pfl.node.disk.draft_desk import files_of
     from p2pfl.tables.draft import draft_table
-    from p2pfl.tables.read_options import reading_of
+    from p2pfl.tables.read_options import options_of
 
     if given is not None:
         path = charter_file(given)
@@ -317,8 +317,7 @@ def _draft(
         values = {"invited": values["invited"]}
     else:
         column = answered(target, "the column to predict", "--target")
-        with reading_of(home.data):
-            drafted = draft_table(Path(home.data["path"]), column)
+        drafted = draft_table(Path(home.data["path"]), column, options_of(home.data))
         draft = draft_charter(folder, str(values["name"]), "tabular", {}, table=drafted.terms)
         for line in drafted.review:
             say(f"- {line}")

@@ -13,6 +13,7 @@ from p2pfl.learning.partition import dirichlet, iid
 from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import Columns, read_columns
 from p2pfl.tables.draft import draft_table
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 
 TEST_FRACTION = 0.2
 """Of each class's rows; held out from all peers. Customary."""
@@ -35,7 +36,9 @@ class OwnTables:
     review: tuple[str, ...]
 
 
-def divide_table(source: Path, target: str, folder: Path, peers: int, alpha: float, seed: int) -> OwnTables:
+def divide_table(
+    source: Path, target: str, folder: Path, peers: int, alpha: float, seed: int, options: ReadOptions = NO_OPTIONS
+) -> OwnTables:
     """Draft the columns of a table, and write a part of its rows for each peer and for tests.
 
     Args:
@@ -45,12 +48,13 @@ def divide_table(source: Path, target: str, folder: Path, peers: int, alpha: flo
         peers: the number of peers.
         alpha: how alike the peers' classes are: see `dirichlet`. If the target is a number, shares are random.
         seed: of the division.
+        options: how to read the table.
 
     Raises:
         InvalidConfig: the table cannot be read, does not fit its own draft, or has too few rows.
     """
-    draft = draft_table(source, target)
-    checked = check_table(source, draft.terms)
+    draft = draft_table(source, target, options)
+    checked = check_table(source, draft.terms, options)
     if checked.targets is None:
         more = len(checked.faults) - 1
         others = f" (and {more} more; `p2pfl charter new` and `p2pfl data check` list them)" if more else ""
@@ -60,7 +64,7 @@ def divide_table(source: Path, target: str, folder: Path, peers: int, alpha: flo
     held = _held_out(strata, seed)
     rest = np.flatnonzero(~held)
     parts = dirichlet(strata[rest], peers, alpha, seed) if has_classes else iid(len(rest), peers, seed)
-    table = _plain_table(read_columns(source, {*draft.terms.columns, target}), draft.terms)
+    table = _plain_table(read_columns(source, {*draft.terms.columns, target}, options), draft.terms)
     folder.mkdir(parents=True, exist_ok=True)
     shares = tuple(_write(folder / f"peer-{number}.parquet", table, rest[part]) for number, part in enumerate(parts))
     return OwnTables(draft.terms, shares, _write(folder / "test.parquet", table, np.flatnonzero(held)), draft.review)

@@ -45,6 +45,7 @@ from p2pfl.learning.task import load_task, read_data
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.store import write_atomic
+from p2pfl.tables.read_options import options_of
 
 DATA_FOLDER = "data"
 """In the run's folder: made-up tables for the task `tabular`."""
@@ -85,6 +86,7 @@ class DemoSettings:
             a demo without liars.
         data: a file or folder of which each peer reads a share; empty for the task's own data.
         target: the column of that file to predict, for the task `tabular`.
+        reading: how to read that table, as `reading` under `[data]`.
         patience: see `p2pfl.core.terms.TrainingTerms`; 0 to train in all rounds. None: as `charter new` drafts it for a
             table of one's own; otherwise 0.
     """
@@ -110,6 +112,7 @@ class DemoSettings:
     liar: str = ""
     data: str = ""
     target: str = ""
+    reading: Mapping[str, Any] | None = None
     patience: int | None = None
 
 
@@ -246,7 +249,8 @@ def _table_and_data(
         return None, [{**given, **shared, "index": index} for index in range(settings.peers)], ()
     folder = path / DATA_FOLDER
     if settings.target:
-        own = divide_table(Path(settings.data), settings.target, folder, settings.peers, settings.alpha, settings.seed)
+        source, options = Path(settings.data), options_of({"reading": settings.reading or {}})
+        own = divide_table(source, settings.target, folder, settings.peers, settings.alpha, settings.seed, options)
     else:
         files = write_credits(folder, settings.peers, settings.alpha, settings.seed)
         own = OwnTables(TABLE, files.banks, files.test, ())

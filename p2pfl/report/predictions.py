@@ -16,8 +16,9 @@ from p2pfl.report.cutoffs import Cutoff
 from p2pfl.report.reasons import Reasons
 from p2pfl.report.table_files import Table
 from p2pfl.report.trained_model import TrainedModel
-from p2pfl.tables.check import read_rows
-from p2pfl.tables.read_options import reading_of
+from p2pfl.tables.input_layout import to_inputs
+from p2pfl.tables.read_options import options_of
+from p2pfl.tables.table import read_table
 
 Answers = dict[str, list[str] | NDArray[np.float64]]
 """Columns of a result by name: texts, or numbers."""
@@ -81,9 +82,10 @@ def _read(
             raise InvalidConfig("--keep: is for tables; this task reads another kind of file")
         with blame(trained.task, "read_inputs"):
             return trained.task.read_inputs(data), {}, {}, ()
-    with reading_of(trained.peer.home.data):
-        found = read_rows(data, trained.table, keep)
-    return torch.from_numpy(found.inputs), found.problems, found.kept, found.notes
+    options = options_of(trained.peer.home.data)
+    table = read_table(data, trained.table.columns, options, texts=keep or None, every_row=True)
+    kept = {name: cells for name, cells in table.texts.items() if keep or name != trained.table.target.column}
+    return torch.from_numpy(to_inputs(table)), dict(table.problems), kept, table.notes
 
 
 def _answers(trained: TrainedModel, inputs: Tensor, cutoff: Cutoff | None, reasons: Reasons | None) -> Answers:

@@ -10,14 +10,14 @@ import torch
 from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.learning.evaluation import Evaluation, measure, predict
 from p2pfl.learning.task import Examples
 from p2pfl.report.own_model import load_own_model
 from p2pfl.report.probabilities import Flags, Scores
 from p2pfl.report.trained_model import TrainedModel, open_model
-from p2pfl.tables.check import check_table, read_rows
-from p2pfl.tables.read_options import reading_of
+from p2pfl.tables.input_layout import to_inputs
+from p2pfl.tables.read_options import options_of
+from p2pfl.tables.table import read_table, target_column
 
 
 @dataclass(frozen=True)
@@ -129,38 +129,12 @@ def read_examples(trained: TrainedModel, data: Path) -> FileExamples:
     terms = trained.table
     if terms is None:
         raise InvalidConfig(f"{data}: this task reads no table; leave out the file to measure on held-out examples")
-    with reading_of(trained.peer.home.data):
-        table = check_table(data, terms)
-        if table.inputs is not None and table.targets is not None:
-            whole = Examples(torch.from_numpy(table.inputs), torch.from_numpy(table.targets))
-            return FileExamples(whole, {}, table.notes)
-        # Row by row, which takes longer.
-        rows, targets = read_rows(data, terms), read_rows(data, _target_as_input(terms))
-    problems = rows.problems | targets.problems
-    sound = np.array([row not in problems for row in range(len(rows.inputs))], np.bool_)
-    if not sound.any():
-        raise InvalidConfig(f"{data}: no row can be measured; the first: {problems[0]}")
-    found = torch.from_numpy(targets.inputs[sound])
-    if terms.target.classes is None:
-        low, high = terms.target.low or 0.0, terms.target.high or 0.0
-        values = ((found[:, 0].double() + 1) / 2 * (high - low) + low).float()
-    else:
-        values = found.argmax(1)
-    notes = tuple(dict.fromkeys(rows.notes + targets.notes)) if not table.profiles else table.notes
-    examples = Examples(torch.from_numpy(rows.inputs[sound]), values)
-    return FileExamples(examples, dict(Counter(problems.values()).most_common()), notes)
-
-
-def _target_as_input(terms: TableTerms) -> TableTerms:
-    """Return terms under which the target is the only input, so that it is read row by row, as inputs are.
-
-    A number is then scaled to -1 to 1, and a class becomes one input for each class.
-    """
-    target = terms.target
-    column = (
-        ColumnTerms(kind="number", low=target.low, high=target.high, outside=target.outside)
-        if target.classes is None
-        else ColumnTerms(kind="category", values=target.classes)
-    )
-    unused = TargetTerms(column="x" if target.column != "x" else "y", low=0.0, high=1.0)
-    return TableTerms(target=unused, columns={target.column: column})
+    target = terms.target.column
+    columns = {**terms.columns, target: target_column(terms.target)}
+    table = read_table(data, columns, options_of(trained.peer.home.data), every_row=True)
+    if len(table.problems) == len(table):
+        raise InvalidConfig(f"{data}: no row can be measured; the first: {table.problems[0]}")
+    sound = table.take(np.delete(np.arange(len(table)), list(table.problems))) if table.problems else table
+    targets = sound[target].values.astype(np.float32 if terms.target.classes is None else np.int64)
+    examples = Examples(torch.from_numpy(to_inputs(sound, target)), torch.from_numpy(targets))
+    return FileExamples(examples, dict(Counter(table.problems.values()).most_common()), table.notes)

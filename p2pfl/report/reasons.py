@@ -12,8 +12,8 @@ from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import CHUNK
-from p2pfl.report.table_inputs import places_of
 from p2pfl.report.trained_model import TrainedModel
+from p2pfl.tables.input_layout import places_of
 
 STEPS = 32
 """Points on the way from the reference to a row, at which the gradient is taken. With 32, the effects add up to the

@@ -1,1 +1,1 @@
-"""Tables of members: `columns` reads files, `check` compares them with the charter, `draft` proposes the terms."""
+"""Tables of members: `table` reads one, `draft` proposes its terms, `check` gives a network's inputs. No torch."""

@@ -11,37 +11,26 @@ from p2pfl.tables.matching import folded, same_texts
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.numerals import NO, YES
 
-REFUSED_MISSING = -2
-"""The position of a missing value that the charter refuses."""
-
 
 def read_codes(
-    columns: Columns, name: str, values: tuple[str, ...], terms: ColumnTerms | None
-) -> tuple[NDArray[np.int64], tuple[Fault, ...], tuple[str, ...]]:
-    """Return the position of each row's value among the inputs of a category, int64 [rows].
-
-    The position is negative if the row has none.
-
-    Args:
-        columns: the table.
-        name: the column.
-        values: those of the charter.
-        terms: the charter's terms for the column, or None for the target.
+    columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool
+) -> tuple[NDArray[np.int64], NDArray[np.bool_], tuple[Fault, ...], tuple[str, ...]]:
+    """Return the position of each row's value among those of a category; other values come after them.
 
     Returns:
-        The positions, what is wrong, and how cells were read where that is not plain.
+        The positions, int64 [rows], -1 if the row has none; which cells are missing, bool [rows]; what is wrong; and
+        how cells were read where that is not plain.
     """
-    what = f"target {name!r}" if terms is None else f"column {name!r}"
+    what, values = f"{'target' if is_target else 'column'} {name!r}", terms.values or ()
     try:
         column = columns.text(name)
     except InvalidConfig as error:
-        return np.full(len(columns), -1), (Fault(str(error)),), ()
+        return np.full(len(columns), -1), np.zeros(len(columns), np.bool_), (Fault(str(error)),), ()
     same = same_texts(column.values, values) | _same_answers(column.values, values)
     notes = [_told(same)] if same else []
     places = {value: place for place, value in enumerate(values)}
-    other = len(values) if terms is not None and terms.other else -1
-    takes_none = terms is not None and terms.missing == "zero"
-    none = len(values) + (other >= 0) if takes_none else REFUSED_MISSING
+    other = len(values) if terms.other else -1
+    takes_none = terms.missing == "zero"
     empty = set()
     for code, text in enumerate(column.values):
         if text not in ALL_MISSING or text in places or text in same:
@@ -55,18 +44,15 @@ def read_codes(
             notes.append(f"{text!r} {'counts as other' if is_other else 'is read as missing'} in {where}")
     # The code of an empty cell is -1, which selects the last entry.
     slot_of = np.array(
-        [
-            none if code in empty else places.get(same.get(value, value), other)
-            for code, value in enumerate(column.values)
-        ]
-        + [none],
+        [-1 if code in empty else places.get(same.get(value, value), other) for code, value in enumerate(column.values)]
+        + [-1],
         np.int64,
     )
     is_empty = np.array([code in empty for code in range(len(column.values))] + [True])
     faults: list[Fault] = []
     missing = is_empty[column.codes]
     if missing.any() and not takes_none:
-        advice = MISSING_ADVICE[terms is None]
+        advice = MISSING_ADVICE[is_target]
         faults.append(Fault(f"{what}: missing in {columns.where(missing)}; {advice}", missing, f"{what}: missing"))
     slots: NDArray[np.int64] = slot_of[column.codes]
     is_other_value = (slot_of == other) & np.array([value not in MARKS for value in column.values] + [False])
@@ -76,7 +62,7 @@ def read_codes(
     if unknown.any():
         line = f"{what}: {_unknown(columns, column, unknown)}; the charter has {listed(values)}"
         faults.append(Fault(line, unknown, f"{what}: a value that the charter does not have"))
-    return slots, tuple(faults), tuple(notes)
+    return slots, missing, tuple(faults), tuple(notes)
 
 
 def _same_answers(found: tuple[str, ...], values: tuple[str, ...]) -> dict[str, str]:

@@ -32,6 +32,7 @@ from p2pfl.tables.numerals import (
     read_numerals,
 )
 from p2pfl.tables.numerals import MARKS as NUMBER_PATTERNS
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.serial_dates import DATES_NOTE, as_years
 from p2pfl.tables.spreadsheet import WORKBOOKS, read_sheet
 from p2pfl.tables.values import STORED
@@ -83,6 +84,7 @@ class Columns:
         notes: how the file was read, where that is not plain, one line each.
         decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
         table: the Arrow table; its columns are named by their position in `names`.
+        options: the member's answers about its files.
     """
 
     names: tuple[str, ...]
@@ -91,6 +93,7 @@ class Columns:
     notes: tuple[str, ...]
     decimal: str | None
     table: Any
+    options: ReadOptions = NO_OPTIONS
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -152,7 +155,7 @@ class Columns:
         if (commas := read_decimal_commas(cells)) is not None:
             return NumberColumn(commas, _flags(missing), (COMMAS_NOTE, *marked))
         encoded = cells.dictionary_encode().unify_dictionaries().combine_chunks()
-        found = read_numerals(encoded.dictionary, self.decimal, span)
+        found = read_numerals(encoded.dictionary, self.decimal, span, self.options)
         codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False)
         doubt = ""
         if found.doubtful is not None:
@@ -192,7 +195,7 @@ class Columns:
         )
 
 
-def read_columns(path: Path, wanted: Collection[str] | None = None) -> Columns:
+def read_columns(path: Path, wanted: Collection[str] | None = None, options: ReadOptions = NO_OPTIONS) -> Columns:
     """Read all columns of a text file with a header, of a workbook or of a Parquet file, or only those `wanted`.
 
     Raises:
@@ -207,12 +210,12 @@ def read_columns(path: Path, wanted: Collection[str] | None = None) -> Columns:
         read = _read_text if name.endswith(TEXT_FILES) else _read_parquet
         read = _read_workbook if name.endswith(WORKBOOKS) else read
         read = _read_query if name.endswith(QUERY) else read
-        columns = read(path, wanted)
+        columns = read(path, wanted, options)
         is_part = len(columns.table.columns) < len(columns.names)
         if (outside := _outside(columns)) and is_part:
-            columns = read(path, None)  # only all cells show whether a row is empty, or has totals
+            columns = read(path, None, options)  # only all cells show whether a row is empty, or has totals
             outside = _outside(columns)
-    columns = _without(columns, outside) if outside else columns
+    columns = replace(_without(columns, outside) if outside else columns, options=options)
     return columns if wanted is None else columns.named_as(wanted)
 
 
@@ -233,19 +236,19 @@ def _readable(path: Path) -> Iterator[None]:
         raise InvalidConfig(f"{path}: cannot be read as {kind} ({what}); check the file") from error
 
 
-def _read_text(path: Path, wanted: Collection[str] | None) -> Columns:
-    layout = read_layout(path)
+def _read_text(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:
+    layout = read_layout(path, options)
     names, _ = _matched(layout.names, wanted)
     # The first column tells rows with content from empty ones, and holds the word for a total.
     places = [place for place, name in enumerate(names) if wanted is None or name in wanted or place == 0]
-    found = read_cells(path, layout, places)
+    found = read_cells(path, layout, places, options)
     layout = found.layout
     numbers = np.arange(found.table.num_rows + len(found.ragged) + len(found.blank)) + 1
     numbers = numbers[~np.isin(numbers, [*found.ragged, *found.blank])]
     return Columns(layout.names, found.ragged, numbers, layout.notes, layout.decimal, found.table)
 
 
-def _read_parquet(path: Path, wanted: Collection[str] | None) -> Columns:
+def _read_parquet(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:  # noqa: ARG001
     import pyarrow.parquet as pq  # noqa: PLC0415
 
     with pq.ParquetFile(path) as file:
@@ -259,13 +262,13 @@ def _read_parquet(path: Path, wanted: Collection[str] | None) -> Columns:
     return Columns(shown, (), np.arange(len(table)) + 1, (), None, table)
 
 
-def _read_workbook(path: Path, wanted: Collection[str] | None) -> Columns:  # noqa: ARG001 - a sheet is read as a whole
-    names, table, notes = read_sheet(path)
+def _read_workbook(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:  # noqa: ARG001 - a sheet is read as a whole
+    names, table, notes = read_sheet(path, options.sheet)
     return Columns(names, (), np.arange(len(table)) + 1, notes, _decimal_of(table), table)
 
 
-def _read_query(path: Path, wanted: Collection[str] | None) -> Columns:  # noqa: ARG001 - the query says what is read
-    names, table = read_query(path, MAX_BYTES)
+def _read_query(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:  # noqa: ARG001 - the query says what is read
+    names, table = read_query(path, MAX_BYTES, options.encoding)
     return Columns(names, (), np.arange(len(table)) + 1, (), _decimal_of(table), table)
 
 

@@ -24,12 +24,13 @@ LONGEST_REASON = 200
 _EXAMPLE = "postgresql+psycopg://USER:PASSWORD@HOST/DATABASE"
 
 
-def read_query(path: Path, max_bytes: int) -> tuple[tuple[str, ...], Any]:
+def read_query(path: Path, max_bytes: int, encoding: str | None) -> tuple[tuple[str, ...], Any]:
     """Run the query in a file, in a transaction that is rolled back.
 
     Args:
         path: the file.
         max_bytes: the largest result.
+        encoding: of the file, if the member named one.
 
     Returns:
         The names of the columns; and an Arrow table of numbers and text, whose columns are named by their position.
@@ -44,7 +45,7 @@ def read_query(path: Path, max_bytes: int) -> tuple[tuple[str, ...], Any]:
         import sqlalchemy  # noqa: PLC0415 - only needed here
     except ImportError as error:
         raise InvalidConfig(f"{path}: queries need SQLAlchemy; pip install 'p2pfl-mesh[sql]'") from error
-    query = path.read_text(encoding_of(path)[0]).strip().rstrip(";")
+    query = path.read_text(encoding_of(path, encoding)[0]).strip().rstrip(";")
     if not query:
         raise InvalidConfig(f"{path}: is empty; write a SELECT")
     engine = _engine(path)

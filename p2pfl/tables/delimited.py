@@ -15,6 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.encoding import encoding_of, open_bytes
 from p2pfl.tables.header import header_of, name_of
 from p2pfl.tables.numerals import decimal_mark
+from p2pfl.tables.read_options import ReadOptions
 
 DELIMITERS = ",;\t|"
 SAMPLE_BYTES, SAMPLE_ROWS, SAMPLE_CELLS = 1 << 22, 200, 20_000
@@ -63,11 +64,12 @@ class Cells:
     blank: tuple[int, ...]
 
 
-def read_layout(path: Path, found: tuple[str, str] | None = None) -> Layout:
+def read_layout(path: Path, options: ReadOptions, found: tuple[str, str] | None = None) -> Layout:
     """Find the encoding, the separator and the header of a file.
 
     Args:
         path: the file.
+        options: the member's answers.
         found: what `encoding_of` returned, if the whole file was looked at already.
 
     Raises:
@@ -75,7 +77,7 @@ def read_layout(path: Path, found: tuple[str, str] | None = None) -> Layout:
     """
     with open_bytes(path) as file:
         head = bytes(file.read(SAMPLE_BYTES))
-    encoding, note = found or _encoding(path, head)
+    encoding, note = found or _encoding(path, head, options)
     notes = (note,) if note else ()
     text = codecs.getincrementaldecoder(encoding)().decode(head).removeprefix("\ufeff")
     if not text.strip():
@@ -97,7 +99,7 @@ def read_layout(path: Path, found: tuple[str, str] | None = None) -> Layout:
     return Layout(encoding, delimiter, names, end + lines, decimal_mark(cells), notes)
 
 
-def read_cells(path: Path, layout: Layout, places: Collection[int]) -> Cells:
+def read_cells(path: Path, layout: Layout, places: Collection[int], options: ReadOptions) -> Cells:
     """Read the columns at these positions.
 
     Raises:
@@ -110,9 +112,9 @@ def read_cells(path: Path, layout: Layout, places: Collection[int]) -> Cells:
     try:
         return _rows_alike(path, layout, places) or _rows_with_numbers(path, layout, places)
     except pa.ArrowInvalid:
-        if layout.encoding != "utf-8" or (found := encoding_of(path))[0] == "utf-8":
+        if layout.encoding != "utf-8" or (found := encoding_of(path, options.encoding))[0] == "utf-8":
             raise
-    return read_cells(path, read_layout(path, found), places)  # the first letter beyond ASCII is far below
+    return read_cells(path, read_layout(path, options, found), places, options)  # beyond ASCII only far below
 
 
 def _rows_alike(path: Path, layout: Layout, places: Collection[int]) -> Cells | None:
@@ -147,12 +149,12 @@ def _rows_with_numbers(path: Path, layout: Layout, places: Collection[int]) -> C
     return Cells(layout, _parse(path, layout, places, skip, use_threads=False), tuple(ragged), tuple(blank))
 
 
-def _encoding(path: Path, head: bytes) -> tuple[str, str]:
+def _encoding(path: Path, head: bytes, options: ReadOptions) -> tuple[str, str]:
     try:
         codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
-        return encoding_of(path)
-    return ("utf-8", "") if head.count(0) == 0 else encoding_of(path)
+        return encoding_of(path, options.encoding)
+    return ("utf-8", "") if head.count(0) == 0 else encoding_of(path, options.encoding)
 
 
 def _parse(path: Path, layout: Layout, places: Collection[int], skip: Any, *, use_threads: bool) -> Any:

@@ -11,12 +11,14 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.faults import listed
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.matching import folded
 from p2pfl.tables.numerals import NO, YES
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.summary import ColumnSummary, Described, TableSummary, describe_table
+from p2pfl.tables.table import target_column
 
 MAX_DIFFERENT = 50.0
 """How many times as large one member's numbers may be as another's, before they are told to compare units. A guess: a
@@ -45,13 +47,47 @@ def training_for(terms: TableTerms) -> dict[str, Any]:
     return {"patience": PATIENCE, **({"learning_rate": WIDE_RATE / width} if width > MANY_INPUTS else {})}
 
 
-def draft_table(path: Path, target: str) -> TableDraft:
+def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS) -> TableDraft:
     """Propose terms from a single table.
 
     Raises:
         InvalidConfig: see `describe_table` and `draft_columns`.
     """
-    return draft_columns({str(path): describe_table(path, target)}, target)
+    return draft_columns({str(path): describe_table(path, target, options)}, target)
+
+
+def draft_terms(
+    paths: Sequence[Path],
+    names: Sequence[str] | None = None,
+    options: ReadOptions = NO_OPTIONS,
+    target: str | None = None,
+) -> tuple[dict[str, ColumnTerms], tuple[str, ...]]:
+    """Propose terms for `read_table` that fit all these files; also return what to review, one line each.
+
+    Args:
+        paths: the tables.
+        names: the columns; None for all that a model can use.
+        options: how to read the files.
+        target: a column whose classes are listed even if they are rare. It is a category, unless it has many numbers.
+
+    Raises:
+        InvalidConfig: a file cannot be read, or one of `names` is missing or cannot be used.
+    """
+    wanted = None if names is None else [*names, *([target] if target else [])]
+    tables = {str(path): describe_table(path, target, options, wanted) for path in paths}
+    members = [_Member(file, each.summary) for file, each in tables.items()]
+    proposed, review = _inputs(members, target)
+    for name in names or ():
+        if name != target and name not in proposed:
+            for member in members:
+                member.needed(name)
+            raise InvalidConfig(next(line for line in review if line.startswith(f"{name}: ")))
+    terms = {name: validate(ColumnTerms, column, f"column {name!r}") for name, column in proposed.items()}
+    if target is not None:
+        drafted, told = _target([member.needed(target) for member in members], target)
+        terms[target] = target_column(validate(TargetTerms, drafted, f"target {target!r}"))
+        review.insert(0, f"{target}: {told}")
+    return terms, (*review, *(note for each in tables.values() for note in each.notes))
 
 
 def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
@@ -65,22 +101,9 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
         InvalidConfig: a table does not have the target, or no column can be an input.
     """
     members = [_Member(file, each.summary) for file, each in tables.items()]
-    wanted, told = _target([member.target(target) for member in members], target)
-    review = [f"{target}: {told}"]
-    proposed: dict[str, dict[str, Any]] = {}
-    names = {folded(target): target}
-    for member in members:
-        for name in member.summary.columns:
-            known = names.setdefault(folded(name), name)
-            if known != name and known in member.summary.columns:
-                review.append(f"{name}: left out: {member.file} also has {known!r}; rename one")
-    names.pop(folded(target))
-    for name in names.values():
-        column, lines = _input(name, members)
-        if column is not None:
-            proposed[name] = column
-        review += [f"{name}: {line}" for line in lines]
-    review += [note for each in tables.values() for note in each.notes]
+    wanted, told = _target([member.needed(target) for member in members], target)
+    proposed, lines = _inputs(members, target)
+    review = [f"{target}: {told}", *lines, *(note for each in tables.values() for note in each.notes)]
     if not proposed:
         raise InvalidConfig(
             f"{members[0].file}: no column can be an input; {'; '.join(review[1:]) or 'it has none but the target'}"
@@ -101,11 +124,11 @@ class _Member:
     file: str
     summary: TableSummary
 
-    def target(self, name: str) -> ColumnSummary:
-        """Return the summary of the target.
+    def needed(self, name: str) -> ColumnSummary:
+        """Return the summary of a column that must be there.
 
         Raises:
-            InvalidConfig: there is none, or it cannot be the target.
+            InvalidConfig: there is none, or it cannot be used.
         """
         column = self.find(name)
         if column is None:
@@ -121,6 +144,24 @@ class _Member:
             return self.summary.columns[name]
         same = [known for known in self.summary.columns if folded(known) == folded(name)]
         return self.summary.columns[same[0]] if len(same) == 1 else None
+
+
+def _inputs(members: Sequence[_Member], target: str | None) -> tuple[dict[str, dict[str, Any]], list[str]]:
+    """Return the terms of all columns but the target that all members have, and what to review."""
+    review: list[str] = []
+    proposed: dict[str, dict[str, Any]] = {}
+    names = {} if target is None else {folded(target): target}
+    for member in members:
+        for name in member.summary.columns:
+            known = names.setdefault(folded(name), name)
+            if known != name and known in member.summary.columns:
+                review.append(f"{name}: left out: {member.file} also has {known!r}; rename one")
+    for name in (name for name in names.values() if name != target):
+        column, lines = _input(name, members)
+        if column is not None:
+            proposed[name] = column
+        review += [f"{name}: {line}" for line in lines]
+    return proposed, review
 
 
 def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None, list[str]]:

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.read_options import current_reading
 
 CHUNK = 1 << 20
 """Bytes that are looked at together."""
@@ -33,8 +32,10 @@ def open_bytes(path: Path) -> Any:
     return pa.input_stream(str(path), compression="gzip" if path.suffix.lower() == ".gz" else None)
 
 
-def encoding_of(path: Path) -> tuple[str, str]:
+def encoding_of(path: Path, named: str | None) -> tuple[str, str]:
     """Return the encoding of a whole file, as Python names it, and a line about it if that is a conclusion.
+
+    `named` is the member's answer for files that are not UTF-8.
 
     Raises:
         InvalidConfig: the text is not UTF-8, and could be of several code pages.
@@ -55,7 +56,7 @@ def encoding_of(path: Path) -> tuple[str, str]:
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
         rest = error.object[error.start :] + next(chunks, b"")
-        return _code_page(path, rest)
+        return _code_page(path, rest, named)
     return "utf-8", ""
 
 
@@ -74,13 +75,13 @@ def _wide(text: bytes) -> str | None:
     return None
 
 
-def _code_page(path: Path, text: bytes) -> tuple[str, str]:
+def _code_page(path: Path, text: bytes, named: str | None) -> tuple[str, str]:
     """Return the encoding that the member named, or tell GBK from Windows' Western European page.
 
     Chinese words are pairs of bytes from 0xA1 on. In Western European ones, a letter with an accent stands between
     letters of ASCII, or alone.
     """
-    if (named := current_reading().encoding) is not None:
+    if named is not None:
         try:
             codecs.getincrementaldecoder(named)().decode(b"")
         except (LookupError, TypeError) as error:

@@ -1,8 +1,13 @@
-"""Where each column of a table is among the model's inputs."""
+"""Encodes a table as the inputs of a network, and says where each column is among them."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
+import numpy as np
+from numpy.typing import NDArray
+
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
+from p2pfl.tables.table import Column, Table
 
 
 @dataclass(frozen=True)
@@ -26,9 +31,9 @@ class InputLayout:
     width: int
 
     @classmethod
-    def of(cls, terms: TableTerms) -> "InputLayout":
+    def of(cls, terms: TableTerms | Mapping[str, ColumnTerms]) -> "InputLayout":
         """Return the layout of a table."""
-        columns = terms.columns
+        columns = terms.columns if isinstance(terms, TableTerms) else terms
         numbers = tuple(name for name in sorted(columns) if columns[name].kind == "number")
         absent = tuple(place for place, name in enumerate(numbers) if columns[name].missing == "zero")
         categories = tuple(name for name in sorted(columns) if columns[name].kind == "category")
@@ -39,3 +44,39 @@ class InputLayout:
 def inputs_of(column: ColumnTerms) -> int:
     """Return how many inputs a category has."""
     return len(column.values or ()) + bool(column.other) + (column.missing == "zero")
+
+
+def places_of(terms: TableTerms | Mapping[str, ColumnTerms]) -> dict[str, NDArray[np.int64]]:
+    """Return the positions of each column's inputs, by the column's name."""
+    columns, layout = terms.columns if isinstance(terms, TableTerms) else terms, InputLayout.of(terms)
+    places = {name: [place] for place, name in enumerate(layout.numbers)}
+    start = len(layout.numbers)
+    for number, place in enumerate(layout.absent):
+        places[layout.numbers[place]].append(start + number)
+    start += len(layout.absent)
+    for name in layout.categories:
+        places[name] = list(range(start, start + inputs_of(columns[name])))
+        start += len(places[name])
+    return {name: np.array(places[name], np.int64) for name in columns}
+
+
+def to_inputs(table: Table, without: str | None = None) -> NDArray[np.float32]:
+    """Encode all columns but `without`, the target, as `InputLayout` describes: float32 [rows, width]."""
+    terms = {name: column.terms for name, column in table.columns.items() if name != without}
+    inputs = np.zeros((InputLayout.of(terms).width, len(table)), np.float32).T  # filled column by column
+    for name, places in places_of(terms).items():
+        encode(table[name], inputs, places)
+    return np.ascontiguousarray(inputs)
+
+
+def encode(column: Column, inputs: NDArray[np.float32], places: NDArray[np.int64]) -> None:
+    """Write a column into its `places` among `inputs`, float32 [rows, width], which are 0 there."""
+    terms = column.terms
+    if terms.kind == "number":
+        low, high = terms.low or 0.0, terms.high or 0.0
+        inputs[:, places[0]] = np.nan_to_num((column.clipped() - low) / (high - low) * 2.0 - 1.0)
+    else:
+        rows = np.flatnonzero(column.values >= 0)
+        inputs[rows, places[0] + column.values[rows]] = 1.0
+    if terms.missing == "zero":
+        inputs[:, places[-1]] = column.missing

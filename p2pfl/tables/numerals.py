@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.read_options import current_reading
+from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.serial_dates import DATES_NOTE
 
 _SIGN, _EXPONENT = "[+-]?", r"(?:[eE][+-]?\d+)?"
@@ -131,13 +131,14 @@ def read_decimal_commas(cells: Any) -> NDArray[np.float64] | None:
     return _in_notation(cells, ",")
 
 
-def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | None) -> Numerals:
+def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | None, options: ReadOptions) -> Numerals:
     """Read distinct texts of a column as numbers.
 
     Args:
         texts: an Arrow array of strings without nulls or surrounding spaces.
         usual: the decimal mark in other columns of the file, if that is known.
         span: the charter's range of the column, if there is one.
+        options: the member's answers.
     """
     import pyarrow.compute as pc  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
@@ -151,7 +152,7 @@ def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | Non
     texts = pc.utf8_rtrim(texts, " %")
     grouped = pc.match_substring_regex(texts, _GROUPED)
     texts = pc.if_else(grouped, pc.replace_substring_regex(texts, "[ ']", ""), texts)
-    values, doubtful = _values(texts, usual, span, notes)
+    values, doubtful = _values(texts, options.decimal or usual, span, notes)
     if np.isnan(values).mean() > 0.5:  # names that contain a few numbers
         doubtful, percent = None, np.zeros(len(texts), np.bool_)
     if doubtful is not None:
@@ -172,7 +173,7 @@ def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | Non
         if not np.isnan(answers).all():
             return Numerals(np.fmax(values, answers), ("yes is read as 1, and no as 0",))
     if np.isnan(values).mean() > 0.5:
-        dates = _dates(texts.to_pylist())
+        dates = _dates(texts.to_pylist(), options.dates)
         if dates.doubtful is not None or np.isnan(dates.values).sum() < np.isnan(values).sum():
             return dates
     return Numerals(values, tuple(notes))
@@ -242,7 +243,7 @@ def _values(
     if undecided.any():
         cells = texts.filter(undecided)
         marks = [mark for mark, cells_with_it in proven.items() if cells_with_it.any()]
-        decided = (marks[0] if len(marks) == 1 else None) or current_reading().decimal or usual or _fitting(cells, span)
+        decided = (marks[0] if len(marks) == 1 else None) or usual or _fitting(cells, span)
         values[undecided] = _in_notation(cells, decided or ".")
         if decided is None:
             return values, int(np.argmax(undecided))
@@ -296,7 +297,7 @@ def _plain(text: str) -> float:
         return math.nan
 
 
-def _dates(texts: list[str]) -> Numerals:
+def _dates(texts: list[str], order: str | None) -> Numerals:
     """Read dates as years with a fraction, so that a year alone means the same."""
     found = [_DATE.fullmatch(_with_number_of_month(text)) for text in texts]
     unclear = {
@@ -307,7 +308,6 @@ def _dates(texts: list[str]) -> Numerals:
     day_first = any(first > 12 for first, _ in unclear.values())
     month_first = any(second > 12 for _, second in unclear.values())
     if unclear and day_first == month_first:
-        order = current_reading().dates
         if order is None:
             what = '{} has a date like 01/02/2024; set reading.dates = "day-first" or "month-first" under [data] in '
             return Numerals(np.full(len(texts), np.nan), (), min(unclear), f"{what}peer.toml")

@@ -9,10 +9,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.table_terms import ColumnTerms, TargetTerms
-from p2pfl.tables.categories import REFUSED_MISSING
-from p2pfl.tables.columns import NumberColumn
 from p2pfl.tables.summary import MIN_COUNT, is_key
+from p2pfl.tables.table import Column
 
 MIN_PART = 200
 """A range this many times as wide as the deviation hides the differences: `MIN_DEVIATION` of the task `tabular`."""
@@ -43,18 +41,21 @@ class ColumnProfile:
     warnings: tuple[str, ...]
 
 
-def profile_number(name: str, column: NumberColumn, terms: ColumnTerms | TargetTerms) -> ColumnProfile:
-    """Describe a column of numbers."""
-    present = column.values[np.isfinite(column.values)]
-    is_input = isinstance(terms, ColumnTerms)
-    missing = float(column.empty.mean()) if len(column.empty) else 0.0
-    kind = "number" if is_input else "target"
+def profile_of(name: str, column: Column, *, is_target: bool) -> ColumnProfile:
+    """Describe a column."""
+    missing = float(column.missing.mean()) if len(column.missing) else 0.0
+    describe = _number if column.terms.kind == "number" else _category
+    return describe(name, column, "target" if is_target else column.terms.kind, missing)
+
+
+def _number(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
+    terms, present = column.terms, np.asarray(column.values[np.isfinite(column.values)], np.float64)
     if not len(present):
         return ColumnProfile(name, kind, missing, None, "", (f"{name!r} has no numbers in this file",))
     low, high = terms.low or 0.0, terms.high or 0.0
     least, most = float(present.min()), float(present.max())
     warnings = []
-    if is_input and is_key(name, present):
+    if kind != "target" and is_key(name, present):
         warnings.append(
             f"{name!r} looks like an identifier, which says nothing of new rows; remove it from the charter"
         )
@@ -66,24 +67,11 @@ def profile_number(name: str, column: NumberColumn, terms: ColumnTerms | TargetT
     return ColumnProfile(name, kind, missing, None, f"{least:.6g} to {most:.6g}", tuple(warnings))
 
 
-def profile_category(
-    name: str, slots: NDArray[np.int64], values: Sequence[str], terms: ColumnTerms | None
-) -> ColumnProfile:
-    """Describe a category, or the target if `terms` is None.
-
-    Args:
-        name: of the column.
-        slots: for each row the position of its value among `values`, then those of other and of missing values if the
-            charter has them; negative for values that it refuses.
-        values: the charter's values.
-        terms: the charter's terms for the column.
-    """
-    rows = max(1, len(slots))
-    counts = np.bincount(slots[slots >= 0], minlength=len(values) + 2)
-    has_other = terms is not None and bool(terms.other)
-    other = counts[len(values)] / rows if has_other else None
-    missing = (counts[len(values) + has_other] + np.count_nonzero(slots == REFUSED_MISSING)) / rows
-    if terms is None:
+def _category(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
+    values, rows = column.terms.values or (), max(1, len(column.values))
+    counts = np.bincount(column.values[column.values >= 0].astype(np.int64), minlength=len(values) + 1)
+    other = counts[len(values)] / rows if column.terms.other else None
+    if kind == "target":
         order, warnings = list(range(len(values))), _rare_classes(name, counts[: len(values)], values)
     else:
         order, warnings = np.argsort(-counts[: len(values)], kind="stable").tolist(), []
@@ -91,7 +79,6 @@ def profile_category(
             warnings.append(f"{name!r}: {other:.0%} of the rows count as other; are its values written differently?")
     held = [f"{_short(values[place])} {_percent(counts[place] / rows)}" for place in order[:SHOWN]]
     more = f" and {len(values) - SHOWN} more" if len(values) > SHOWN else ""
-    kind = "target" if terms is None else "category"
     return ColumnProfile(name, kind, float(missing), other, f"{', '.join(held)}{more}", tuple(warnings))
 
 

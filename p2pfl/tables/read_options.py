@@ -1,7 +1,7 @@
 """A member's answers about its own files, where a file alone leaves two readings open.
 
-They are in `peer.toml`, as `reading` under `[data]`. Built-in tasks know only a file's path, and their code cannot
-change, because charters hold its hash. So the answers reach the reader through a context variable.
+They are in `peer.toml`, as `reading` under `[data]`, and are passed to each function that reads. Only a task's `data`
+gets them through a context variable: users' own tasks call `check_table` with nothing but a path.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,7 +14,7 @@ from p2pfl.core.settings import Settings, validate
 KEY = "reading"
 
 
-class Reading(Settings):
+class ReadOptions(Settings):
     """How to read a member's tables.
 
     Attributes:
@@ -30,11 +30,21 @@ class Reading(Settings):
     sheet: str | None = None
 
 
-_current: ContextVar[Reading] = ContextVar("reading", default=Reading())  # noqa: B039 - it cannot be changed
+NO_OPTIONS = ReadOptions()
+_current: ContextVar[ReadOptions] = ContextVar("reading", default=NO_OPTIONS)
 _files: ContextVar[dict[str, str] | None] = ContextVar("files", default=None)
 
 
-def current_reading() -> Reading:
+def options_of(data: Mapping[str, object]) -> ReadOptions:
+    """Return the answers in a member's `[data]`.
+
+    Raises:
+        InvalidConfig: an answer has an unknown key or value.
+    """
+    return validate(ReadOptions, data.get(KEY, {}), f"[data] {KEY}")
+
+
+def current_options() -> ReadOptions:
     """Return the answers that hold here."""
     return _current.get()
 
@@ -60,13 +70,13 @@ def files_read() -> Iterator[dict[str, str]]:
 
 @contextmanager
 def reading_of(data: Mapping[str, object]) -> Iterator[dict[str, object]]:
-    """Apply the answers in `[data]` to all tables that are read within the context; yield the rest of `[data]`.
+    """Apply the answers in `[data]` to calls of `check_table` within the context; yield the rest of `[data]`.
 
     Raises:
         InvalidConfig: an answer has an unknown key or value.
     """
     rest = {key: value for key, value in data.items() if key != KEY}
-    token = _current.set(validate(Reading, data.get(KEY, {}), f"[data] {KEY}"))
+    token = _current.set(options_of(data))
     try:
         yield rest
     finally:

@@ -7,7 +7,6 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.header import MAX_TITLES, header_of, name_of
-from p2pfl.tables.read_options import current_reading
 from p2pfl.tables.values import cell_text, column_part, joined
 
 WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
@@ -15,7 +14,7 @@ CHUNK_ROWS = 50_000
 """Rows that are held as Python objects at once. A sheet of Excel has at most 1,048,576 rows."""
 
 
-def read_sheet(path: Path) -> tuple[tuple[str, ...], Any, tuple[str, ...]]:
+def read_sheet(path: Path, wanted: str | None) -> tuple[tuple[str, ...], Any, tuple[str, ...]]:
     """Read the sheet that the member named, or the one with the most cells.
 
     Returns:
@@ -30,7 +29,7 @@ def read_sheet(path: Path) -> tuple[tuple[str, ...], Any, tuple[str, ...]]:
 
     try:
         with CalamineWorkbook.from_path(str(path)) as book:
-            sheet, notes = _chosen(path, book)
+            sheet, notes = _chosen(path, book, wanted)
             rows = iter(sheet.iter_rows())
             above = list(islice(rows, 10 * MAX_TITLES))
             shown = [(place, [cell_text(cell) for cell in row]) for place, row in enumerate(above)]
@@ -48,8 +47,8 @@ def read_sheet(path: Path) -> tuple[tuple[str, ...], Any, tuple[str, ...]]:
     return tuple(map(name_of, header)), pa.table(columns), tuple(notes)
 
 
-def _chosen(path: Path, book: Any) -> tuple[Any, list[str]]:
-    names, wanted = book.sheet_names, current_reading().sheet
+def _chosen(path: Path, book: Any, wanted: str | None) -> tuple[Any, list[str]]:
+    names = book.sheet_names
     if wanted is not None and wanted not in names:
         raise InvalidConfig(f"{path}: there is no sheet {wanted!r}; it has {', '.join(map(repr, names))}")
     filled = [name for name in names if book.get_sheet_by_name(name).height]

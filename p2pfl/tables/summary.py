@@ -6,6 +6,7 @@ rows it only tells that there are some, and never what they hold.
 
 import math
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
@@ -20,6 +21,7 @@ from p2pfl.core.table_terms import LONGEST_TEXT, MAX_COLUMNS, MAX_VALUES
 from p2pfl.tables.columns import Columns, NumberColumn, TextColumn, read_columns
 from p2pfl.tables.matching import plain_text
 from p2pfl.tables.missing import ALL_MISSING, MARKS
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 
 MIN_COUNT = 10
 """What fewer rows hold could identify somebody. The limit is a guess, as customary in statistics."""
@@ -90,13 +92,15 @@ class Described:
     notes: tuple[str, ...] = ()
 
 
-def describe_table(path: Path, target: str | None = None) -> Described:
-    """Summarize the columns of a file. Of the column `target`, the rare values are told, too: they are classes.
+def describe_table(
+    path: Path, target: str | None = None, options: ReadOptions = NO_OPTIONS, names: Sequence[str] | None = None
+) -> Described:
+    """Summarize the columns of a file, or those in `names`. Of `target`, rare classes are told, too.
 
     Raises:
         InvalidConfig: the file cannot be read, has no rows, or leaves a choice of how to read it.
     """
-    columns = read_columns(path).named_as([target] if target else [])
+    columns = read_columns(path, None, options).named_as(names or ([target] if target else []))
     if columns.ragged:
         row = columns.ragged[0]
         raise InvalidConfig(
@@ -106,7 +110,10 @@ def describe_table(path: Path, target: str | None = None) -> Described:
         raise InvalidConfig(f"{path}: has no rows below the header")
     notes = [f"{path.name}: {note}" for note in columns.notes]
     found: dict[str, ColumnSummary] = {}
-    for name in dict.fromkeys(columns.names):
+    for name in names or ():
+        if name not in columns.names:
+            raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
+    for name in dict.fromkeys(names or columns.names):
         shown = name if name.isprintable() else ascii(name)
         if not 0 < len(name) <= LONGEST_TEXT or not name.isprintable():
             shown = shown or f"column {columns.names.index(name) + 1}"

@@ -16,7 +16,8 @@ from p2pfl.report.cutoffs import Cutoff, choose_cutoff
 from p2pfl.report.predictions import predict_file
 from p2pfl.report.reasons import Reasons, score
 from p2pfl.report.table_files import as_csv, write_table
-from p2pfl.tables.check import read_rows
+from p2pfl.tables.input_layout import to_inputs
+from p2pfl.tables.table import read_table
 from tests.report.trained import NUMBER, TERMS, trained_model, write_rows
 
 FAULTS = ["", "column 'visits': outside 0 to 50", "", "", "column 'city': a value that the charter does not have", ""]
@@ -129,7 +130,7 @@ def test_reasons_add_up_to_the_score(trained, tmp_path):
 def test_reasons_speak_for_the_label(trained, tmp_path):
     found = predict_file(trained, write_rows(tmp_path), reasons=Reasons(trained, 2)).table
     assert list(found)[-5:] == ["reason 1", "effect 1", "reason 2", "effect 2", "problem"]
-    inputs = read_rows(tmp_path / "new.csv", TERMS).inputs
+    inputs = to_inputs(read_table(tmp_path / "new.csv", TERMS.columns, every_row=True))
     effects = Reasons(trained, 2).effects(torch.from_numpy(inputs)).numpy()
     for row, fault in enumerate(FAULTS):
         speak = [] if fault else [place for place in np.argsort(-effects[row]) if effects[row, place] > 0]

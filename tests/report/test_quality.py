@@ -14,7 +14,7 @@ from p2pfl.report.probabilities import auc_difference, bands, brier, gains
 from p2pfl.report.quality import evaluate_run, read_examples
 from p2pfl.report.quality_figures import write_curves
 from p2pfl.report.quality_text import render_quality
-from p2pfl.report.table_inputs import places_of
+from p2pfl.tables.input_layout import places_of
 from tests.report.trained import NUMBER, TERMS, trained_model, write_rows
 
 

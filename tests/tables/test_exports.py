@@ -12,11 +12,13 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables.check import check_table, read_rows
+from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import Columns, read_columns
 from p2pfl.tables.draft import TableDraft, draft_table
+from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.numerals import COMMAS_NOTE
-from p2pfl.tables.read_options import reading_of
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.table import read_table
 from tests.tables.test_reading import PLAIN, TERMS, column, drafted, same_as_plain, written
 
 
@@ -93,8 +95,8 @@ def test_a_decimal_comma_that_other_columns_decide_is_told(tmp_path: Path) -> No
 def test_text_in_a_workbook_has_two_readings_and_its_numbers_have_one(tmp_path: Path) -> None:
     columns = workbook(tmp_path, [["text", "stored"], ["1.234", 1.234], ["2.345", "n/a"]])
     assert "may be 1234" in columns.numbers("text").doubt
-    with reading_of({"reading": {"decimal": ","}}):
-        assert [columns.numbers(name).values[0] for name in columns.names] == [1234, 1.234]
+    answered = read_columns(tmp_path / "a.xlsx", None, ReadOptions(decimal=","))
+    assert [answered.numbers(name).values[0] for name in columns.names] == [1234, 1.234]
     assert columns.text("stored").values == ("1.234", "n/a")
     assert workbook(tmp_path, [["x", "z"], ["1.234", "3,5"]]).numbers("x").values[0] == 1234
 
@@ -168,10 +170,10 @@ def test_an_odd_answer_concerns_only_its_row(tmp_path: Path, cells: list[str], v
 
 def test_a_row_with_too_many_or_few_cells_concerns_only_itself(tmp_path: Path) -> None:
     rows = ["id,premium,region", "A,1", "B,0,north", "C,1,5,north", "D,1", "E,9999,north", "F,4000,north"]
-    found = read_rows(written(tmp_path, "\n".join(rows)), TERMS)
-    assert found.kept == {"id": ["", "B", "", "", "E", "F"]}
+    found = read_table(written(tmp_path, "\n".join(rows)), TERMS.columns, texts=None, every_row=True)
+    assert found.texts == {"id": ["", "B", "", "", "E", "F"]}
     assert {row: why[:6] for row, why in found.problems.items()} == {0: "row 1 ", 2: "row 3 ", 3: "row 4 ", 4: "column"}
-    assert found.inputs[[1, 5], 0].tolist() == [-1, 1]
+    assert to_inputs(found)[[1, 5], 0].tolist() == [-1, 1]
 
 
 def test_other_and_refused_missing_values_are_counted(tmp_path: Path) -> None:
@@ -179,7 +181,7 @@ def test_other_and_refused_missing_values_are_counted(tmp_path: Path) -> None:
         update={"columns": {"region": ColumnTerms(kind="category", values=("north",), other=True)}}
     )
     path = written(tmp_path, PLAIN + "1,,no\n")
-    assert "counts as other in 2 rows, the first row 2" in read_rows(path, terms).notes[0]
+    assert "counts as other in 2 rows, the first row 2" in read_table(path, terms.columns, every_row=True).notes[0]
     assert check_table(path, terms).profiles[0].missing == 0.25
 
 

@@ -13,10 +13,12 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.learning.task import load_task, read_data
-from p2pfl.tables.check import CheckedTable, check_table, read_rows
+from p2pfl.tables.check import CheckedTable, check_table
 from p2pfl.tables.columns import NumberColumn, read_columns
 from p2pfl.tables.draft import TableDraft, draft_table
-from p2pfl.tables.read_options import reading_of
+from p2pfl.tables.input_layout import to_inputs
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.table import read_table
 
 TERMS = TableTerms(
     target=TargetTerms(column="lapsed", classes=("no", "yes")),
@@ -37,12 +39,11 @@ def written(folder: Path, text: str | bytes, name: str = "a.csv") -> Path:
 def column(folder: Path, cells: list[str], **reading: str) -> NumberColumn:
     """Return a column of cells, in a file where nothing else shows how numbers are written."""
     path = written(folder, "x;y\n" + "".join(f"{cell};a\n" for cell in cells))
-    with reading_of({"reading": reading}):
-        return read_columns(path).numbers("x")
+    return read_columns(path, None, ReadOptions(**reading)).numbers("x")
 
 
-def drafted(folder: Path, header: str, rows: list[str]) -> TableDraft:
-    return draft_table(written(folder, "\n".join([header, *rows]) + "\n"), "y")
+def drafted(folder: Path, header: str, rows: list[str], **options) -> TableDraft:
+    return draft_table(written(folder, "\n".join([header, *rows]) + "\n"), "y", ReadOptions(**options))
 
 
 def same_as_plain(folder: Path, found: CheckedTable) -> bool:
@@ -120,10 +121,9 @@ def test_an_unclear_code_page_is_asked_for(tmp_path: Path) -> None:
     path = written(tmp_path, "ячя,y\nдым,0\nлёд,1\n".encode("cp1251"))
     with pytest.raises(InvalidConfig, match=r"is not UTF-8; save it as CSV in UTF-8, or set reading\.encoding"):
         read_columns(path)
-    with reading_of({"reading": {"encoding": "cp1251"}}):
-        assert read_columns(path).text("ячя").values == ("дым", "лёд")
-    with reading_of({"reading": {"encoding": "cp99"}}), pytest.raises(InvalidConfig, match="no encoding 'cp99'"):
-        read_columns(path)
+    assert read_columns(path, None, ReadOptions(encoding="cp1251")).text("ячя").values == ("дым", "лёд")
+    with pytest.raises(InvalidConfig, match="no encoding 'cp99'"):
+        read_columns(path, None, ReadOptions(encoding="cp99"))
 
 
 def test_rows_keep_their_numbers_below_empty_ones(tmp_path: Path) -> None:
@@ -165,8 +165,7 @@ def test_a_workbook_gives_the_same_inputs_as_text(tmp_path: Path) -> None:
     checked = check_table(path, TERMS)
     assert same_as_plain(tmp_path, checked)
     assert any("the sheet 'Data' is read, and not 'Notes'" in note for note in checked.notes)
-    with reading_of({"reading": {"sheet": "Notes"}}):
-        assert read_columns(path).names == ("checked by Eve",)
+    assert read_columns(path, None, ReadOptions(sheet="Notes")).names == ("checked by Eve",)
 
 
 def test_numbers_and_dates_of_a_workbook_have_one_reading(tmp_path: Path) -> None:
@@ -349,8 +348,7 @@ def test_a_draft_asks_for_an_answer(tmp_path: Path) -> None:
     rows = ["1.234;0", "2.500;1"] * 10
     with pytest.raises(InvalidConfig, match=r"column 'x': row 1 has a number like 1\.234.*; then add --config"):
         drafted(tmp_path, "x;y", rows)
-    with reading_of({"reading": {"decimal": ","}}):
-        assert drafted(tmp_path, "x;y", rows).terms.columns["x"].high > 2500
+    assert drafted(tmp_path, "x;y", rows, decimal=",").terms.columns["x"].high > 2500
 
 
 def test_columns_with_the_same_name_are_told(tmp_path: Path) -> None:
@@ -383,9 +381,9 @@ def test_letter_case_is_told_and_not_counted_as_other(tmp_path: Path) -> None:
 
 def test_rows_to_score_keep_their_ids_and_say_what_is_wrong(tmp_path: Path) -> None:
     path = written(tmp_path, "id,premium,region\nP-1,20,north\nP-2,5000,south\nP-3,30,Köln\n")
-    found = read_rows(path, TERMS)
-    assert found.kept == {"id": ["P-1", "P-2", "P-3"]}
+    found = read_table(path, TERMS.columns, texts=None, every_row=True)
+    assert found.texts == {"id": ["P-1", "P-2", "P-3"]}
     assert found.problems == {
         1: "column 'premium': outside 0 to 4000; column 'region': a value that the charter does not have"
     }
-    assert found.inputs[2].tolist() == [np.float32(30 / 4000 * 2 - 1), 0, 1, 0, 0]
+    assert to_inputs(found)[2].tolist() == [np.float32(30 / 4000 * 2 - 1), 0, 1, 0, 0]

@@ -7,9 +7,9 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.draft import draft_table
-from p2pfl.tables.read_options import reading_of
+from p2pfl.tables.read_options import options_of
+from p2pfl.tables.table import read_table
 
 TARGET = "target"
 
@@ -28,13 +28,12 @@ def table_of(settings: Mapping[str, object]) -> TableTerms:
         raise InvalidConfig(
             "data.settings: the task tabular needs path, a table, and target, its column to predict; add them"
         )
-    with reading_of(settings):
-        terms = draft_table(Path(path), target).terms
-        columns = read_columns(Path(path), terms.columns)
-        scaled = dict(terms.columns)
-        for name, column in terms.columns.items():
-            if column.kind == "number":
-                values = columns.numbers(name, (column.low or 0.0, column.high or 0.0)).values
-                mean, deviation = float(np.nanmean(values)), float(np.nanstd(values))
-                scaled[name] = column.model_copy(update={"mean": mean, "deviation": deviation or 1.0})
+    options = options_of(settings)
+    terms = draft_table(Path(path), target, options).terms
+    numbers = {name: column for name, column in terms.columns.items() if column.kind == "number"}
+    table, scaled = read_table(Path(path), numbers, options), dict(terms.columns)
+    for name, column in numbers.items():
+        values = table[name].clipped()
+        mean, deviation = float(np.nanmean(values)), float(np.nanstd(values))
+        scaled[name] = column.model_copy(update={"mean": mean, "deviation": deviation or 1.0})
     return terms.model_copy(update={"columns": scaled, "scaling": "charter"})

@@ -1,0 +1,221 @@
+"""A member's table as numbers and category codes, checked against the terms that all members share.
+
+Messages quote values of categories and targets, never numbers. They are shown only to the owner of the file.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from difflib import get_close_matches
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import ColumnTerms, TargetTerms
+from p2pfl.tables.categories import read_codes
+from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.faults import Fault, listed, quoted
+from p2pfl.tables.ranges import number_faults
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+
+THREADS = 2
+"""Columns that are read at once. Each takes memory for a few copies of itself."""
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True)
+class Column:
+    """A column of numbers, or a category.
+
+    Attributes:
+        terms: what the members agreed on.
+        values: numbers as the file has them, not clipped, float64 [rows], nan if missing. For a category, each row's
+            position in `levels`, int64 [rows], -1 if missing.
+        missing: bool [rows].
+    """
+
+    terms: ColumnTerms
+    values: NDArray[np.float64] | NDArray[np.int64]
+    missing: NDArray[np.bool_]
+
+    @property
+    def levels(self) -> tuple[str, ...]:
+        """The values of a category, and then "(other)" if the terms allow others. Empty for numbers."""
+        return (*(self.terms.values or ()), *(["(other)"] if self.terms.other else []))
+
+    def clipped(self) -> NDArray[np.float64]:
+        """Return the numbers with those outside the range at its nearer end, float64 [rows]; nan stays."""
+        return np.clip(np.asarray(self.values, np.float64), self.terms.low, self.terms.high)
+
+
+@dataclass(frozen=True)
+class Table:
+    """The rows of a file. `table["age"]` is a column, and `len(table)` the number of rows.
+
+    Attributes:
+        rows: the number of rows.
+        columns: by name, in the order of the terms.
+        texts: the cells of the columns that were asked for as text, such as ids; "" if empty. Leading zeros stay.
+        notes: how the file was read where that is not plain, and which rows were left out; one line each. They may
+            quote cells, so they are for the owner only.
+        problems: with `every_row`, why a row cannot be used, by its position from 0. Its values mean nothing.
+    """
+
+    rows: int
+    columns: Mapping[str, Column]
+    texts: Mapping[str, list[str]] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    problems: Mapping[int, str] = field(default_factory=dict)
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+        return self.rows
+
+    def __getitem__(self, name: str) -> Column:
+        """Return a column."""
+        return self.columns[name]
+
+    def take(self, rows: NDArray[np.int64] | NDArray[np.bool_]) -> "Table":
+        """Return some rows: by their positions, int64 [n], or where a mask is true, bool [rows]."""
+        places = np.arange(self.rows)[rows].tolist()
+        columns = {name: Column(c.terms, c.values[rows], c.missing[rows]) for name, c in self.columns.items()}
+        texts = {name: [cells[place] for place in places] for name, cells in self.texts.items()}
+        problems = {new: self.problems[old] for new, old in enumerate(places) if old in self.problems}
+        return Table(len(places), columns, texts, self.notes, problems)
+
+
+def read_table(
+    path: Path,
+    terms: Mapping[str, ColumnTerms],
+    options: ReadOptions = NO_OPTIONS,
+    *,
+    texts: Sequence[str] | None = (),
+    every_row: bool = False,
+) -> Table:
+    """Read the columns that `terms` names.
+
+    Args:
+        path: the table.
+        terms: what each column holds. `target_column` gives the terms of a target.
+        options: the member's answers about its own files; see `options_of`.
+        texts: the columns to return as text, such as ids. None stands for all that `terms` does not name.
+        every_row: for scoring. Each row of the file gets a row, and what is wrong with it goes into `problems`.
+
+    Raises:
+        InvalidConfig: the file cannot be read or lacks a column; without `every_row`, also if a row does not fit.
+    """
+    wanted = None if texts is None else {*terms, *texts}
+    file = read_columns(path, wanted, options).named_as(terms)
+    columns = replace(file, ragged=()) if every_row and len(file) else file
+    found = read_each(columns, terms, lambda column: column)
+    faults = [*shape_faults(columns, sorted(terms)), *(fault for each in found for fault in each.faults)]
+    if refused := [fault for fault in faults if fault.rows is None or not every_row]:
+        more = f" (and {len(refused) - 1} more)" if len(refused) > 1 else ""
+        raise InvalidConfig(f"{path}: {refused[0].line}{more}")
+    if texts is None:
+        texts = [name for name in file.names if name not in terms and name not in file.twice]
+    gaps = np.searchsorted(file.numbers_of_rows, file.ragged)
+    return Table(
+        len(file) + len(gaps),
+        {each.name: _with_gaps(each.column, gaps) for each in found},
+        {name: _texts(path, file, name, gaps) for name in texts},
+        notes_of(columns, found),
+        _problems(file, faults, gaps),
+    )
+
+
+def target_column(target: TargetTerms) -> ColumnTerms:
+    """Return the terms under which `read_table` reads a target like any other column."""
+    if target.classes is not None:
+        return ColumnTerms(kind="category", values=target.classes)
+    return ColumnTerms(kind="number", low=target.low, high=target.high, outside=target.outside)
+
+
+@dataclass(frozen=True)
+class ReadColumn:
+    """A column by its name in the terms, with what is wrong with it, and how cells were read."""
+
+    name: str
+    column: Column
+    faults: tuple[Fault, ...]
+    notes: tuple[str, ...]
+
+
+def read_column(columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool = False) -> ReadColumn:
+    """Read and check one column."""
+    if terms.kind == "category":
+        codes, missing, faults, notes = read_codes(columns, name, terms, is_target=is_target)
+        return ReadColumn(name, Column(terms, codes, missing), faults, notes)
+    number = columns.numbers(name, (terms.low or 0.0, terms.high or 0.0))
+    faults, notes = number_faults(columns, name, number, terms, is_target=is_target)
+    return ReadColumn(name, Column(terms, number.values, number.empty), faults, (*number.notes, *notes))
+
+
+def read_each(
+    columns: Columns, terms: Mapping[str, ColumnTerms], use: Callable[[ReadColumn], Result], target: str | None = None
+) -> list[Result]:
+    """Read all columns that the file has once, and return what `use` makes of each. It runs in several threads."""
+    names = [name for name in terms if not columns.ragged and name in columns.names and name not in columns.twice]
+    with ThreadPoolExecutor(THREADS) as pool:  # Arrow's functions run outside Python's lock
+        return list(pool.map(lambda n: use(read_column(columns, n, terms[n], is_target=n == target)), names))
+
+
+def notes_of(columns: Columns, found: Iterable[ReadColumn]) -> tuple[str, ...]:
+    """Return how a file was read; columns that were read alike share a line."""
+    names: dict[str, list[str]] = {}
+    for column in found:
+        for note in column.notes:
+            names.setdefault(note, []).append(column.name)
+    return (*columns.notes, *(f"{listed(tuple(alike))}: {note}" for note, alike in names.items()))
+
+
+def shape_faults(columns: Columns, wanted: Iterable[str]) -> Iterator[Fault]:
+    """Yield what is wrong with the rows' lengths and with the header."""
+    if columns.ragged:
+        first = columns.ragged[0]
+        where = f"row {first}" if len(columns.ragged) == 1 else f"{len(columns.ragged)} rows, the first row {first}"
+        advice = "correct that first; quotes may be missing around a cell"
+        yield Fault(f"more or fewer cells than the header in {where}; {advice}")
+    if not len(columns):
+        yield Fault("has no rows below the header")
+    for name in wanted:
+        if name in columns.twice:
+            yield Fault(f"column {name!r} occurs twice; rename one")
+        elif name not in columns.names:
+            close = get_close_matches(name.lower(), [each.lower() for each in columns.names], 1)
+            near = next((each for each in columns.names if [each.lower()] == close), None)
+            hint = "add it" if near is None else f"is it {quoted(near)}?"
+            yield Fault(f"there is no column {name!r}; {hint}")
+
+
+def _with_gaps(column: Column, gaps: NDArray[np.intp]) -> Column:
+    """Return a column with a missing value before each of the positions `gaps`."""
+    if not len(gaps):
+        return column
+    values = np.insert(column.values, gaps, np.nan if column.terms.kind == "number" else -1)
+    return Column(column.terms, values, np.insert(column.missing, gaps, True))
+
+
+def _texts(path: Path, file: Columns, name: str, gaps: NDArray[np.intp]) -> list[str]:
+    columns = file.named_as([name])
+    if name not in columns.names:
+        raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
+    if name in columns.twice:
+        raise InvalidConfig(f"{path}: column {name!r} occurs twice; rename one")
+    text = columns.text(name)
+    return [*map((*text.values, "").__getitem__, np.insert(text.codes, gaps, -1).tolist())]
+
+
+def _problems(file: Columns, faults: Iterable[Fault], gaps: NDArray[np.intp]) -> dict[int, str]:
+    places = np.arange(len(file)) + np.searchsorted(file.ragged, file.numbers_of_rows)
+    problems = {
+        int(gaps[before]) + before: f"row {row} has more or fewer cells than the header; quotes may be missing"
+        for before, row in enumerate(file.ragged)
+    }
+    for fault in faults:
+        for row in places[fault.rows].tolist():
+            problems[row] = f"{problems[row]}; {fault.reason}" if row in problems else fault.reason
+    return problems
