@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.guards import guards_of
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Emit, Persist, Started, Vector
 from p2pfl.core.trace import RoundEnded
@@ -145,7 +146,11 @@ class NearHonestMean(Check):
         if vector is None or not np.isfinite(vector).all():  # with noise these are words, not values
             return
         largest = (self._promise.clip if base is None else self._promise.change_clip) / weight
-        largest = math.inf if self._promise.protection > 3 and record.round >= self._promise.rounds else largest
+        largest = (
+            math.inf
+            if guards_of(self._promise.protection).checks_all and record.round >= self._promise.rounds
+            else largest
+        )
         model = np.clip(vector.astype(np.float64), -largest, largest) + (0.0 if base is None else base)
         self._uploads[record.session, peer.name] = _Upload(weight, model, base)
         low, high = self._spans.get(record.round, (model, model))
@@ -212,12 +217,14 @@ class NearHonestMean(Check):
         if promise.has_median and not record.settling:
             low, high = self._spans[record.round]
             return low - rounding, high + rounding
-        if record.settling and promise.protection > 3 and 2 * len(honest) > survivors:
+        if record.settling and guards_of(promise.protection).checks_all and 2 * len(honest) > survivors:
             return models.min(axis=0) - rounding, models.max(axis=0) + rounding
         if len(honest) == survivors:
             mean = weights @ models / weights.sum()
             return mean - rounding, mean + rounding
-        if record.settling and promise.protection not in (2, 3):
+        if record.settling and (
+            guards_of(promise.protection).checks_all or not guards_of(promise.protection).ends_together
+        ):
             return np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf)
         middle = np.zeros_like(models[0]) if base is None else base.astype(np.float64)
         largest = (promise.clip if base is None else promise.change_clip) / promise.least_weight + rounding

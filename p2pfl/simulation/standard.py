@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.guards import guards_of
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, TaskTerms, TrainingTerms
@@ -193,7 +194,7 @@ def standard_network(
     averages = (MediansComputed if case.median else AveragesComputed)(
         initial, bounds, FixedPoint(CLIP), last, FixedPoint(CHANGE_CLIP, 16), promise.radius
     )
-    averages.medians_from = case.rounds if case.protection > 3 else math.inf
+    averages.medians_from = case.rounds if guards_of(case.protection).checks_all else math.inf
     if isinstance(averages, MediansComputed):
         averages.groups, averages.training = len(plans[0].groups(Round(0))), case.rounds
     return Network(

@@ -91,7 +91,7 @@ class Ending:
     def remind(self) -> list[Effect]:
         """Prove the last average to members that stay, once on each link: a single goodbye could be a lie."""
         plan, common = self._plan, self.common
-        if common is None or not common.proof or plan.protection == 1:
+        if common is None or not common.proof or not plan.guards.signs_adoption:
             return []
         staying = {who for who in self._members.linked() if self._members[who].left_after is None} - self._reminded
         self._reminded |= staying
@@ -115,7 +115,7 @@ class Ending:
         bye = Send(peer, Bye(charter, Round(max(0, last))))
         if self._own is not None:
             return [Send(peer, StatementMessage(charter, self._own.content.round, self._own)), bye]
-        is_known = self._plan.protection == 1 and common is not None and self._plan.me in common.survivors
+        is_known = not self._plan.guards.signs_adoption and common is not None and self._plan.me in common.survivors
         if common is None or is_known or not common.proof:
             return [bye]
         return [Send(peer, Proof(charter, common.round, common.proof)), bye]
@@ -153,7 +153,7 @@ class Ending:
     def _holds(self, place: int, known: Member, common: Released) -> bool:
         if known.left_after is None or known.left_after < common.round:
             return False
-        if place not in self._shown and self._plan.protection == 1:
+        if place not in self._shown and not self._plan.guards.signs_adoption:
             return place in common.survivors
         if place not in self._shown:
             adopted = self._adopted.get(place)

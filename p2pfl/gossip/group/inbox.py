@@ -3,25 +3,13 @@
 Nothing here begins or ends a round; `p2pfl.gossip.group.machine` does.
 """
 
-from p2pfl.core.errors import (
-    Malformed,
-    NotAMember,
-    OutOfTurn,
-    RemoteError,
-    TooLarge,
-    WrongCharter,
-)
-from p2pfl.core.ids import PeerId, Seconds
-from p2pfl.core.machine import (
-    AcceptBulk,
-    Block,
-    Effect,
-    RefuseBulk,
-)
+from p2pfl.core.errors import Malformed, NotAMember, OutOfTurn, RemoteError, TooLarge, WrongCharter
+from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.machine import AcceptBulk, Block, BulkOffered, BulkReceived, Effect, Received, RefuseBulk, Send
 from p2pfl.core.statements import MAX_GROUP, MAX_KEPT_BYTES, Adopted, Statement
 from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want, Withheld
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
-from p2pfl.gossip.group.answers import ROUNDS_AHEAD
+from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStatements, PastRounds
 from p2pfl.gossip.group.members import MESSAGE_BURST
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.round.conviction import convict, is_accusation
@@ -32,52 +20,85 @@ HAVE_COST = 10.0
 """What a `Have` costs of its sender's budget: the answer is up to some hundred statements, sent as they are stored."""
 
 
-class Inbox(GroupState):
-    """How a peer takes messages, payloads and proofs."""
+class Inbox:
+    """How a peer takes messages, payloads and proofs, and answers questions about rounds that are over."""
 
-    def _guarded(self, peer: PeerId, message: Message, now: Seconds) -> list[Effect]:
-        """Return how to refuse a message that its sender must not send; nothing if it may be handled."""
-        place = self._places.get(peer)
+    def __init__(self, state: GroupState) -> None:
+        self._state, self._plan, self._members = state, state.plan, state.members
+        self.past, self.announced = PastRounds(state.plan, state.members), Announcements(state.plan, state.members)
+        self._early = EarlyStatements()
+        self._latest: dict[int, Statement] = {}
+
+    @property
+    def held(self) -> int:
+        """How many statements and chunks are in memory."""
+        return self.past.held + len(self._early) + len(self._latest)
+
+    def take(self, input: Received | BulkOffered | BulkReceived, now: Seconds) -> list[Effect]:
+        """Take what a peer sends. Whoever sends what it must not loses its link."""
+        peer, message, place = input.peer, input.message, self._state.places.get(input.peer)
         if place is None or place == self._plan.me:
-            return self._drop(peer, NotAMember("is not a member", peer))
+            return self._state.drop(peer, NotAMember("is not a member", peer))
         if message.charter != self._plan.charter:
             theirs, ours = message.charter.hex()[:12], self._plan.charter.hex()[:12]
-            return self._drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
+            return self._state.drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
         self._members[place].heard_at = now
-        return []
+        if isinstance(input, BulkReceived):
+            return self._on_bulk(place, message, input.payload, now)
+        try:
+            return (self._on_message if isinstance(input, Received) else self._on_offer)(place, message, now)
+        except RemoteError as error:
+            return self._state.drop_sender(place, error)
+
+    def remind(self, place: int) -> list[Effect]:
+        """Show a member its latest statement: if its disk was restored from an old copy, it must not sign again."""
+        return [self._tell(place, self._latest[place])] if place in self._latest else []
+
+    def replay(self, now: Seconds) -> list[Effect]:
+        """Take the statements that came before this round began."""
+        effects: list[Effect] = []
+        for place, statement in self._early.take(self._state.round):
+            try:
+                effects += self._on_statement(place, statement, now)
+            except RemoteError as error:
+                effects += self._state.drop_sender(place, error)
+        return effects
+
+    def _session_of(self, round: Round) -> Session | None:
+        return self._state.session if round == self._state.round else self.past.get(round)
+
+    def _tell(self, place: int, statement: Statement) -> Effect:
+        return Send(self._plan.roster[place], StatementMessage(self._plan.charter, statement.content.round, statement))
 
     def _on_message(self, place: int, message: Message, now: Seconds) -> list[Effect]:
         known = self._members[place]
-        try:
-            match message:
-                case Hello() | Ping():
-                    known.claim = max(known.claim, message.round)
-                case Bye():
-                    known.left_after = message.round
-                case StatementMessage(_, round, statement):
-                    if not self._members.may_send(place, now):
-                        return []
-                    if statement.content.round != round:
-                        raise Malformed("sent a statement whose round differs from the message's")
-                    return self._on_statement(place, statement, now)
-                case Have():
-                    known.claim = max(known.claim, message.round)
-                    return self._on_have(place, message, now)
-                case Want() if message.part is Part.AVERAGE:
-                    return self._past.answer(place, message, now)
-                case Want() if message.part is Part.ANNOUNCED:
-                    session = self._session_of(message.round)
-                    is_over = message.round < self._round or (session is not None and session.outcome is not None)
-                    return self._announced.answer(place, message, session, now, is_over=is_over)
-                case Want():
-                    session = self._session_of(message.round)
-                    return [] if session is None else session.answer_want(place, message, now)
-                case Withheld() if self._session is not None and message.round == self._round:
-                    self._session.take_withheld(place, message)
-                case Proof():
-                    return self._on_proof(place, message, now)
-        except RemoteError as error:
-            return self._drop_sender(place, error)
+        match message:
+            case Hello() | Ping():
+                known.claim = max(known.claim, message.round)
+            case Bye():
+                known.left_after = message.round
+            case StatementMessage(_, round, statement):
+                if not self._members.may_send(place, now):
+                    return []
+                if statement.content.round != round:
+                    raise Malformed("sent a statement whose round differs from the message's")
+                return self._on_statement(place, statement, now)
+            case Have():
+                known.claim = max(known.claim, message.round)
+                return self._on_have(place, message, now)
+            case Want() if message.part is Part.AVERAGE:
+                return self.past.answer(place, message, now)
+            case Want() if message.part is Part.ANNOUNCED:
+                session = self._session_of(message.round)
+                is_over = message.round < self._state.round or (session is not None and session.outcome is not None)
+                return self.announced.answer(place, message, session, now, is_over=is_over)
+            case Want():
+                session = self._session_of(message.round)
+                return [] if session is None else session.answer_want(place, message, now)
+            case Withheld() if self._state.session is not None and message.round == self._state.round:
+                self._state.session.take_withheld(place, message)
+            case Proof():
+                return self._on_proof(place, message, now)
         return []
 
     def _on_statement(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
@@ -93,18 +114,20 @@ class Inbox(GroupState):
             return []
         if signer == place:
             self._members[place].claim = max(self._members[place].claim, round)
-        if isinstance(statement.content, Adopted) and self._ending.is_common(round):
-            self._keyring.verify(signer, statement.body, statement.signature)
-            self._ending.note_adopted(signer, statement.content)
-        session = self._session
+        if isinstance(statement.content, Adopted) and self._state.ending.is_common(round):
+            self._state.keyring.verify(signer, statement.body, statement.signature)
+            self._state.ending.note_adopted(signer, statement.content)
+        session = self._state.session
         if (ended := self._session_of(round)) is not None and ended.outcome is not None:
             ended.compare(statement)
-            return self._convict(ended.convictions[signer]) if signer in ended.convictions else []
-        if session is not None and round == self._round:
+            return self._state.convict(ended.convictions[signer]) if signer in ended.convictions else []
+        if session is not None and round == self._state.round:
             if session.take_statement(statement, now):
                 self._latest[signer] = statement
                 return self._pass_on(session, statement)
-        elif self._round < round <= self._round + ROUNDS_AHEAD or (session is None and round == self._round):
+        elif self._state.round < round <= self._state.round + ROUNDS_AHEAD or (
+            session is None and round == self._state.round
+        ):
             self._early.add(place, statement)
         return []
 
@@ -118,101 +141,90 @@ class Inbox(GroupState):
     def _on_own_statement(self, statement: Statement) -> None:
         """Take part in no round that this peer has signed a statement of in an earlier run, if its disk lost that."""
         round = statement.content.round
-        if round < self._round or (self._session is not None and self._session.holds(statement)):
+        if round < self._state.round or (self._state.session is not None and self._state.session.holds(statement)):
             return
-        self._keyring.verify(self._plan.me, statement.body, statement.signature)
-        self._above = max(self._above, round)
-        if self._session is not None:
-            self._session.give_up()
+        self._state.keyring.verify(self._plan.me, statement.body, statement.signature)
+        self._state.above = max(self._state.above, round)
+        if self._state.session is not None:
+            self._state.session.give_up()
 
     def _on_have(self, place: int, have: Have, now: Seconds) -> list[Effect]:
         session = self._session_of(have.round)
         if session is not None:
             return session.answer_have(place, have, now) if self._members.may_send(place, now, HAVE_COST) else []
-        return [self._ping(place)] if have.round < self._round and self._members.may_send(place, now) else []
+        return (
+            [self._state.ping(place)] if have.round < self._state.round and self._members.may_send(place, now) else []
+        )
 
     def _on_offer(self, place: int, message: Message, now: Seconds) -> list[Effect]:
         if not isinstance(message, Chunk):
-            return self._drop_sender(place, Malformed("announced a kind of payload that groups do not use"))
+            raise Malformed("announced a kind of payload that groups do not use")
         # The average of changes is sent with its base, and has half the bytes of the base.
-        changes = self._masks is not None and self._masks.change_clip is not None
+        changes = self._state.masks is not None and self._state.masks.change_clip is not None
         limit = (6 if changes else 4) * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
         if message.length > limit:
-            return self._drop_sender(
-                place, TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
-            )
-        try:
-            refusal = self._refusal(place, message)
-        except RemoteError as error:
-            return self._drop_sender(place, error)
-        if refusal is not None:
+            raise TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
+        if (refusal := self._refusal(place, message)) is not None:
             return [RefuseBulk(refusal)]
         if message.part is Part.ANNOUNCED:
-            self._median.accepted(place, message, now)
+            self._state.median.accepted(place, message, now)
         elif message.part is Part.AVERAGE:
-            self._catch_up.accepted(place, message, now)
-        elif self._session is not None:
-            self._session.accepted(place, message, now)
+            self._state.catch_up.accepted(place, message, now)
+        elif self._state.session is not None:
+            self._state.session.accepted(place, message, now)
         return [AcceptBulk()]
 
     def _refusal(self, place: int, chunk: Chunk) -> str | None:
         """Return why an offered payload is refused; None to take it."""
         if chunk.part is Part.AVERAGE:
-            return self._catch_up.refusal(place, chunk)
+            return self._state.catch_up.refusal(place, chunk)
         if chunk.part is Part.ANNOUNCED:
-            return self._median.refusal(place, chunk)
-        if chunk.round == self._round and self._session is not None and self._session.outcome is None:
-            return self._session.wants_chunk(place, chunk)
-        return f"it is of round {chunk.round}, but this peer is in round {self._round}"
+            return self._state.median.refusal(place, chunk)
+        if chunk.round == self._state.round and self._state.session is not None and self._state.session.outcome is None:
+            return self._state.session.wants_chunk(place, chunk)
+        return f"it is of round {chunk.round}, but this peer is in round {self._state.round}"
 
     def _on_bulk(self, place: int, message: Message, payload: Block, now: Seconds) -> list[Effect]:
         if not isinstance(message, Chunk):
             raise OutOfTurn("a payload was received that was never accepted")
-        self._members[place].heard_at = now
         if message.part not in (Part.AVERAGE, Part.ANNOUNCED):
             # Also if the session wants it no more: it has to know that the transfer is over.
-            session = self._session if message.round == self._round else None
+            session = self._state.session if message.round == self._state.round else None
             return [] if session is None or session.outcome is not None else session.received(place, message, payload)
         if self._refusal(place, message) is not None:
             return []
         if message.part is Part.ANNOUNCED:
-            return self._median.received(place, message, payload, now)
-        return self._catch_up.received(place, payload)
-
-    def _replay(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
-        try:
-            return self._on_statement(place, statement, now)
-        except RemoteError as error:
-            return self._drop_sender(place, error)
+            return self._state.median.received(place, message, payload, now)
+        return self._state.catch_up.received(place, payload)
 
     def _on_proof(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
         """Check the proof of a released average, if this peer asked for it, or if it is of the last average."""
         if self._plan.has_median and not proof.statements:
-            self._median.on_proof(place, proof)
+            self._state.median.on_proof(place, proof)
             return []
-        if self._plan.protection > 1 and is_accusation(proof.statements):
+        if self._plan.guards.proves_lies and is_accusation(proof.statements):
             return self._on_accusation(place, proof, now)
-        if self._median.on_proof(place, proof):
+        if self._state.median.on_proof(place, proof):
             return []
-        is_asked, is_common = self._catch_up.is_asked(place), self._ending.is_common(proof.round)
+        is_asked, is_common = self._state.catch_up.is_asked(place), self._state.ending.is_common(proof.round)
         if is_common:
-            self._ending.note_proof(place, None)
+            self._state.ending.note_proof(place, None)
         if not (is_asked or is_common) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
-        terms, masks = self._plan.all_terms(proof.round), self._masks_of(proof.round)
-        released = verified_release(terms, self._keyring, proof.statements, masks)
+        terms, masks = self._plan.all_terms(proof.round), self._plan.masks_in(proof.round, self._state.masks)
+        released = verified_release(terms, self._state.keyring, proof.statements, masks)
         if is_common:
-            self._ending.note_proof(place, released)
+            self._state.ending.note_proof(place, released)
         if is_asked:
-            self._catch_up.on_proven(place, released, self._wanted)
+            self._state.catch_up.on_proven(place, released, self._state.wanted)
         return []
 
     def _on_accusation(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
         """Check the proof that a member has lied, unless it is known."""
-        if self._excluded.knows(proof.statements) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
+        if self._state.excluded.knows(proof.statements) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
-        terms, masks = self._plan.all_terms(proof.round), self._masks_of(proof.round)
-        conviction = convict(terms, self._keyring, masks, proof.statements)
+        terms, masks = self._plan.all_terms(proof.round), self._plan.masks_in(proof.round, self._state.masks)
+        conviction = convict(terms, self._state.keyring, masks, proof.statements)
         if conviction.round != proof.round:  # Others would check it under other terms, and blame who passed it on.
             raise Malformed("sent a proof of another round than it says")
-        return self._convict(conviction)
+        return self._state.convict(conviction)

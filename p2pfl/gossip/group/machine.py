@@ -1,37 +1,18 @@
 """The machine of a peer that averages in groups: the states and timers of its life, from the first link to the goodbye.
 
 Groups are drawn anew each round. A group is a part of the roster, or a star of the overlay: a center and all its
-neighbors. The machine passes each input on to the part that it concerns:
-
-    round/session.py    the sum of the round that this peer is in
-    carried.py          what becomes of base and update when the sum has ended
-    part.py             the same if the sum was of a part of the model
-    bounds.py           averages and models that somebody's false update has led out of bounds
-    left_out.py         members that pause, because sums with them were lost or spoiled, or did not begin
-    training.py         the local steps
-    presence.py         who is here, and who is waited for
-    star_pace.py        on an overlay, when a round is passed without a sum, and when the next one begins
-    group_median.py     the median over all groups' averages, if the charter asks for it
-    catch_up.py         falling behind, and returning with a released average
-    answers.py          questions about past rounds, and statements of later ones
-    excluded.py         members that are proven to have lied
-    ending.py           the average that all end with, and the goodbyes
-
-`state.py` holds these parts, and `inbox.py` takes what other members send.
+neighbors. The machine passes each input on to the part that it concerns: `inbox.py` takes what other members send,
+`round/session.py` makes the sum of a round, and the other files of this package have one concern each.
 """
 
 import math
 from dataclasses import replace
 
-from p2pfl.core.errors import (
-    NotAMember,
-    OutOfTurn,
-    RemoteError,
-    RoundFailed,
-)
+from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import (
     AcceptBulk,
+    Adopt,
     BulkOffered,
     BulkReceived,
     CancelTimer,
@@ -53,37 +34,55 @@ from p2pfl.core.machine import (
     StopRequested,
     TimerFired,
     Trained,
+    Vector,
     WorkFailed,
     WorkKey,
 )
-from p2pfl.core.trace import (
-    LinkChanged,
-    MemberChanged,
-    State,
-    Waiting,
-)
+from p2pfl.core.trace import LinkChanged, MemberChanged, RoundEnded, State, Waiting
+from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.masking.scales import write_ranges
-from p2pfl.crypto.masking.sum_header import Metrics
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group import events
-from p2pfl.gossip.group.answers import EarlyStatements
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.catch_up import FallingBehind
 from p2pfl.gossip.group.group_median import COMBINED, OPENED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.model_state import Carried, SumResult, read_only
 from p2pfl.gossip.group.part import after_part
+from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import HEARTBEAT
-from p2pfl.gossip.limits.step_limit import FAR
+from p2pfl.gossip.group.star_pace import StarPace
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.group.suspension.left_out import LeftOut
+from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.limits.step_limit import FAR, StepLimit
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.conviction import convict
+from p2pfl.gossip.round.deadlines import REPEATS
+from p2pfl.gossip.round.elimination import Elimination
+from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.release import Keyring
+from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
 
+MIN_WAIT = 0.25
+"""The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
 START, LEAVE, WAKE = "start", "leave", "wake"
 """The keys of this machine's timers, beside the heartbeat's."""
 CHECKPOINT = "checkpoint/"
 """The key of the record that ends a round."""
 
 
-class GroupMachine(Inbox):
-    """The machine of one peer; see the module. `GroupState` has the constructor.
+class GroupMachine:
+    """The machine of one peer; see the module.
+
+    Args:
+        plan: from the charter.
+        keyring: signs and checks statements.
+        initial: the common initial model, float32 [parameters].
+        resume: what is known of this peer's earlier runs, if it had any.
+        masks: how updates are masked; None to average them in the clear.
+        weight: this peer's in a sum, in units of 1 / WEIGHT_ONE.
 
     Attributes:
         session_type: the kind of its sessions. Simulated liars have others.
@@ -91,24 +90,108 @@ class GroupMachine(Inbox):
 
     session_type: type[Session] = Session
 
+    def __init__(
+        self,
+        plan: GroupPlan,
+        keyring: Keyring,
+        initial: Vector,
+        resume: Resume | None = None,
+        masks: MaskTerms | None = None,
+        weight: int = WEIGHT_ONE,
+    ) -> None:
+        self._plan, self._keyring, self._masks, self.weight = plan, keyring, masks, weight
+        self._state = state = GroupState(plan, keyring, masks, Carried(read_only(initial)))
+        self._members, self._presence = state.members, state.presence
+        self._ending, self._median = state.ending, state.median
+        self._inbox, self._bounds = Inbox(state), Bounds(plan, initial, masks, weight)
+        self._training, self._pace = LocalTraining(plan), StarPace(plan, state.members, state.presence)
+        self._behind, self._elimination, self._left_out = FallingBehind(), Elimination(), LeftOut(plan)
+        if resume is not None:
+            state.round, state.above = resume.checkpoint.round, resume.above
+            state.carried = Carried.from_checkpoint(resume.checkpoint)
+            self._bounds.steps.resume(initial, resume.checkpoint)
+        self._cut = 0
+        """How many values of this round's own model were cut off, because they were beyond the range of a sum."""
+        self._trained: Vector | None = None
+        """This round's own model, if only a part of it is averaged."""
+        self._update_length = math.inf
+        """How far that model is from the base, as an L2 norm; infinity if that is not known."""
+        self._ended: RoundEnded | None = None
+        """The record of the session, once it is over and the checkpoint is being written."""
+        self._is_kept = False
+        """Whether that checkpoint is on the disk."""
+        self._patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
+        self._round_began, self._is_advance_due = 0.0, False
+        self._wakes_at: float | None = None
+        self._links_until = 0.0
+        """How long this peer waits at its start for anybody to answer."""
+        self._gives_up_at: float | None = None
+        """When this peer ends because nothing can happen: nobody answers, or too few are there for a sum."""
+        self._is_wait_noted = self._is_budget_noted = self._is_cut_noted = False
+
+    # What others may ask about
+
+    @property
+    def held(self) -> int:
+        """How many statements and chunks are in memory; bounded, whatever others send."""
+        session = 0 if self.session is None else self.session.held
+        proofs = self._state.catch_up.held + self._ending.held + self._median.held
+        return session + self._inbox.held + proofs
+
+    @property
+    def round(self) -> Round:
+        """The round this peer is in."""
+        return self._state.round
+
+    @property
+    def session(self) -> Session | None:
+        """The sum of the round this peer is in; None between two rounds."""
+        return self._state.session
+
+    @property
+    def released(self) -> Round:
+        """The round of the last average that this peer adopted; -1 before the first."""
+        return self._state.carried.released
+
+    @property
+    def released_base(self) -> Vector | None:
+        """The last average that this peer adopted, once all training rounds on an overlay are done; else None."""
+        is_over = self._plan.graph is not None and self._state.phase is State.SETTLING
+        return self._state.carried.base if is_over else None
+
+    @property
+    def step_limit(self) -> StepLimit | None:
+        """How far an average may move this peer's model now; None for no limit."""
+        return self._bounds.steps.limit
+
+    @property
+    def contribution(self) -> Vector | None:
+        """What this peer averages in its round, float32 [parameters]; None before it has trained."""
+        return None if self.session is None else self.session.contribution
+
+    @property
+    def changed_from(self) -> Vector | None:
+        """The base that `contribution` is the change from; None if it is a whole model."""
+        return None if self.session is None else self.session.changed_from
+
     # Inputs
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """Take one input; see `p2pfl.core.machine.Machine`."""
-        if self._state in (State.DONE, State.FAILED):
+        if self._state.phase in (State.DONE, State.FAILED):
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
         effects = self._take(input, now)
         if self._may_wait(input, effects):
             return effects
         self._is_advance_due = False
-        if self._state not in (State.DONE, State.FAILED):
+        if self._state.phase not in (State.DONE, State.FAILED):
             effects += self._advance(now)
         return effects + self._set_wake(now)
 
     def _may_wait(self, input: Input, effects: list[Effect]) -> bool:
         """Return whether the round may go on with the next input instead of this one, which saves processor time."""
         # A peer that only follows a session has to find it first, or it would drop the results that come next.
-        if self._session is None or not self._session.is_member:
+        if self.session is None or not self.session.is_member:
             return False
         if not effects:
             self._is_advance_due = True
@@ -119,19 +202,15 @@ class GroupMachine(Inbox):
             is_of_payload
             and isinstance(effects[-1], (AcceptBulk, Compute))
             and not self._is_advance_due
-            and self._session.outcome is None
+            and self.session.outcome is None
         )
 
     def _take(self, input: Input, now: Seconds) -> list[Effect]:
         match input:  # the most frequent ones first
-            case Received(peer, message):
-                return self._guarded(peer, message, now) or self._on_message(self._places[peer], message, now)
+            case Received() | BulkOffered() | BulkReceived():
+                return self._inbox.take(input, now)
             case Computed(key, result):
                 return self._on_computed(key, result)
-            case BulkOffered(peer, message):
-                return self._guarded(peer, message, now) or self._on_offer(self._places[peer], message, now)
-            case BulkReceived(peer, message, payload):
-                return self._on_bulk(self._places[peer], message, payload, now)
             case TimerFired(key):
                 return self._on_timer(key, now)
             case Trained():
@@ -145,71 +224,79 @@ class GroupMachine(Inbox):
             case LinkDown(peer, reason):
                 return self._on_link_down(peer, reason, now)
             case WorkFailed(error):
-                return self._finish(error)
+                return self._state.finish(error)
             case StopRequested():
                 return self._on_stop()
 
     def _advance(self, now: Seconds) -> list[Effect]:
         """Do whatever can be done, whatever came in."""
-        match self._state:
+        match self._state.phase:
             case State.LINKING:
                 effects = self._start_if_linked(now)
-                return effects if self._state is State.LINKING else effects + self._advance(now)
+                return effects if self._state.phase is State.LINKING else effects + self._advance(now)
             case State.SYNCING:
                 effects = self._go_on_syncing(now)
-                return effects if self._state is State.SYNCING else effects + self._advance(now)
+                return effects if self._state.phase is State.SYNCING else effects + self._advance(now)
             case State.LEAVING:
-                return self._finish(None) if self._stop_asked or not self._ending.is_awaited(now) else []
+                return self._state.finish(None) if self._state.stop_asked or not self._ending.is_awaited(now) else []
         if self._ended is not None:
             if not self._is_kept:
                 return []
             if not self._may_enter_next(now):
-                return [] if now < self._pace.enter_at else self._wait(self._pace.waiting(self._round), now)
+                return [] if now < self._pace.enter_at else self._wait(self._pace.waiting(self.round), now)
             effects = self._next_round(now)
             return effects + self._advance(now)
-        return [] if self._session is None else self._advance_session(self._session, now)
+        return [] if self.session is None else self._advance_session(self.session, now)
+
+    @property
+    def _stage(self) -> float:
+        """Seconds that a stage of a round waits: long enough to ask several times for what was lost."""
+        return REPEATS * self._patience.seconds
+
+    def _front(self) -> Round:
+        """Return the round that more members than may collude have reached, at most the last one that there can be."""
+        settling = 0 if self._plan.graph is not None else max(0, self._plan.settle_rounds - 1)
+        return Round(min(self._members.front(self._plan.colluders), self._plan.rounds + settling))
 
     # Links
 
     def _on_started(self, now: Seconds) -> list[Effect]:
-        if self._state is not State.STARTING:
+        if self._state.phase is not State.STARTING:
             raise OutOfTurn("started twice")
-        effects = self._enter(State.LINKING)
+        effects = self._state.enter(State.LINKING)
         deadline = self._plan.deadlines.start
         effects.append(SetTimer(START, Seconds(now + min(deadline, self._plan.gather))))
         self._links_until, self._gives_up_at = now + deadline, now + 2 * deadline
         return [*effects, self._presence.set_heartbeat(now)]
 
     def _on_link_up(self, peer: PeerId, now: Seconds) -> list[Effect]:
-        place = self._places.get(peer)
+        place = self._state.places.get(peer)
         if place is None or place == self._plan.me:
             return [Disconnect(peer, NotAMember("is not a member", peer))]
         self._presence.link_up(place, now)
-        effects: list[Effect] = [Emit(LinkChanged(self._plan.names[place], up=True)), self._ping(place)]
-        effects += self._excluded.meet(place)
-        if place in self._excluded:
+        effects: list[Effect] = [Emit(LinkChanged(self._plan.names[place], up=True)), self._state.ping(place)]
+        effects += self._state.excluded.meet(place)
+        if place in self._state.excluded:
             return effects
-        if place in self._latest:
-            # A member whose disk was restored from an old copy learns here what it has signed since.
-            effects.append(self._tell(place, self._latest[place]))
-        if self._state is State.LEAVING:
+        effects += self._inbox.remind(place)
+        if self._state.phase is State.LEAVING:
             effects += self._goodbye(place)
         return effects
 
     def _on_link_down(self, peer: PeerId, reason: str, now: Seconds) -> list[Effect]:
-        place = self._places.get(peer)
+        place = self._state.places.get(peer)
         if place is None or place == self._plan.me or not self._members[place].linked:
             return []
         self._presence.link_down(place, now)
-        self._catch_up.forget(place)
-        if self._session is not None:
-            self._session.link_down(place)
+        self._state.catch_up.forget(place)
+        if self.session is not None:
+            self.session.link_down(place)
         return [Emit(LinkChanged(self._plan.names[place], up=False, reason=reason))]
 
     def _start_if_linked(self, now: Seconds) -> list[Effect]:
         linked = sum(self._members[place].linked for place in self._plan.neighbors)
         # If more members than may collude are under way, in this round or a later one, the federation runs.
-        running = self._members.front(self._plan.colluders) >= max(1, self._round)
+        running = self._members.front(self._plan.colluders) >= max(1, self.round)
         if linked < len(self._plan.neighbors) and not running:
             return []
         return [CancelTimer(START), *self._go_on(now)]
@@ -225,80 +312,80 @@ class GroupMachine(Inbox):
             return [SetTimer(START, Seconds(soon))]
         names = ", ".join(self._plan.names[place] for place in self._plan.neighbors)
         waited = f"no member answered within {self._plan.deadlines.start:g} s"
-        return self._finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
+        return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
 
     # A round
 
     def _begin_round(self, now: Seconds) -> list[Effect]:
         plan = self._plan
-        self._round = Round(max(self._round, self._above + 1))
-        self._above = self._round - 1
+        self._state.round = Round(max(self.round, self._state.above + 1))
+        self._state.above = self.round - 1
         effects: list[Effect] = []
-        if self._round >= plan.rounds < plan.charter_rounds and not self._is_budget_noted:
+        if self.round >= plan.rounds < plan.charter_rounds and not self._is_budget_noted:
             self._is_budget_noted = True
             effects.append(Emit(events.budget_spent(plan)))
-        if plan.graph is not None and self._round >= plan.rounds:
+        if plan.graph is not None and self.round >= plan.rounds:
             return effects + self._end_stars()
         self._round_began, self._is_wait_noted, self._cut, self._gives_up_at = now, False, 0, None
         self._training.enter_round(now)
         self._behind.leave_at = self._pace.skip_at = None
-        masks, terms, base = self._masks_of(self._round), plan.terms(self._round), self._carried.base
-        base, self._trained, self._update_length = plan.part(self._round).of(base), None, math.inf
-        session = self.session_type(terms, self._keyring, self._patience, now, masks, self.weight, base)
-        session.heard_at = lambda who: self._presence.heard_in_round_at(who, self._round)
-        self._session = session
-        for conviction in self._excluded.convictions:
-            session.convict(conviction)
+        masks, terms, base = plan.masks_in(self.round, self._masks), plan.terms(self.round), self._state.carried.base
+        base, self._trained, self._update_length = plan.part(self.round).of(base), None, math.inf
+        for conviction in self._state.excluded.convictions:
             self._elimination.exclude(conviction.who)
-        session.rest(self._elimination.resting(self._round))
-        self._left_out.apply(session)
+        suspended = self._left_out.suspended(terms, self._elimination.resting(self.round))
+        session = self.session_type(terms, self._keyring, self._patience, now, masks, self.weight, base, suspended)
+        session.heard_at = lambda who: self._presence.heard_in_round_at(who, self.round)
+        self._state.session = session
+        for conviction in self._state.excluded.convictions:
+            session.convict(conviction)
         self._pace.unready = self._left_out.unready.members
-        effects += self._announced.end_round(Round(self._round - 1), None)
-        effects += map(self._ping, self._members.linked())
-        if self._round < plan.rounds:
-            effects += self._enter(State.TRAINING)
-            effects += self._training.begin(self._round, self._carried, now, self._stage)
+        effects += self._inbox.announced.end_round(Round(self.round - 1), None)
+        effects += map(self._state.ping, self._members.linked())
+        if self.round < plan.rounds:
+            effects += self._state.enter(State.TRAINING)
+            effects += self._training.begin(self.round, self._state.carried, now, self._stage)
         else:
-            effects += self._enter(State.SETTLING)
+            effects += self._state.enter(State.SETTLING)
             # If updates are masked, this round averages only what was released before.
-            if terms.after_training and self._round > 0 and masks is not None:
-                session.trained(self._bounds.sendable(self._carried.base)[0], now)
+            if terms.after_training and self.round > 0 and masks is not None:
+                session.trained(self._bounds.sendable(self._state.carried.base)[0], now)
             elif terms.after_training or self._masks is not None:
-                session.trained(self._carried.base, now)
+                session.trained(self._state.carried.base, now)
             elif not self._training.is_under_way:
-                session.trained(self._carried.model, now)
-        for place, statement in self._early.take(self._round):
-            effects += self._replay(place, statement, now)
-        return effects
+                session.trained(self._state.carried.model, now)
+        return effects + self._inbox.replay(now)
 
     def _end_stars(self) -> list[Effect]:
         """Take part in no further star; only answer peers that are in earlier rounds."""
-        self._session, self._early = None, EarlyStatements()
-        return [*self._enter(State.SETTLING), CancelTimer(HEARTBEAT)]
+        self._state.session = None
+        return [*self._state.enter(State.SETTLING), CancelTimer(HEARTBEAT)]
 
     def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
-        start, base = self._training.end(trained, now), self._carried.base
-        length = self._bounds.note_update(trained, start, self._carried)
-        session = self._session
+        start, base = self._training.end(trained, now), self._state.carried.base
+        length = self._bounds.note_update(trained, start, self._state.carried)
+        session = self.session
         if session is None or session.is_trained or session.outcome is not None:
-            self._carried = replace(self._carried, update=None if self._plan.stops_together else trained.vector - start)
+            self._state.carried = replace(
+                self._state.carried, update=None if self._plan.stops_together else trained.vector - start
+            )
             return []
-        if self._plan.stops_together and trained.round != self._round:  # Training may have ended since.
-            return self._training.begin(self._round, self._carried, now, self._stage)
-        self._carried = replace(self._carried, update=None)
+        if self._plan.stops_together and trained.round != self.round:  # Training may have ended since.
+            return self._training.begin(self.round, self._state.carried, now, self._stage)
+        self._state.carried = replace(self._state.carried, update=None)
         vector = self._training.move(trained.vector, start, base)
-        if self._round > 0:  # What is wrong before is nobody's lie, but an error in the charter.
+        if self.round > 0:  # What is wrong before is nobody's lie, but an error in the charter.
             vector, self._cut = self._bounds.sendable(vector)
-        part = self._plan.part(self._round)
+        part = self._plan.part(self.round)
         sent = part.of(vector)
         self._trained = None if part.is_whole else vector
         self._update_length = length if vector is trained.vector else math.inf
         if self._masks is not None and self._masks.ranges:
             sent = sent if sent.flags.writeable else sent.copy()
-            is_first = self._round == self._plan.all_member_rounds
+            is_first = self.round == self._plan.all_member_rounds
             write_ranges(sent, part.of(base), self._masks.ranges, is_first=is_first)
         session.trained(sent, now, Metrics(trained.loss, trained.steps))
-        return self._enter(State.AVERAGING) if self._state is State.TRAINING else []
+        return self._state.enter(State.AVERAGING) if self._state.phase is State.TRAINING else []
 
     def _on_computed(self, key: Key, result: object) -> list[Effect]:
         if not isinstance(key, WorkKey):
@@ -307,31 +394,31 @@ class GroupMachine(Inbox):
             return self._on_average(key.peer, result)
         if key.step in (OPENED, COMBINED):
             return self._on_announced(key, result)
-        if key.round != self._round or self._session is None or self._session.outcome is not None:
+        if key.round != self.round or self.session is None or self.session.outcome is not None:
             return []
-        return self._session.computed(key, result)
+        return self.session.computed(key, result)
 
     def _on_persisted(self, kept: Persisted, now: Seconds) -> list[Effect]:
         if isinstance(kept.key, WorkKey):
-            if kept.key.round != self._round or self._session is None or self._session.outcome is not None:
+            if kept.key.round != self.round or self.session is None or self.session.outcome is not None:
                 return []
-            return self._session.persisted(kept.key)
+            return self.session.persisted(kept.key)
         # The disk holds the same vectors, so that they need not be in memory twice.
         if kept.base is not None:
-            self._carried = replace(self._carried, base=read_only(kept.base))
+            self._state.carried = replace(self._state.carried, base=read_only(kept.base))
         if kept.update is not None:
-            self._carried = replace(self._carried, update=read_only(kept.update))
-        if kept.results is not None and self._session is not None and self._session.is_released:
-            self._session.keep_results(kept.results)
+            self._state.carried = replace(self._state.carried, update=read_only(kept.update))
+        if kept.results is not None and self.session is not None and self.session.is_released:
+            self.session.keep_results(kept.results)
         self._is_kept = True
         return self._next_round(now) if self._may_enter_next(now) else []
 
     def _advance_session(self, session: Session, now: Seconds) -> list[Effect]:
         """Let the session do what it can; give it up if nothing can come of it; end the round if it is over."""
         plan, terms = self._plan, session.terms
-        status, is_new = self._presence.status(terms, self._round)
+        status, is_new = self._presence.status(terms, self.round)
         session.may_skip, session.linked = status.may_skip, status.linked
-        if self._pace.sits_out(session, self._round, now, self._stage) and session.is_trained:
+        if self._pace.sits_out(session, self.round, now, self._stage) and session.is_trained:
             session.give_up()
         is_short = plan.graph is None and len(terms.group) < plan.min_survivors
         is_short = is_short or self._median.is_awaited_in_vain(session, now - self._round_began, self._stage)
@@ -340,7 +427,7 @@ class GroupMachine(Inbox):
         is_over = is_deserted and not terms.after_training
         if not session.spent and (is_over or is_short or self._may_stop(session)):
             session.give_up()
-        if terms.after_training and (self._ending.have_left_after(self._round) or self._is_stranded(session)):
+        if terms.after_training and (self._ending.have_left_after(self.round) or self._is_stranded(session)):
             session.give_up()
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
@@ -349,18 +436,18 @@ class GroupMachine(Inbox):
         if (len(terms.group) > 1 or plan.graph is None) and not session.needs_unready:
             effects += session.advance(now, status.expected, status.lagging)
             for conviction in [*session.convictions.values()]:
-                effects += self._convict(conviction)
+                effects += self._state.convict(conviction)
         if session.is_short:
             effects += self._wait(events.waits(plan, session, status.expected), now)
-            if self._state is State.FAILED:
+            if self._state.phase is State.FAILED:
                 return effects
         if is_new:
-            changed = self._members.changed(self._round)
+            changed = self._members.changed(self.round)
             effects += [Emit(MemberChanged(plan.names[who], standing)) for who, standing in changed.items()]
         self._behind.consider(session, status, now, self._stage)
         if session.outcome is None:
             return effects
-        if plan.takes_median(self._round):
+        if plan.takes_median(self.round):
             effects += self._take_median(session, now)
             if not self._median.is_over:
                 return effects
@@ -372,41 +459,41 @@ class GroupMachine(Inbox):
             self._is_wait_noted, self._gives_up_at = True, now + waiting.seconds if waiting.seconds else None
             return [Emit(waiting)]
         is_over = self._gives_up_at is not None and now >= self._gives_up_at
-        return self._finish(events.given_up(waiting)) if is_over else []
+        return self._state.finish(events.given_up(waiting)) if is_over else []
 
     def _take_median(self, session: Session, now: Seconds) -> list[Effect]:
         """Announce this group's average, and collect those of the other groups."""
         effects: list[Effect] = []
         if self._median.round is None:
-            effects += self._announced.end_round(self._round, session)
-            is_late = self._front() >= self._round + 3  # `_go_on` will catch up
-            self._median.begin(self._round, session, now, self._stage, is_late=is_late)
+            effects += self._inbox.announced.end_round(self.round, session)
+            is_late = self._front() >= self.round + 3  # `_go_on` will catch up
+            self._median.begin(self.round, session, now, self._stage, is_late=is_late)
         return effects + self._median.advance(now)
 
     def _on_announced(self, key: WorkKey, result: object) -> list[Effect]:
         try:
             self._median.computed(key, result)
         except RemoteError as error:
-            return [] if key.peer is None else self._drop_sender(key.peer, error)
+            return [] if key.peer is None else self._state.drop_sender(key.peer, error)
         return []
 
     def _end_session(self, session: Session, outcome: Outcome, now: Seconds) -> list[Effect]:
         """Let the outcome take effect, and write it to the disk before anything follows from it."""
         has_left, average, effects = session.spent, session.average(), list[Effect]()
-        part = self._plan.part(self._round)
+        part = self._plan.part(self.round)
         if self._median.round is not None:
             average, outcome, effects = self._median.end(outcome, has_left=has_left)
-        patched = session.patch(part.of(self._carried.base)) if outcome is Outcome.PARTIAL else None
+        patched = session.patch(part.of(self._state.carried.base)) if outcome is Outcome.PARTIAL else None
         adopted, distance = patched if average is None else average, 0.0
         if (released := adopted) is not None:
-            adopted, distance = self._bounds.step(released, self._round, self._carried, self._at_most(session))
-            effects += [] if adopted is released else [Emit(events.moved_back(self._round))]
-        self._carried = after_part(
-            self._carried,
+            adopted, distance = self._bounds.step(released, self.round, self._state.carried, self._at_most(session))
+            effects += [] if adopted is released else [Emit(events.moved_back(self.round))]
+        self._state.carried = after_part(
+            self._state.carried,
             SumResult(
-                round=self._round,
+                round=self.round,
                 outcome=outcome,
-                is_training=self._round < self._plan.rounds,
+                is_training=self.round < self._plan.rounds,
                 is_still_training=self._training.is_under_way,
                 contribution=session.contribution,
                 has_left=has_left,
@@ -419,29 +506,29 @@ class GroupMachine(Inbox):
         )
         self._trained = None
         if self._plan.stops_together:
-            self._carried = replace(self._carried, update=None)
+            self._state.carried = replace(self._state.carried, update=None)
         effects += self._left_out.note(session, far=released if distance > FAR else None)
-        effects += [Emit(events.unmeasured(self._round))] if session.is_unmeasured else []
+        effects += [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
         # Members that found the lengths right know of no mismatch, and would let nobody rest.
-        self._elimination.note(self._round, {} if session.is_released else session.mismatches)
+        self._elimination.note(self.round, {} if session.is_released else session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
-            effects += self._convict(convict((session.terms,), self._keyring, None, proof))
+            effects += self._state.convict(convict((session.terms,), self._keyring, None, proof))
         # Nobody has missed a star that this peer did not wait for, or a round without a sum in which it still trained.
         is_cut_short = session.terms.forwards and session.survivors is None and not session.took_part(self._plan.me)
         is_excused = is_cut_short or self._pace.has_sat_out(session)
         for who in session.terms.group:
             if who != self._plan.me and (session.took_part(who) or not is_excused):
-                self._members[who].note_round(self._round, session.took_part(who))
+                self._members[who].note_round(self.round, session.took_part(who))
         self._patience = session.patience
-        standing, seconds = self._members.standing(self._round), now - self._round_began
+        standing, seconds = self._members.standing(self.round), now - self._round_began
         ended = events.round_ended(self._plan, session, self._training, standing, seconds)
         self._ended = replace(ended, clipped=self._cut or ended.clipped, outcome=str(outcome))
         self._is_kept, self._is_wait_noted, self._gives_up_at = False, False, None
         self._pace.enter_at = now + self._plan.deadlines.round
         if self._cut and not self._is_cut_noted:
             self._is_cut_noted = True
-            effects.append(Emit(events.cut_off(self._round, self._cut, self._plan.parameters)))
-        return [*effects, Persist(CHECKPOINT, self._carried.checkpoint(Round(self._round + 1), session.results()))]
+            effects.append(Emit(events.cut_off(self.round, self._cut, self._plan.parameters)))
+        return [*effects, Persist(CHECKPOINT, self._state.carried.checkpoint(Round(self.round + 1), session.results()))]
 
     def _at_most(self, session: Session) -> float:
         """Return how far the average is from the base at most: the own update, and from there to the average."""
@@ -450,60 +537,63 @@ class GroupMachine(Inbox):
         return self._update_length + session.distance * math.sqrt(session.terms.parameters)
 
     def _may_enter_next(self, now: Seconds) -> bool:
-        had_sum = self._session is not None and self._session.is_released
-        return self._stop_asked or self._pace.may_enter_next(self._round, now, had_sum=had_sum)
+        had_sum = self.session is not None and self.session.is_released
+        return self._state.stop_asked or self._pace.may_enter_next(self.round, now, had_sum=had_sum)
 
     def _next_round(self, now: Seconds) -> list[Effect]:
         """Adopt what the round gave, and enter the next one, catch up, or leave."""
-        session, record, round = self._session, self._ended, self._round
+        session, record, round = self.session, self._ended, self.round
         if session is None or record is None:
             raise OutOfTurn("a checkpoint was written that nobody asked for")
-        self._past.add(round, session)
-        self._session = self._ended = None
+        self._inbox.past.add(round, session)
+        self._state.session = self._ended = None
         effects: list[Effect] = [Emit(note) for note in events.refutations(self._plan, session)]
         effects += [Emit(record), self._adopt(round)]
-        self._round = Round(round + 1)
+        self._state.round = Round(round + 1)
         if round >= self._plan.rounds:
             self._ending.end_round(round, session)
             is_last = self._ending.have_others_left() or self._is_stranded(session)
-            if self._ending.common is None and not self._stop_asked and is_last:
+            if self._ending.common is None and not self._state.stop_asked and is_last:
                 return effects + self._begin_sync(now, is_final=True)
             if self._ending.common is not None or self._ending.is_over(now, self._presence.gone_at):
                 return effects + self._leave(now)
-        return effects + (self._leave(now) if self._stop_asked else self._go_on(now))
+        return effects + (self._leave(now) if self._state.stop_asked else self._go_on(now))
+
+    def _adopt(self, round: int) -> Effect:
+        return Adopt(Round(round), self._state.carried.model, self._state.carried.mixed)
 
     def _go_on(self, now: Seconds) -> list[Effect]:
         """Begin the next round, or first catch up if the others are two rounds ahead."""
         front = self._front()
-        self._round = Round(max(self._round, self._above + 1))
-        if front < self._round + 2:
+        self._state.round = Round(max(self.round, self._state.above + 1))
+        if front < self.round + 2:
             return self._begin_round(now)
-        self._round = front
+        self._state.round = front
         return self._begin_sync(now, is_final=False)
 
     # Catching up
 
     def _begin_sync(self, now: Seconds, *, is_final: bool) -> list[Effect]:
-        entered, last = self._enter(State.SYNCING), Round(max(0, self._round - 1))
+        entered, last = self._state.enter(State.SYNCING), Round(max(0, self.round - 1))
         if not is_final and self._plan.takes_median(last):
             self._median.begin(last, None, now, self._stage, is_late=False)
             return entered + self._median.advance(now)
-        return entered + self._catch_up.begin(self._wanted, now, self._stage, is_final=is_final)
+        return entered + self._state.catch_up.begin(self._state.wanted, now, self._stage, is_final=is_final)
 
     def _go_on_syncing(self, now: Seconds) -> list[Effect]:
         if self._median.round is not None:
             return self._go_on_with_median(self._median.round, now)
-        if not self._catch_up.is_over(self._wanted, now):
-            return self._catch_up.go_on(self._wanted, now)
-        self._catch_up.end()
+        if not self._state.catch_up.is_over(self._state.wanted, now):
+            return self._state.catch_up.go_on(self._state.wanted, now)
+        self._state.catch_up.end()
         common = self._ending.common
         if common is not None:  # Leave as if this peer had been in the last round.
-            self._round = Round(max(self._round, common.round + 1))
-            self._carried = replace(self._carried, update=None)
-        if common is not None or self._catch_up.is_final:
-            return [self._adopt(self._round - 1), *self._leave(now)]
-        self._round = Round(max(self._round, self._front()))
-        return [self._adopt(self._round - 1), *self._begin_round(now)]
+            self._state.round = Round(max(self.round, common.round + 1))
+            self._state.carried = replace(self._state.carried, update=None)
+        if common is not None or self._state.catch_up.is_final:
+            return [self._adopt(self.round - 1), *self._leave(now)]
+        self._state.round = Round(max(self.round, self._front()))
+        return [self._adopt(self.round - 1), *self._begin_round(now)]
 
     def _go_on_with_median(self, round: Round, now: Seconds) -> list[Effect]:
         """Catch up with the median that the others took in their last round."""
@@ -512,60 +602,65 @@ class GroupMachine(Inbox):
             return effects
         median, _, notes = self._median.end(Outcome.LATE, has_left=False)
         if median is not None:
-            adopted, _ = self._bounds.step(median, round, self._carried)
-            self._carried = Carried(read_only(adopted), self._carried.update, round)
+            adopted, _ = self._bounds.step(median, round, self._state.carried)
+            self._state.carried = Carried(read_only(adopted), self._state.carried.update, round)
             notes.append(Emit(events.caught_up(round)))
-        self._round = Round(max(self._round, self._front()))
-        return [*effects, *notes, self._adopt(self._round - 1), *self._begin_round(now)]
+        self._state.round = Round(max(self.round, self._front()))
+        return [*effects, *notes, self._adopt(self.round - 1), *self._begin_round(now)]
 
     def _on_average(self, place: int, result: object) -> list[Effect]:
         """Take over an average that a member sent, if it is the one that was proved and still new."""
         try:
-            released, average = self._catch_up.opened(place, result)
+            released, average = self._state.catch_up.opened(place, result)
         except RemoteError as error:
-            return self._drop_sender(place, error)
-        if self._state is not State.SYNCING or released.round < self._wanted:
+            return self._state.drop_sender(place, error)
+        if self._state.phase is not State.SYNCING or released.round < self._state.wanted:
             return []
-        adopted, _ = self._bounds.step(average, released.round, self._carried)
-        base = self._plan.part(released.round).put(self._carried.base, adopted)
-        self._carried = Carried(read_only(base), self._carried.update, released.round)
+        adopted, _ = self._bounds.step(average, released.round, self._state.carried)
+        base = self._plan.part(released.round).put(self._state.carried.base, adopted)
+        self._state.carried = Carried(read_only(base), self._state.carried.update, released.round)
         self._ending.common = released if self._ending.is_common(released.round) else None
         return [Emit(events.caught_up(released.round, self._plan.names[place]))]
 
     # Leaving
 
     def _on_stop(self) -> list[Effect]:
-        again, self._stop_asked = self._stop_asked, True
-        if again or self._state in (State.STARTING, State.LINKING, State.SYNCING, State.LEAVING):
-            return self._finish(None)
+        again, self._state.stop_asked = self._state.stop_asked, True
+        if again or self._state.phase in (State.STARTING, State.LINKING, State.SYNCING, State.LEAVING):
+            return self._state.finish(None)
         return []
 
     def _may_stop(self, session: Session) -> bool:
         """Return whether a stop was asked for and the others' sum does not need this peer."""
         has_part = session.took_part(self._plan.me) and not session.is_short
-        return self._stop_asked and not (has_part and self._presence.are_enough_for_sum(session.terms, self._round))
+        return self._state.stop_asked and not (
+            has_part and self._presence.are_enough_for_sum(session.terms, self.round)
+        )
 
     def _is_deserted(self, now: Seconds) -> bool:
-        return self._round >= self._plan.rounds and self._ending.is_deserted(now, self._presence.gone_at)
+        return self.round >= self._plan.rounds and self._ending.is_deserted(now, self._presence.gone_at)
 
     def _is_stranded(self, session: Session) -> bool:
         """Return whether the last average exists, and too few members take part for another one."""
         return session.is_short and self._ending.is_proven
 
+    def _goodbye(self, place: int) -> list[Effect]:
+        return self._ending.goodbye(place, self.round, self._state.carried.released)
+
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay until the others have what they may still ask for: their own goodbye says so."""
         byes = [effect for place in self._members.linked() for effect in self._goodbye(place)]
-        return [*self._enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._ending.linger))]
+        return [*self._state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._ending.linger))]
 
     # Time
 
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
-        if key == START and self._state is State.LINKING:
+        if key == START and self._state.phase is State.LINKING:
             return self._on_start_deadline(now)
         if key == HEARTBEAT:
-            return self._presence.on_heartbeat(self._round, now) + self._ending.remind()
-        if key == LEAVE and self._state is State.LEAVING:
-            return self._finish(None)
+            return self._presence.on_heartbeat(self.round, now) + self._ending.remind()
+        if key == LEAVE and self._state.phase is State.LEAVING:
+            return self._state.finish(None)
         if key == WAKE:
             self._wakes_at = None
         return []
@@ -573,14 +668,14 @@ class GroupMachine(Inbox):
     def _set_wake(self, now: Seconds) -> list[Effect]:
         """Have this machine called when its next deadline comes."""
         times: list[float | None] = []
-        if self._state is State.SYNCING:
-            times.append(self._catch_up.wakes_at if self._median.round is None else self._median.wakes_at)
-        if self._state is State.LEAVING:
+        if self._state.phase is State.SYNCING:
+            times.append(self._state.catch_up.wakes_at if self._median.round is None else self._median.wakes_at)
+        if self._state.phase is State.LEAVING:
             times.append(self._ending.changes_at(now))
         if self._ended is not None and self._is_kept:
             times += [at for at in (self._pace.enter_at, self._gives_up_at) if at is not None and now < at]
-        if self._session is not None and self._ended is None:
-            waits = (self._session.wakes_at, self._behind.leave_at, self._training.advert_at, self._presence.gone_at)
+        if self.session is not None and self._ended is None:
+            waits = (self.session.wakes_at, self._behind.leave_at, self._training.advert_at, self._presence.gone_at)
             more = (self._pace.skip_at, self._median.wakes_at if self._plan.has_median else None, self._gives_up_at)
             times += [at for at in waits + more if at is not None and now < at < math.inf]
         wakes_at = min([at for at in times if at is not None], default=None)

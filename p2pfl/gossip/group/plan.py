@@ -1,11 +1,12 @@
 """What one peer derives from the charter to take part in rounds: the groups or stars, and the rules for their sums."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import networkx as nx
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.guards import Guards, guards_of
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.core.terms import Deadlines
@@ -25,6 +26,7 @@ from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import Terms, max_colluders
+from p2pfl.gossip.round.secure_sum import MaskTerms
 
 
 @dataclass(frozen=True)
@@ -140,9 +142,14 @@ class GroupPlan:
         )
 
     @property
+    def guards(self) -> Guards:
+        """What `protection` turns on."""
+        return guards_of(self.protection)
+
+    @property
     def checks_all(self) -> bool:
         """See `Terms.checks_all`. A check needs a third member, and a charter that reckons with a liar."""
-        return self.protection > 3 and self.is_audited and self.colluders > 0
+        return self.guards.checks_all and self.is_audited and self.colluders > 0
 
     @cached_property
     def neighbors(self) -> tuple[int, ...]:
@@ -198,7 +205,25 @@ class GroupPlan:
         false one to. With medians they have one base in any case.
         """
         is_last = round == self.rounds - 1 and len(self.roster) <= MAX_GROUP
-        return self.protection > 1 and is_last and not self.has_median
+        return self.guards.ends_together and is_last and not self.has_median
+
+    def masks_in(self, round: Round, masks: MaskTerms | None) -> MaskTerms | None:
+        """Return how vectors are masked in a round, given how the charter masks them.
+
+        In the first rounds that have all members in one group, they agree on values that are no change from a base.
+        With words of 8 bits, nobody knows the ranges of changes in the first round with training, and in the last one
+        nothing must stay behind. After training, only bases are averaged, which are known. They are masked only
+        where that is the one way to check the sum.
+        """
+        if masks is not None and masks.ranges and round in (self.all_member_rounds, self.rounds - 1):
+            return replace(masks, change_clip=None)
+        if masks is None or self.all_member_rounds <= round < self.rounds:
+            return masks
+        if round < self.rounds:
+            return replace(masks, change_clip=None)
+        return (
+            replace(masks, change_clip=None, noise=None) if self.guards.ends_together and not self.checks_all else None
+        )
 
     def terms(self, round: Round) -> Terms:
         """Return the terms of this peer's group in a round; if it is in no star, terms for a group of itself alone."""
@@ -226,9 +251,9 @@ class GroupPlan:
             center=center,
             min_weight=self.min_weight,
             protection=self.protection,
-            leader_seed=self.beacon if self.protection > 1 else b"",
+            leader_seed=self.beacon if self.guards.draws_lots else b"",
             max_update=self.max_step if self.are_measured and self.all_member_rounds <= round < self.rounds else 0.0,
-            after_training=self.protection > 1 and self.graph is None and round >= self.rounds,
+            after_training=self.guards.ends_together and self.graph is None and round >= self.rounds,
             checks_all=self.checks_all,
             may_stop=self.stops_together and self.all_member_rounds <= round < self.rounds,
         )

@@ -62,7 +62,7 @@ class StarPace:
 
     def _is_past(self, terms: Terms) -> bool:
         """Return whether too many leaves of this peer's own star are in later rounds. A wait would keep it behind."""
-        if terms.protection < 4 or terms.center != terms.me:
+        if not terms.guards.keeps_step or terms.center != terms.me:
             return False
         to_come = [who for who in terms.group if who == terms.me or self._members[who].claim <= terms.round]
         return len(to_come) < len(terms.group) and not terms.may_begin(to_come)

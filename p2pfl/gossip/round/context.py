@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TypeVar
 
@@ -56,6 +57,25 @@ class Step(StrEnum):
     PROJECT = "project"
 
 
+@dataclass(frozen=True, slots=True)
+class Suspended:
+    """Whom a session leaves out or waits for, because of what happened in earlier rounds.
+
+    Attributes:
+        resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
+        aside: who stands aside after a standstill; see `p2pfl.gossip.group.suspension.standstill`.
+        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension.unready`.
+        follows_failure: whether the last round of this peer gave it no whole average.
+        paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
+    """
+
+    resting: frozenset[int] = frozenset()
+    aside: int | None = None
+    unready: int | None = None
+    follows_failure: bool = False
+    paused: tuple[int, ...] = ()
+
+
 class Context:
     """What the stages of one round share. Stages do not know each other; they meet in what is signed and held.
 
@@ -72,11 +92,7 @@ class Context:
         suspects: members that broke the protocol; no session that this peer proposes or joins has them.
         grounds: the statements that made them suspects, until they are passed on.
         convictions: those of them that are proven to have lied, in this round or before.
-        resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
-        aside: who stands aside after a standstill; see `p2pfl.gossip.group.suspension.standstill`.
-        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension.unready`.
-        follows_failure: whether the last round of this peer gave it no whole average.
-        paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
+        suspended: whom this round leaves out or waits for.
         linked: the members of the group that have a link to this peer, and this peer.
         heard_at: when a member last gave a sign of life in this round; minus infinity if it is in a later round.
     """
@@ -89,6 +105,7 @@ class Context:
         now: float,
         masks: MaskTerms | None,
         base: Vector | None,
+        suspended: Suspended = Suspended(),
     ) -> None:
         self.terms = terms
         self.masks = masks
@@ -101,11 +118,7 @@ class Context:
         self.suspects: set[int] = set()
         self.grounds: list[Statement] = []
         self.convictions: dict[int, Conviction] = {}
-        self.resting: frozenset[int] = frozenset()
-        self.aside: int | None = None
-        self.unready: int | None = None
-        self.follows_failure = False
-        self.paused: tuple[int, ...] = ()
+        self.suspended = suspended if self.remembers_unready else replace(suspended, unready=None)
         self.linked = frozenset(terms.group)
         self.heard_at: Callable[[int], float] = dict.fromkeys(terms.group, math.inf).__getitem__
         self._keyring = keyring
@@ -125,7 +138,7 @@ class Context:
     @property
     def is_recounted(self) -> bool:
         """Whether members compare a result with the uploads if products do not show that it is the sum."""
-        return self.is_checked and self.terms.protection > 1 and self.terms.center is None
+        return self.is_checked and self.terms.guards.recounts and self.terms.center is None
 
     @property
     def are_uploads_shown(self) -> bool:
@@ -135,12 +148,12 @@ class Context:
     @property
     def are_headers_signed(self) -> bool:
         """Whether members sign the masked headers of their chunks, so that a wrong one is found."""
-        return self.masks is not None and self.terms.protection > 1
+        return self.masks is not None and self.terms.guards.proves_lies
 
     @property
     def remembers_unready(self) -> bool:
         """Whether members leave out one that has kept earlier sessions from beginning."""
-        return self.masks is not None and self.terms.protection > 3 and not self.terms.after_training
+        return self.masks is not None and self.terms.guards.suspends and not self.terms.after_training
 
     def lacks_base(self, enrolled: Enrolled) -> bool:
         """Return whether a session sums changes from a base that this peer does not have, so it cannot use the sum."""
@@ -154,7 +167,7 @@ class Context:
 
     def alike(self, enrolled: Enrolled) -> AnonymitySets:
         """Return whose updates hide each other in a session that this peer has joined."""
-        if not self.terms.may_stop or self.terms.protection == 1:
+        if not self.terms.may_stop or not self.terms.guards.ends_together:
             return ANY_BASES
         adverts, least = self.statements.of(Advert, enrolled.attempt), self.terms.min_survivors
         by_base = dict[bytes, set[int]]()

@@ -81,7 +81,7 @@ SIGNED_ONCE_CHECKED = *SIGNED_ONCE_MASKED, Result, Challenge, Products, Recount
 def signed_once(terms: Terms, *, is_masked: bool) -> tuple[type[Content], ...]:
     """Return the kinds of statements of which a second one convicts its signer in a round."""
     if is_masked:
-        return SIGNED_ONCE_CHECKED if terms.protection > 2 else SIGNED_ONCE_MASKED
+        return SIGNED_ONCE_CHECKED if terms.guards.proves_false_sums else SIGNED_ONCE_MASKED
     return (*SIGNED_ONCE, Challenge, Products, Recount) if terms.checks_all else SIGNED_ONCE
 
 

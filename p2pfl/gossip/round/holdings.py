@@ -209,7 +209,7 @@ class Holdings:
 
     def summands(self, chunk: int) -> bytes | None:
         """Return the `summands` that a `Result` of this chunk must have; None while statements for it are missing."""
-        if not self.context.is_recounted or self.context.terms.protection < 3:
+        if not self.context.is_recounted or not self.context.terms.guards.proves_false_sums:
             return b""
         statements, session = self.context.statements, self.enrolled.id
         roots, headers = statements.of(Commitments, session), statements.of(Headers, session)
@@ -250,7 +250,7 @@ class Holdings:
         terms, challenges = self.context.terms, self.context.statements.of(Challenge, self.enrolled.id)
         checkers = [who for who in self.enrolled.members if who in challenges]
         count = sum(is_named(challenges[who].digests, content) for who in checkers)
-        return terms.protection > 3 and count > max(1, terms.colluders)
+        return terms.guards.keeps_step and count > max(1, terms.colluders)
 
     def result_digests(self) -> tuple[bytes, ...]:
         """Return the commitment to each chunk's signed result; zeros where there is none."""

@@ -26,7 +26,7 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     terms, enrolled = context.terms, holdings.enrolled
     survivors = set(() if holdings.certificate is None else holdings.certificate.survivors)
     lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
-    if terms.protection == 1 or not lost or not holdings.is_member:
+    if not terms.guards.pauses or not lost or not holdings.is_member:
         return set()
     if terms.center is not None:
         return _causes_in_star(context, holdings, survivors - {terms.me}) if terms.center == terms.me else set()

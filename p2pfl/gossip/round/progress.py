@@ -18,7 +18,7 @@ from p2pfl.gossip.round.checks.headers import HeaderCheck
 from p2pfl.gossip.round.checks.lengths import Lengths
 from p2pfl.gossip.round.checks.recount import Recount
 from p2pfl.gossip.round.checks.star_recount import StarRecount
-from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.context import Context, Suspended
 from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.patience import Patience
@@ -52,6 +52,7 @@ class Progress:
         masks: MaskTerms | None = None,
         weight: int = WEIGHT_ONE,
         base: Vector | None = None,
+        suspended: Suspended = Suspended(),  # noqa: B008 - frozen
     ) -> None:
         """Begin a round.
 
@@ -63,11 +64,12 @@ class Progress:
             masks: how vectors are masked; None if they are summed in the clear.
             weight: this peer's, in units of 1 / WEIGHT_ONE.
             base: float32 [parameters], the last average that this peer adopted; needed to sum changes or to add noise.
+            suspended: whom the round leaves out or waits for.
         """
         self.terms = terms
         self.linked = frozenset(terms.group)
         self.heard_at: Callable[[int], float] = dict.fromkeys(terms.group, math.inf).__getitem__
-        self._context = Context(terms, keyring, patience, now, masks, base)
+        self._context = Context(terms, keyring, patience, now, masks, base, suspended)
         self._enroll = Enroll(self._context)
         self._upload = Upload(self._context, weight, None if self._context.noise is None else base)
         self._pull = Pull(self._context)
@@ -193,7 +195,7 @@ class Progress:
     @property
     def needs_unready(self) -> bool:
         """Whether this is a star that has no sum without the member that this peer leaves out."""
-        terms, unready = self.terms, self._context.unready
+        terms, unready = self.terms, self._context.suspended.unready
         return terms.center is not None and unready is not None and not terms.may_begin(set(terms.group) - {unready})
 
     def causes_of_loss(self) -> set[int]:

@@ -128,7 +128,7 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
     ]
     results = statements.signed(Result, enrolled.id)
     proof = (*named[:1], *voted[: threshold(len(members))], *results.values())
-    if terms.protection == 1:
+    if not terms.guards.signs_adoption:
         return proof
     digests = [said_as(Result, results[chunk]).digest for chunk in sorted(results)]
     signed = adopters(statements, enrolled.id, results_digest(digests))
@@ -192,9 +192,9 @@ def verified_release(
     if certificate is None or len(digests) != len(enrolled.aggregators):
         raise Malformed("sent an average that is not certified")
     named = tuple(digests[chunk] for chunk in range(len(enrolled.aggregators)))
-    if terms.protection > 1 and list(adopted.values()).count(results_digest(named)) <= terms.colluders:
+    if terms.guards.signs_adoption and list(adopted.values()).count(results_digest(named)) <= terms.colluders:
         raise Malformed("sent an average that too few members have adopted")
-    if terms.protection > 1 and NO_RESULTS in named:  # That is what members sign for a lost chunk.
+    if terms.guards.signs_adoption and NO_RESULTS in named:  # That is what members sign for a lost chunk.
         raise Malformed("sent an average of which a chunk is lost")
     proof = tuple(statements)
     return Released(first.round, enrolled.id, members, certificate.survivors, named, enrolled.format, proof)

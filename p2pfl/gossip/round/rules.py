@@ -16,6 +16,7 @@ from functools import cache, cached_property
 
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.errors import LocalError, Malformed
+from p2pfl.core.guards import Guards, guards_of
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.statements import (
@@ -63,10 +64,10 @@ def tolerates(members: int, colluders: int) -> bool:
 
 
 @cache
-def _kinds(protection: int, *, are_measured: bool) -> tuple[type[Content], ...]:
-    kinds = FIRST_KINDS if protection == 1 else ALL_KINDS if are_measured else KINDS
+def _kinds(guards: Guards, *, are_measured: bool) -> tuple[type[Content], ...]:
+    kinds = FIRST_KINDS if not guards.proves_lies else ALL_KINDS if are_measured else KINDS
     # Complaints are sent only inside proofs. So their place in a `Have` is free, and its format stays the same.
-    return tuple(FalseSum if kind is Complaint and protection > 2 else kind for kind in kinds)
+    return tuple(FalseSum if kind is Complaint and guards.proves_false_sums else kind for kind in kinds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +116,11 @@ class Terms:
     may_stop: bool = False
 
     @property
+    def guards(self) -> Guards:
+        """What `protection` turns on."""
+        return guards_of(self.protection)
+
+    @property
     def takes_median(self) -> bool:
         """Whether results have the median of each value. Bases are no secret, so no false one has to be summed."""
         return self.after_training and self.checks_all
@@ -122,12 +128,12 @@ class Terms:
     @property
     def forwards(self) -> bool:
         """Whether members fetch uploads for each other; see `p2pfl.gossip.round.stages.forward`."""
-        return self.protection > 3 and self.center is None
+        return self.guards.forwards and self.center is None
 
     @property
     def kinds(self) -> tuple[type[Content], ...]:
         """The kinds of statements that members sign."""
-        return _kinds(self.protection, are_measured=bool(self.max_update))
+        return _kinds(self.guards, are_measured=bool(self.max_update))
 
     def allows(self, members: Collection[int]) -> bool:
         """Return whether these members may begin a session."""
@@ -232,7 +238,10 @@ class Enrolled:
             raise Malformed("a session that averages changes, but the charter averages whole models")
         ring = None if self.masks is None else self.masks.of(self.base).ring(len(self.members))
         ranges = self.masks.ranges if self.masks is not None and self.base else 0
-        terms, cuts_off = self.terms, self.terms.protection > 2 and self.masks is not None and self.masks.audit
+        terms, cuts_off = (
+            self.terms,
+            self.terms.guards.proves_false_sums and self.masks is not None and self.masks.audit,
+        )
         return Format(terms.parameters, len(self.aggregators), ring, terms.min_weight, self.base, ranges, cuts_off)
 
     def holders(self, chunk: int) -> tuple[int, int]:

@@ -162,7 +162,7 @@ class Session(Progress):
         """
         context, content, signer = self._context, statement.content, statement.signer
         kinds = signed_once(self.terms, is_masked=context.masks is not None)
-        if self.terms.protection == 1 or not isinstance(content, kinds) or signer in context.convictions:
+        if not self.terms.guards.proves_lies or not isinstance(content, kinds) or signer in context.convictions:
             return
         if isinstance(content, Advert | Enrollment):
             return
@@ -170,26 +170,6 @@ class Session(Progress):
         held = context.statements.signed(type(content), content.session).get(place)
         if held is not None and held.signer == signer and held.body != statement.body:
             context.accuse((held, statement))
-
-    def pause(self, members: tuple[int, ...]) -> None:
-        """Acknowledge no uploads of these members, as far as enough are left; see `p2pfl.gossip.round.pauses`."""
-        self._context.paused = members
-
-    def rest(self, members: frozenset[int]) -> None:
-        """Go on without these members, so that it becomes clear who lies; see `p2pfl.gossip.round.elimination`."""
-        self._context.resting = members
-
-    def set_aside(self, member: int | None) -> None:
-        """Go on without this member if enough others are here; see `p2pfl.gossip.group.suspension.standstill`."""
-        self._context.aside = member
-
-    def leave_out(self, member: int | None) -> None:
-        """Try first to begin a session without this member; see `p2pfl.gossip.group.suspension.unready`."""
-        self._context.unready = member if self._context.remembers_unready else None
-
-    def await_most(self) -> None:
-        """Wait longer for T of the members: the round before has failed, and a liar may hold them there."""
-        self._context.follows_failure = True
 
     def convict(self, conviction: Conviction) -> None:
         """Let no session of this round have a member that is proven to have lied."""
@@ -387,7 +367,7 @@ class Session(Progress):
         """Return the latest certificate of a session; a member takes a second one only if it knows why."""
         votes = self._context.statements.of
         first = Certificate.find(enrolled, votes(Vote, enrolled.id))
-        second = Certificate.find(enrolled, votes(SecondVote, enrolled.id)) if self.terms.protection > 1 else None
+        second = Certificate.find(enrolled, votes(SecondVote, enrolled.id)) if self.terms.guards.proves_lies else None
         if second is None or first is None or not self.is_member:
             return second or first
         return second if set(first.survivors).difference(second.survivors) <= self._context.self_convicted else first
@@ -416,7 +396,7 @@ class Session(Progress):
     def _may_change(self, holdings: Holdings) -> bool:
         """Return whether the survivors may still vote to go on without one of them, because nothing is summed yet."""
         is_first = holdings.certificate is not None and not holdings.certificate.is_second
-        return self.terms.protection > 1 and is_first and not holdings.summing and not holdings.results
+        return self.terms.guards.proves_lies and is_first and not holdings.summing and not holdings.results
 
     def _begin_sum_again(self, holdings: Holdings) -> None:
         """Sum what the second survivors uploaded. The waits of the first sum are void."""
@@ -440,7 +420,7 @@ class Session(Progress):
     def _sum(self, holdings: Holdings, certificate: Certificate) -> list[Effect]:
         """Sum what the survivors uploaded, and check the results."""
         self._reduce = reduce = self._reduce or Reduce(self._context, holdings, certificate)
-        if self.terms.protection > 1 and self._check is not None:
+        if self.terms.guards.signs_adoption and self._check is not None:
             self._adopt = self._adopt or Adoption(self._context, holdings, self._check)
             self._adopt.settle()
         if self._lengths is None and self._context.masks is not None and self._are_measured(holdings):

@@ -6,6 +6,7 @@ import torch
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.guards import guards_of
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.algorithms import Algorithm
 from p2pfl.learning.devices import CPU
@@ -68,8 +69,7 @@ def make_trainer(
         return StoppingTrainer(task, data, stopping=stopping, **terms)
     if algorithm is None:
         return Trainer(task, data, **terms)
-    # A charter without `protection` may have members of the first release, whose vectors have no alarm.
-    return AlgorithmTrainer(algorithm, task, data, has_alarm=averaging.protection is not None, **terms)
+    return AlgorithmTrainer(algorithm, task, data, has_alarm=guards_of(averaging.protection).alarms, **terms)
 
 
 def largest_step(task: Task, charter: Charter) -> float:

@@ -205,7 +205,7 @@ class _Slanders(Enroll):
         effects, context, enrolled = super().get_ready(), self.context, self.enrolled
         deals = {} if enrolled is None else context.statements.signed(Deal, enrolled.id)
         victim = next((who for who in deals if who != context.terms.me), None)
-        if enrolled is None or victim is None or self.secrets is None or context.terms.protection == 1:
+        if enrolled is None or victim is None or self.secrets is None or not context.terms.guards.proves_lies:
             return effects
         complaint = self.secrets.complain(deals[victim].digest())
         self.secrets._is_shown = False

@@ -330,7 +330,7 @@ def frame(liar: Liar, effects: list[Effect]) -> list[Effect]:
         if not isinstance(effect, Send) or not isinstance(message, StatementMessage) or session is None:
             return [effect]
         result = session._context.statements.signed(Result, session.id).get(_chunk(liar, -1) or 0)
-        if result is None or message.statement.signer != liar.place or session.terms.protection < 3:
+        if result is None or message.statement.signer != liar.place or not session.terms.guards.proves_false_sums:
             return [effect]
         false = FalseSum(message.round, session.id, result.digest())
         is_time = isinstance(message.statement.content, Products)

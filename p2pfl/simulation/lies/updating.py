@@ -1,6 +1,7 @@
 """Lies about what the peer has learned."""
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -29,8 +30,9 @@ def learn_the_largest(liar: Liar, vector: Vector) -> Vector:
 class WithoutPauses(Session):
     """Does not help to find out whose update is too long."""
 
-    def pause(self, members: tuple[int, ...]) -> None:
-        """See `Session`."""
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._context.suspended = replace(self._context.suspended, paused=())
 
 
 class Overlong(Session):

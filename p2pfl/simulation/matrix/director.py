@@ -103,7 +103,7 @@ class MatrixDirector:
 def leader_rank(case: Case, round: Round, context: bytes | int, place: int) -> bytes:
     """Return what orders leaders, the lowest first. The context is the enrollment's attempt, or the session."""
     plan = plans_of(case)[0][0]
-    lot = plan.charter if case.protection == 1 else plan.beacon
+    lot = plan.beacon if plan.guards.draws_lots else plan.charter
     return hashlib.sha256(canonical([lot, round, context, place])).digest()
 
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import product
 
+from p2pfl.core.guards import guards_of
 from p2pfl.core.machine import Send, Vector
 from p2pfl.core.statements import Content, ReturnedShares, Reveal, SecondReturnedShares, SecondReveal
 from p2pfl.core.trace import RoundEnded
@@ -141,7 +142,11 @@ class Judge:
         session = bytes.fromhex(record.evidence)
         survivors = self.witness.certificate(session)
         who = f"{self._name(place)} in round {record.round}"
-        if session not in self.witness.enrollments and record.settling and self.case.protection > 1:
+        if (
+            session not in self.witness.enrollments
+            and record.settling
+            and guards_of(self.case.protection).ends_together
+        ):
             if len(record.heard) + 1 < votes_needed(self.plan.members):
                 raise InvariantViolated(f"{who}: only {len(record.heard) + 1} members have the base that it ends with")
             return

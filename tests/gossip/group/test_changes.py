@@ -200,7 +200,7 @@ def test_an_enrollment_that_names_another_base_than_the_adverts_begins_nothing()
     pump.run(until=lambda: all(node.rounds for node in pump.nodes.values()))
     # In its turn each member proposes the right one itself.
     assert [outcomes(node)[0] for node in pump.nodes.values()] == [Outcome.FULL] * 4
-    assert all(node.machine._past.get(Round(0)).release().format.base for node in pump.nodes.values())
+    assert all(node.machine._inbox.past.get(Round(0)).release().format.base for node in pump.nodes.values())
 
 
 def average_of(pump: Changing, place: int, round: Round) -> tuple[Proof, Bytes]:

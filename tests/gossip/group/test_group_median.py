@@ -279,7 +279,7 @@ def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     peer = median.advance(0.0)[0].peer
     liar = pump.plan(0).roster.index(peer)
-    proof = Proof(pump.plan(0).charter, Round(0), pump.nodes[liar].machine._past.get(Round(0)).proof())
+    proof = Proof(pump.plan(0).charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).proof())
 
     def is_asked_for_chunks(now: float) -> bool:
         median.on_proof(liar, proof)
@@ -301,7 +301,7 @@ def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     group = next(each for each in median._groups if 0 not in each.members)
     liar = group.members[0]
-    proof = Proof(plan.charter, Round(0), pump.nodes[liar].machine._past.get(Round(0)).proof())
+    proof = Proof(plan.charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).proof())
     for other in median._groups:
         other.requested = 0 if other is group else plan.parameters
     median.advance(0.0)

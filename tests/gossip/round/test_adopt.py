@@ -108,7 +108,7 @@ def ended(protection: int | None, members: int = 4, **charter: object) -> tuple[
     pump = type("Sums", (Federation,), {"protection": protection})(members, rounds=2, **charter)
     pump.start()
     pump.run(until=lambda: all(node.machine.round >= 1 for node in pump.nodes.values()))
-    past = pump.nodes[0].machine._past.get(Round(0))
+    past = pump.nodes[0].machine._inbox.past.get(Round(0))
     assert past is not None
     return pump, past
 

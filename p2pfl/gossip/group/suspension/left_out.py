@@ -7,7 +7,9 @@ from p2pfl.gossip.group.suspension.common_cause import CommonCause
 from p2pfl.gossip.group.suspension.standstill import Standstill
 from p2pfl.gossip.group.suspension.unready import Unready
 from p2pfl.gossip.round.chunks import digest
+from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.pauses import Pauses
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 
 
@@ -23,13 +25,10 @@ class LeftOut:
         self._far = b""
         """The digest of the last average, if it was far and members may stop; else empty."""
 
-    def apply(self, session: Session) -> None:
-        """Tell a new session who stands aside, and who pauses as far as the sum can spare them, in that order."""
-        if self._has_failed:
-            session.await_most()
-        session.set_aside(self._standstill.aside(session.terms))
-        session.leave_out(self.unready.left_out(session.terms))
-        session.pause(tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(session.terms)))))
+    def suspended(self, terms: Terms, resting: frozenset[int]) -> Suspended:
+        """Return whom a new session leaves out. Members pause in this order, as far as the sum can spare them."""
+        paused = tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(terms))))
+        return Suspended(resting, self._standstill.aside(terms), self.unready.left_out(terms), self._has_failed, paused)
 
     def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
         """Count a session that has ended, given its average if that was far away; return notes on pauses that begin."""
@@ -54,7 +53,7 @@ class LeftOut:
             self._spoiled.note_void(terms)
         if pause := self._lost.note(session.acknowledged_for, causes):
             notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
-        if plan.protection == 1 or terms.center not in (None, plan.me) or session.survivors is None:
+        if not plan.guards.pauses or terms.center not in (None, plan.me) or session.survivors is None:
             return notes
         # Without a check, an aggregator that is not in the sum could have led it away.
         is_spoiled = (far is not None and bool(session.audit) and not plan.has_median) or session.has_wrong_products

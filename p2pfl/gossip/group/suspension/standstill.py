@@ -30,7 +30,7 @@ class Standstill:
     def aside(self, terms: Terms) -> int | None:
         """Return who stands aside in a round. Nobody does for a peer that has missed the round before."""
         is_all = terms.center is None and len(terms.group) == len(terms.roster) > terms.min_survivors
-        if terms.protection < 4 or not is_all or terms.round != self._next:
+        if not terms.guards.suspends or not is_all or terms.round != self._next:
             return None
         if self._kept is not None:
             return self._kept

@@ -349,7 +349,7 @@ class Check:
         """
         context, terms = self.context, self.context.terms
         adopters = context.statements.of(Adopted, self.enrolled.id).keys() & self.enrolled.members
-        are_enough = context.is_recounted and terms.protection > 3 and len(adopters) > max(1, terms.colluders)
+        are_enough = context.is_recounted and terms.guards.keeps_step and len(adopters) > max(1, terms.colluders)
         return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, self._run)
 
     def _do_others_compare(self, kind: type[Content]) -> bool:
@@ -358,7 +358,7 @@ class Check:
         That one may have much shorter stages than this peer, and give up results for which it needs this peer's word.
         """
         context, session = self.context, self.enrolled.id
-        if not context.is_recounted or context.terms.protection < 4:
+        if not context.is_recounted or not context.terms.guards.keeps_step:
             return False
         silent = set(self._survivors) - context.statements.signed(kind, session).keys()
         return len(silent) == 1 and bool(context.statements.signed(RECOUNTS[self._run], session).keys() - silent)

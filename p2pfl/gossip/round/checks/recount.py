@@ -65,7 +65,7 @@ class Recount:
             stage = self.context.deadlines.stage
             self.context.set_for_transfer(Wait.RECOUNT, self.enrolled, 4 * stage, 2, run)
             # A silent liar can seem gone to this peer alone. The others compare only when their check has timed out.
-            ahead = self.context.deadlines.left(Wait.VERDICTS, run) if self.context.terms.protection > 3 else 0.0
+            ahead = self.context.deadlines.left(Wait.VERDICTS, run) if self.context.terms.guards.keeps_step else 0.0
             self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, ahead + 6 * stage, 2, run)
             if self._check.contradicted and self.context.traffic.may_answer(
                 (self.context.terms.me, "products"), self.context.deadlines.now, stage
@@ -89,7 +89,7 @@ class Recount:
         that hold this peer's signature do not count its word a second time.
         """
         terms = self.context.terms
-        own = [chunk for chunk in chunks if terms.protection > 3 and self._signed(chunk).signer == terms.me]
+        own = [chunk for chunk in chunks if terms.guards.keeps_step and self._signed(chunk).signer == terms.me]
         self._found |= dict.fromkeys([(run, chunk) for chunk in own], True)
         return own
 
@@ -113,7 +113,7 @@ class Recount:
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
         told = self.context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
-        is_one_lost = self.context.terms.protection < 4 and not silent <= told
+        is_one_lost = not self.context.terms.guards.keeps_step and not silent <= told
         return tuple(following[: 2 * self._needed - is_one_lost])
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:

@@ -62,7 +62,7 @@ class Agree:
         if context.terms.me not in self.enrolled.aggregators:
             return []
         uploaders = set(members) - missing
-        for who in context.paused:
+        for who in context.suspended.paused:
             if len(self._alike.hidden(uploaders - {who})) >= self.enrolled.min_survivors:
                 uploaders.discard(who)
         return [
@@ -72,7 +72,7 @@ class Agree:
 
     def _show_signed(self, liars: Collection[int]) -> list[Effect]:
         """Pass on what these members have signed of their uploads, in case they signed something else for others."""
-        if self.context.terms.protection == 1:
+        if not self.context.terms.guards.proves_lies:
             return []
         kept = [self.context.statements.signed(kind, self.enrolled.id) for kind in (Commitments, Headers)]
         return self.context.pass_on(
@@ -91,7 +91,7 @@ class Agree:
         live, survivors = self._largest(lists)
         # What others voted for already has the best chance to be certified. A liar votes for its own proposal, too.
         voted = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
-        is_drawn = terms.protection > 1 and len(lists) == len(self.enrolled.aggregators)
+        is_drawn = terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
         for proposal in proposals.values():
             votes, is_small = voted[proposal.survivors], len(proposal.survivors) < len(survivors)
             # Of two sets that are equally large the lot chooses, and not whoever votes first.
@@ -143,7 +143,7 @@ class Agree:
         """Return whose acknowledgements count at best, and who then survives; see `largest`."""
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
         # Not drawn from the session's id, which the last member to advert can choose.
-        lot = partial(self.context.rank, b"acknowledged") if self.context.terms.protection > 1 else None
+        lot = partial(self.context.rank, b"acknowledged") if self.context.terms.guards.draws_lots else None
         members, aggregators = self.enrolled.members, self.enrolled.aggregators
         return largest(lists, members, aggregators, here, self._alike, lot=lot, withholders=self.holdings.withholders)
 
@@ -189,7 +189,7 @@ class Agree:
         best = self._largest(lists)[1]
         voted = self._choice(justified, best)
         is_small = self._is_awaiting(lists) or (voted != best and len(voted) <= len(best))
-        is_early = terms.protection > 1 and self._is_awaiting(lists)
+        is_early = terms.guards.awaits_slow and self._is_awaiting(lists)
         is_early = is_early and not context.deadlines.is_due(Wait.PROPOSE_ANYWAY)
         is_over = context.deadlines.lasts(Wait.LARGER, not is_early, 2 * context.deadlines.stage)
         if is_small and not is_over and len(voted) < len(self.enrolled.members):
@@ -206,7 +206,7 @@ class Agree:
     def compare(self) -> list[Effect]:
         """Show members that voted for other survivors what this peer was told: somebody may have told them else."""
         context, session = self.context, self.enrolled.id
-        if self.voted is None or context.terms.protection == 1:
+        if self.voted is None or not context.terms.guards.proves_lies:
             return []
         votes = context.statements.of(Vote, session).items()
         others = {who for who, vote in votes if vote.survivors != self.voted} - self._compared

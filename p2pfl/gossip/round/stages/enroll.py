@@ -45,7 +45,7 @@ class Enroll(EnrollRules):
         keys = b""
         if context.masks is not None:
             about = about_attempt(terms.charter, terms.round, self.attempt)
-            opens_headers = terms.protection > 1
+            opens_headers = terms.guards.proves_lies
             self.secrets = Secrets(
                 context.masks, terms.roster, terms.me, terms.round, about, opens_headers=opens_headers
             )
@@ -54,9 +54,9 @@ class Enroll(EnrollRules):
         deadlines.set(Wait.REPEAT, deadlines.patience.seconds)
         longest = max(2 * terms.patience, terms.patience + LONGEST_SUM * deadlines.stage)
         # The others stay in the attempt before for up to five stages, as they measure them.
-        again = 4 * deadlines.stage + (5 * deadlines.longest_stage if terms.protection > 3 else 0.0)
+        again = 4 * deadlines.stage + (5 * deadlines.longest_stage if terms.guards.keeps_step else 0.0)
         deadlines.set(Wait.ALONE, longest if self.attempt == 0 else again)
-        if (context.aside is not None or context.follows_failure) and self.attempt == 0:
+        if (context.suspended.aside is not None or context.suspended.follows_failure) and self.attempt == 0:
             deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
         return effects
 
@@ -84,7 +84,7 @@ class Enroll(EnrollRules):
         """
         context = self.context
         grounds, context.grounds = context.grounds, []
-        if self.began is not None or context.terms.protection == 1:
+        if self.began is not None or not context.terms.guards.proves_lies:
             return []
         adverts, doubted = context.statements.signed(Advert, self.attempt), set[int]()
         for enrollment in context.statements.of(Enrollment, self.attempt).values() if self.enrolled is None else ():
@@ -174,7 +174,7 @@ class Enroll(EnrollRules):
 
     def _go_to(self, attempt: int) -> None:
         self._note_failures()
-        if self.context.terms.protection > 3 and self.enrolled is not None and self.is_member:
+        if self.context.terms.guards.enrolls_all and self.enrolled is not None and self.is_member:
             self.given_up.append((self.enrolled, self.secrets))
         self.attempt, self.enrolled, self.is_member, self.began = attempt, None, False, None
         self.secrets, self._late, self._joined_at, self._came_at = None, frozenset(), None, {}
@@ -258,7 +258,7 @@ class Enroll(EnrollRules):
         if self.secrets is None:
             return bytes(32) if self.context.masks is None else None
         deals = self.context.statements.signed(Deal, enrolled.id)
-        if self.context.terms.protection > 1 and self.context.deadlines.is_due(Wait.DEALS):
+        if self.context.terms.guards.proves_lies and self.context.deadlines.is_due(Wait.DEALS):
             self._overdue.setdefault(enrolled.id, set(enrolled.members) - deals.keys())
         for dealer in enrolled.members:
             if dealer in deals and dealer not in self.secrets.accepted and dealer not in self.context.suspects:
@@ -279,7 +279,7 @@ class Enroll(EnrollRules):
             Whether this peer did; then it never gets ready for this session.
         """
         context, adverts = self.context, self.context.statements.signed(Advert, enrolled.attempt)
-        if context.terms.protection == 1 or self.secrets is None:
+        if not context.terms.guards.proves_lies or self.secrets is None:
             return False
         complaint = context.sign(self.secrets.complain(deal.digest()))
         named = adverts[deal.signer], adverts[context.terms.me]
@@ -289,7 +289,11 @@ class Enroll(EnrollRules):
     def _show_deals(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> list[Effect]:
         """Show all what this peer holds, if members are ready with different deals: somebody may have signed two."""
         context = self.context
-        if self._are_deals_shown or context.terms.protection == 1 or len({each.deals for each in ready.values()}) < 2:
+        if (
+            self._are_deals_shown
+            or not context.terms.guards.proves_lies
+            or len({each.deals for each in ready.values()}) < 2
+        ):
             return []
         self._are_deals_shown = True
         return context.show((Deal, Ready), enrolled.id, context.terms.group)

@@ -72,7 +72,7 @@ class EnrollRules(EnrollState):
             return False
         if has_failed and not is_own and not is_backed:
             return False
-        if leader == context.unready and self.attempt == 0 and self._joined(enrollment) <= {leader}:
+        if leader == context.suspended.unready and self.attempt == 0 and self._joined(enrollment) <= {leader}:
             return False  # Once a member has joined that remembers nothing, no other session could begin.
         is_leaf = terms.center not in (None, terms.me)  # it does not see the other leaves
         if is_own or is_leaf or is_backed:
@@ -164,7 +164,9 @@ class EnrollRules(EnrollState):
         That follows from what is signed, not from how things look to this peer, so that all members find the same.
         """
         proposed, suspects = self.context.statements.of(Enrollment, self.attempt), self.context.suspects
-        if self.context.terms.protection > 1 and any(suspects.intersection(each.members) for each in proposed.values()):
+        if self.context.terms.guards.proves_lies and any(
+            suspects.intersection(each.members) for each in proposed.values()
+        ):
             return  # The suspect explains the failure: some had joined a session with it before they knew.
         joined = {leader: self._joined(enrollment) for leader, enrollment in proposed.items()}
         first = max(joined, key=lambda leader: (len(joined[leader]), leader), default=None)
@@ -208,6 +210,6 @@ class EnrollRules(EnrollState):
         """Return who did not get ready for a session with the same deals as most others; nobody if no others did."""
         ready = self.context.statements.of(Ready, session)
         (deals, count), *_ = [*Counter(each.deals for each in ready.values()).most_common(1), (b"", 0)]
-        if self.context.terms.protection == 1 or count <= self._few:
+        if not self.context.terms.guards.proves_lies or count <= self._few:
             return set()
         return {who for who in members if who not in ready or ready[who].deals != deals}

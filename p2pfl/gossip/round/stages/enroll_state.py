@@ -69,7 +69,7 @@ class EnrollState:
     @property
     def _is_strict(self) -> bool:
         """Whether members refuse an enrollment that leaves out anybody whom they would have proposed."""
-        return self.context.terms.protection > 3 and self.context.terms.center is None
+        return self.context.terms.guards.enrolls_all and self.context.terms.center is None
 
     def took_part(self, who: int) -> bool:
         """Return whether a member adverted in an attempt that there was, or is in the session."""
@@ -109,10 +109,10 @@ class EnrollState:
         A liar could hold one of them in the round before, and so be needed whenever it is its turn.
         """
         context, may_begin = self.context, self.context.terms.may_begin
-        if context.aside is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
+        if context.suspended.aside is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
             return False
         here = set(context.statements.signed(Advert, 0))
-        out = context.suspects | self._unfit(context.resting) | {context.aside}
+        out = context.suspects | self._unfit(context.suspended.resting) | {context.suspended.aside}
         return not may_begin(here - out) and may_begin((here | context.linked) - out)
 
     def _leaves_many_behind(self, members: Collection[int]) -> bool:
@@ -127,7 +127,7 @@ class EnrollState:
         if self.attempt > 0:
             came = context.linked.intersection(context.statements.signed(Advert, 0))
             there = {who for who in came if context.is_here(who) or context.heard_at(who) == -math.inf}
-        elif context.follows_failure and not context.deadlines.is_due(Wait.HELD_BACK):
+        elif context.suspended.follows_failure and not context.deadlines.is_due(Wait.HELD_BACK):
             there = set(self._expected)
         else:
             return False
@@ -150,12 +150,12 @@ class EnrollState:
 
     def _set_aside(self) -> frozenset[int]:
         """Return who has no part in the session, and does not lead."""
-        context, unfit = self.context, self._unfit(self.context.resting)
-        if context.aside is None:
+        context, unfit = self.context, self._unfit(self.context.suspended.resting)
+        if context.suspended.aside is None:
             return unfit
         # Members that are about to advert count, or a liar could propose a session with itself before they do.
         here = {*context.statements.signed(Advert, self.attempt), *(() if self._is_closed else self._expected)}
-        aside = unfit | {context.aside}
+        aside = unfit | {context.suspended.aside}
         return aside if self._awaits_held_back or context.terms.may_begin(here - context.suspects - aside) else unfit
 
     def _unfit(self, resting: frozenset[int]) -> frozenset[int]:
@@ -188,7 +188,7 @@ class EnrollState:
         """Return whom to propose of these members: at first not one that failed earlier rounds, if T are left."""
         context, aside = self.context, self._set_aside()
         members = {who for who in came if not self._is_left_out(who)} - context.suspects - aside - self._outvoted
-        rest, here = members - {context.unready}, self._expected.union(members) - aside
+        rest, here = members - {context.suspended.unready}, self._expected.union(members) - aside
         are_enough = context.terms.may_begin(rest) and len(rest) >= threshold(len(here))
         return rest if self.attempt == 0 and are_enough else members
 

@@ -122,7 +122,7 @@ class Pull:
         """
         terms, ready = self.context.terms, self.context.statements.of(Ready, session)
         kind: type[Content] = Ready if terms.me in ready else Deal
-        if have.session != session or terms.protection < (2 if kind is Ready else 4):
+        if have.session != session or not (terms.guards.awaits_slow if kind is Ready else terms.guards.keeps_step):
             return []
         theirs = dict(zip(terms.kinds, have.held, strict=False)).get(kind, 0)
         lacking = theirs & ~self._held(kind, attempt, session, None)

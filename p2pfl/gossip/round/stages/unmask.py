@@ -83,7 +83,7 @@ class Unmask:
     def _accuse_dealers(self) -> list[Effect]:
         """Prove that silent members dealt false shares, and vote to go on without those of them that are in the sum."""
         context, enrolled = self.context, self.certificate.enrolled
-        if context.terms.protection == 1:
+        if not context.terms.guards.proves_lies:
             return []
         returned = context.statements.signed(ReturnedShares, enrolled.id).values()
         for who in self._secrets.false_dealers - context.convictions.keys():
