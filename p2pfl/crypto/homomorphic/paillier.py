@@ -1,0 +1,135 @@
+"""The encrypted product by Paillier's scheme (1999), for results that go to the matrix's holder.
+
+The arithmetic is that of `tno.mpc.encryption_schemes.paillier`, from the extra `paillier`. Its key generation draws
+primes from Python's `random`, so it is never used: the primes are those of a new RSA key. They are the only secret in
+this package that comes from OpenSSL's generator, and not from the caller's entropy.
+
+Numbers travel big-endian: the modulus and plain values in `size` bytes each, ciphertexts in twice as many.
+"""
+
+import math
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from p2pfl.core.errors import InvalidConfig, Malformed
+from p2pfl.crypto.draws import Array, Entropy
+
+
+def library(name: str = "paillier") -> ModuleType:
+    """Import a part of the library.
+
+    Raises:
+        InvalidConfig: it is not installed.
+    """
+    try:
+        return import_module(f"tno.mpc.encryption_schemes.{name}")
+    except ImportError as error:
+        raise InvalidConfig("Paillier's scheme is not installed: pip install 'p2pfl-mesh[paillier]'") from error
+
+
+class _Key:
+    """A public key, and the secret key if this member has it."""
+
+    def __init__(self, n: int, secret: Any, entropy: Entropy) -> None:
+        self.n, self.size, self._entropy = n, (n.bit_length() + 7) // 8, entropy
+        self.scheme = library().Paillier(library().PaillierPublicKey(n, n + 1), secret)
+        self.scheme.remove_from_global_list()  # Or the library would keep the secret key until the process ends.
+
+    def uniform(self) -> int:
+        """Return a number below n. With 128 spare bits, the bias of the reduction is below 2^-128."""
+        return int.from_bytes(self._entropy(self.size + 16)) % self.n
+
+    def encrypted(self, value: int) -> Any:
+        ciphertext = self.scheme.unsafe_encrypt(value % self.n, apply_encoding=False)
+        ciphertext.apply_randomness(library("utils").pow_mod(self.uniform(), self.n, self.n**2))
+        return ciphertext
+
+    def written(self, ciphertext: Any) -> bytes:
+        return int(ciphertext.get_value()).to_bytes(2 * self.size)
+
+    def read(self, data: bytes) -> list[Any]:
+        values = [int.from_bytes(data[at : at + 2 * self.size]) for at in range(0, len(data), 2 * self.size)]
+        if len(data) % (2 * self.size) or not all(each < self.n**2 and math.gcd(each, self.n) == 1 for each in values):
+            raise Malformed("a Paillier ciphertext must be a unit modulo n^2")
+        ciphertext = library().PaillierCiphertext
+        return [ciphertext(each, self.scheme) for each in values]
+
+
+class VectorHolder:
+    """The label holder, with a new key of `bits` bits.
+
+    Attributes:
+        modulus: the public key.
+    """
+
+    def __init__(self, bits: int, entropy: Entropy) -> None:
+        primes = rsa.generate_private_key(65537, bits).private_numbers()
+        n, totient = primes.p * primes.q, (primes.p - 1) * (primes.q - 1)
+        self._key = _Key(n, library().PaillierSecretKey(totient, pow(totient, -1, n), n), entropy)
+        self.modulus = n.to_bytes(self._key.size)
+
+    def encrypt(self, vector: Array) -> bytes:
+        """Return a ciphertext for each entry of `vector`, rounded to an integer."""
+        return b"".join(self._key.written(self._key.encrypted(round(each))) for each in vector.tolist())
+
+    def decrypt_for_partner(self, answer: bytes) -> bytes:
+        """Return the masked values of ciphertexts from `MatrixHolder.answer`.
+
+        Raises:
+            Malformed: the bytes are not ciphertexts.
+        """
+        values = (self._key.scheme.decrypt(each, apply_encoding=False) for each in self._key.read(answer))
+        return b"".join(int(each).to_bytes(self._key.size) for each in values)
+
+
+class MatrixHolder:
+    """The partner.
+
+    Raises:
+        Malformed: `modulus` is even, or does not have `bits` bits.
+    """
+
+    def __init__(self, modulus: bytes, bits: int, entropy: Entropy) -> None:
+        n = int.from_bytes(modulus)
+        if n.bit_length() != bits or n % 2 == 0:
+            raise Malformed(f"a Paillier modulus must be odd, and have {bits} bits")
+        self._key = _Key(n, None, entropy)
+
+    def read(self, query: bytes) -> list[Any]:
+        """Return the ciphertexts in `query`.
+
+        Raises:
+            Malformed: the bytes are not ciphertexts.
+        """
+        return self._key.read(query)
+
+    def answer(self, row: Array, ciphertexts: list[Any]) -> tuple[int, bytes]:
+        """Return a new mask, and the encryption of that mask plus `row` (integers) times the vector.
+
+        The mask is uniform modulo n, and hides the result. Its fresh encryption hides which ciphertexts were added.
+        """
+        mask = self._key.uniform()
+        total = self._key.encrypted(mask)
+        for value in np.unique(row[row != 0]).tolist():  # Few values occur, so nearly all the work is additions.
+            first, *others = (ciphertexts[at] for at in np.flatnonzero(row == value).tolist())
+            total = total + sum(others, first) * value
+        return mask, self._key.written(total)
+
+    def unmasked(self, masks: list[int], values: bytes) -> Array:
+        """Return the results, int64 [outputs].
+
+        Raises:
+            Malformed: a value is not the decryption of its answer, as far as its size shows.
+        """
+        n, size = self._key.n, self._key.size
+        results = [
+            (int.from_bytes(values[at * size : (at + 1) * size]) - mask + n // 2) % n - n // 2
+            for at, mask in enumerate(masks)
+        ]
+        if len(values) != len(masks) * size or max(map(abs, results)) >= 2**31:
+            raise Malformed("the decrypted values do not belong to the answers")
+        return np.array(results, np.int64)

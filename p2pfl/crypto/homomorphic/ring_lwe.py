@@ -1,0 +1,185 @@
+"""The encrypted product by ring-LWE: one member holds a matrix M, the other holds vectors v, and the result is M v.
+
+docs/design/encrypted-product.md has the steps, the parameters and the argument, with the letters that are used here.
+The ring is Z[X] / (X^4096 + 1) modulo 2^96. A coefficient is three limbs of 32 bits, the lowest first, on the first
+axis. Every array of 32-bit words is a valid message, so only shapes have to be checked, which the caller does.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import numpy as np
+import scipy.fft
+import scipy.sparse
+
+from p2pfl.crypto.draws import Array, Entropy, drawn, expanded
+from p2pfl.crypto.suite import Suite
+
+N = 4096
+WORD = 2**32
+KEY_WORDS = 3 * N
+"""The words of b0, with which each query begins."""
+PIECE = 16
+"""Outputs in one piece of a hint."""
+LONGEST_ROW = 2**16
+"""The largest Euclidean length of a row of M. It bounds the noise that the floods must drown."""
+_TWIST = np.exp(1j * np.pi * np.arange(N // 2) / N)
+
+
+class _Random:
+    """The secret distributions. Each call draws new entropy."""
+
+    def __init__(self, suite: Suite, entropy: Entropy) -> None:
+        self.words = partial(drawn, suite, entropy)
+
+    def ternary(self, *shape: int) -> Array:
+        """Return -1, 0 or 1; each chance is within 2^-64 of a third."""
+        return (self.words(shape, "<u8") % 3).astype(np.int8) - 1
+
+    def error(self, *shape: int) -> Array:
+        """Return the number of heads among 42 coins, less 21: the deviation is 3.24."""
+        return np.bitwise_count(self.words(shape, "<u8") & (2**42 - 1)).view(np.int8) - 21
+
+    def flooded(self, limbs: Array) -> Array:
+        """Return the top limb after adding 64 random bits. They drown the noise, which depends on secrets."""
+        limbs[:2] += self.words(limbs[:2].shape, "<u4")
+        return np.asarray(_carried(limbs)[2])
+
+
+def _forward(x: Array) -> Array:
+    """Return the transform [..., N / 2] in which the ring's product is pointwise."""
+    return np.asarray(scipy.fft.fft((x[..., : N // 2] + 1j * x[..., N // 2 :]) * _TWIST, overwrite_x=True))
+
+
+def _backward(z: Array) -> Array:
+    """Return the integers [..., N] whose transform is `z`, which is overwritten."""
+    z = scipy.fft.ifft(z, overwrite_x=True)
+    z *= _TWIST.conj()
+    x = np.concatenate([z.real, z.imag], -1)
+    whole = np.rint(x)
+    x -= whole
+    if max(x.max(), -x.min()) > 0.2:
+        raise ArithmeticError("a product of polynomials is not exact")
+    return np.asarray(whole.astype(np.int64))
+
+
+def _carried(limbs: Array) -> Array:
+    """Return int64 limbs of any sign and size as uint32 limbs of the same number modulo 2^96."""
+    limbs[1] += limbs[0] >> 32
+    limbs[2] += limbs[1] >> 32
+    return limbs.astype(np.uint32)
+
+
+def _dots(words: Array, ternaries: Array) -> Array:
+    """Return words [k, N] times ternaries [m, N] as int64 [k, m]. Sums stay below 2^44, so float64 is exact."""
+    right = ternaries.T.astype(np.float64)
+    return np.concatenate([words[at : at + PIECE] @ right for at in range(0, len(words), PIECE)]).astype(np.int64)
+
+
+def public_polynomials(suite: Suite, salt: bytes, rows: int) -> Array:
+    """Return int32 [3, 1 + blocks, N]: a0, then one a for every N rows. Both members contribute to `salt`."""
+    return expanded(suite, suite.hash(b"p2pfl/encrypted-product/1" + salt), (3, 1 + -(-rows // N), N), "<i4")
+
+
+class MatrixHolder:
+    """The partner. An object serves one matrix, because r must never serve two.
+
+    Args:
+        matrix: integers [outputs, rows], as an array or a sparse array.
+
+    Raises:
+        ValueError: a row of the matrix is longer than `LONGEST_ROW`.
+    """
+
+    def __init__(self, suite: Suite, salt: bytes, matrix: Any, entropy: Entropy) -> None:
+        self._random, self._is_sparse = _Random(suite, entropy), scipy.sparse.issparse(matrix)
+        self._by_output = scipy.sparse.csr_array(matrix) if self._is_sparse else matrix
+        self._by_row = scipy.sparse.csc_array(matrix).astype(np.uint32) if self._is_sparse else None
+        self._pieces = [slice(at, at + PIECE) for at in range(0, matrix.shape[0], PIECE)]
+        if any((self._by_output[piece].astype(float) ** 2).sum(1).max() > LONGEST_ROW**2 for piece in self._pieces):
+            raise ValueError(f"a row of the matrix is longer than {LONGEST_ROW}")
+        self._r = np.concatenate([self._random.ternary(PIECE, N) for _ in self._pieces])[: matrix.shape[0]]
+        # Conjugated, because the hint needs the transpose of the multiplication by a.
+        self._a = _forward(public_polynomials(suite, salt, matrix.shape[1])).conj().transpose(2, 1, 0).copy()
+        self._hinted: set[int] = set()
+
+    def hint(self, limbs: int) -> list[Callable[[], Array]]:
+        """Return the work that makes the hint M a + r a0 + e, in pieces uint32 [limbs, up to `PIECE`, N].
+
+        One limb is enough if the results stay with the vector's holder; else it takes three.
+        """
+        return [partial(self._hint, piece, limbs) for piece in self._pieces]
+
+    def _hint(self, piece: slice, limbs: int) -> Array:
+        if piece.start in self._hinted:  # The mean of many hints would have no error, and so reveal M.
+            raise ValueError("each hint is made once")
+        self._hinted.add(piece.start)
+        r, some, blocks = self._r[piece], self._by_output[piece], self._a.shape[1]
+        total = np.zeros((3, len(r), N), np.int64)
+        for first in range(0, blocks, 32):  # Sums over 32 blocks stay exact in 53 bits.
+            a, part = self._a[:, first : first + 32], some[:, max(first - 1, 0) * N : (first + 31) * N]
+            x, begin = np.zeros((len(r), a.shape[1] * N)), 0 if first else N
+            x[:, :begin] = r[:, :begin]
+            x[:, begin : begin + part.shape[1]] = part.toarray() if self._is_sparse else part
+            total += _backward((_forward(x.reshape(len(r), -1, N)).transpose(2, 0, 1).copy() @ a).T.copy())
+        total[0] += self._random.error(len(r), N)
+        if limbs == 1:
+            total[1] += WORD // 2  # Round, and do not cut off.
+        return _carried(total)[-limbs:]
+
+    def answer(self, queries: Array) -> Array:
+        """Return M c + top(r b0 + flood) as uint32 [outputs, k], for queries uint32 [k, KEY_WORDS + rows]."""
+        zero = _dots(self._r, queries[:, :KEY_WORDS].reshape(-1, N)).reshape(len(self._r), -1, 3)
+        c = np.ascontiguousarray(queries[:, KEY_WORDS:].T)
+        if self._by_row is not None:
+            product = self._by_row @ c
+        else:
+            product = np.concatenate([self._by_output[piece].astype(np.uint32) @ c for piece in self._pieces])
+        return np.asarray(product + self._random.flooded(zero.transpose(2, 0, 1)))
+
+
+class VectorHolder:
+    """The label holder. One query serves all partners."""
+
+    def __init__(self, suite: Suite, salt: bytes, rows: int, entropy: Entropy) -> None:
+        self._random, self._rows = _Random(suite, entropy), rows
+        self._a = _forward(public_polynomials(suite, salt, rows))
+
+    def encrypt(self, vector: Array) -> tuple[Array, Array]:
+        """Return a new secret s, int8 [N], and the query uint32 [KEY_WORDS + rows]: b0, then c.
+
+        `vector` is float [rows], scaled so that it and every result are below 2^31. Rounding moves each entry by up to
+        1/2. The secret serves this vector only: two queries under one secret reveal the difference of their vectors.
+        """
+        if not np.abs(vector).max() < 2**31 - 1:
+            raise ValueError("the vector has an entry that is too large, or is no number")
+        secret, blocks = self._random.ternary(N), self._a.shape[1]
+        s, query = _forward(secret), np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
+        plain = np.zeros(blocks * N, np.int64)
+        plain[N : N + self._rows] = (vector * WORD).astype(np.int64) + WORD // 2
+        for first in range(0, blocks, 4):  # Pieces that stay in the cache.
+            b = _backward(self._a[:, first : first + 4] * s).reshape(3, -1)
+            b[0] += self._random.error(b.shape[1])
+            b[1] += plain[first * N : (first + 4) * N]
+            b = _carried(b)
+            query[(first + 2) * N : (first + 6) * N] = b[2]
+            if first == 0:
+                query[:KEY_WORDS] = b[:, :N].ravel()
+        return secret, query[: KEY_WORDS + self._rows]
+
+    def decrypt(self, hint: Array, secrets: Array, answer: Array) -> Array:
+        """Return M v as int32 [outputs, k], from a hint [limbs, outputs, N] and the k secrets of the queries."""
+        pad = np.zeros((3, *answer.shape), np.int64)
+        pad[-len(hint) :] = [_dots(limb, secrets) for limb in hint]
+        return np.asarray((answer - self._random.flooded(pad)).view(np.int32))
+
+    def decrypt_for_partner(self, hint: Array, secrets: Array, answer: Array) -> Array:
+        """Like `decrypt`, for a result that the partner gets back.
+
+        Raises:
+            ValueError: the hint has one limb. Its rounding is too large to drown, and would tell the partner about s.
+        """
+        if len(hint) != 3:
+            raise ValueError("a result goes back to the partner only under a hint of 96 bits")
+        return self.decrypt(hint, secrets, answer)
