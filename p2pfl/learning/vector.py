@@ -174,7 +174,9 @@ def notes(model: nn.Module) -> list[str]:
     return lines
 
 
-def save_model(path: Path, model: nn.Module, metadata: Mapping[str, str], every_name: bool = False) -> None:
+def save_model(
+    path: Path, model: nn.Module, metadata: Mapping[str, str], every_name: bool = False, only: set[str] | None = None
+) -> None:
     """Write a model and its metadata as a safetensors file. The file appears complete or not at all.
 
     Equal models with equal metadata give equal bytes, because charters contain the hash of the initial model.
@@ -184,6 +186,7 @@ def save_model(path: Path, model: nn.Module, metadata: Mapping[str, str], every_
         model: the model.
         metadata: what the file says about it.
         every_name: write a tensor with several names (tied weights) under each of them, as `load_state_dict` needs it.
+        only: the first names of the tensors to write; None for all.
 
     Raises:
         InvalidConfig: the file cannot be written.
@@ -192,6 +195,7 @@ def save_model(path: Path, model: nn.Module, metadata: Mapping[str, str], every_
     tensors = {
         name: tensor.detach().clone(memory_format=torch.contiguous_format)
         for first, tensor in tensors_of(model).items()
+        if only is None or first in only
         for name in kept[first]
     }
     header, values = _in_order(save(tensors, dict(metadata)))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
-from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.machine import Vector
 from p2pfl.core.trace import PeerStarted
 from p2pfl.core.upload_log import Resume
 from p2pfl.core.wire import Whereabouts
@@ -147,18 +147,19 @@ class Peer:
         )
         return cls(home, federation, transport, signer, trainer, initial, started, plan, weight, data.notes)
 
-    def machine(self, initial: Vector, resume: Resume | None) -> Machine:
+    def machine(self, initial: Vector, resume: Resume | None) -> GroupMachine | StarMachine | PeerMachine:
         """Return the peer's protocol, at round 0 or where `resume` says."""
         if isinstance(self.plan, GroupPlan):
             keyring = Keyring(self.signer, self.federation.charter)
             if self.plan.graph is None:
-                return GroupMachine(self.plan, keyring, initial, resume, self._masks(), self.weight)
+                return GroupMachine(self.plan, keyring, initial, resume, self.masks(), self.weight)
             settling = Plan.for_peer(self.federation.charter, PeerId(self.started.peer))
             settling = replace(settling, parameters=len(initial))
-            return StarMachine(self.plan, settling, keyring, initial, resume, self._masks(), self.weight)
+            return StarMachine(self.plan, settling, keyring, initial, resume, self.masks(), self.weight)
         return PeerMachine(self.plan, initial, resume, self.weight)
 
-    def _masks(self) -> MaskTerms | None:
+    def masks(self) -> MaskTerms | None:
+        """Return how the charter masks updates; None if it does not."""
         charter = self.federation.charter
         averaging = charter.averaging
         if averaging.masks == "off":

@@ -51,10 +51,12 @@ from p2pfl.gossip.group.model_state import Carried, SumResult, read_only
 from p2pfl.gossip.group.part import after_part
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import HEARTBEAT
+from p2pfl.gossip.group.proven import proven_average
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.suspension.left_out import LeftOut
 from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.limits.step_limit import FAR, StepLimit
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.conviction import convict
@@ -152,6 +154,14 @@ class GroupMachine:
     def released(self) -> Round:
         """The round of the last average that this peer adopted; -1 before the first."""
         return self._state.carried.released
+
+    @property
+    def last_average(self) -> LastAverage | None:
+        """That average, with its proof if this peer was in its round; None before the first."""
+        round = self.released
+        session = self.session if round == self.round else self._inbox.past.get(round)
+        proof = () if session is None else proven_average(self._plan, session)
+        return None if round == NO_ROUND else LastAverage(round + 1, self._state.carried.base, proof)
 
     @property
     def released_base(self) -> Vector | None:

@@ -40,6 +40,7 @@ from p2pfl.core.wire import Bye, Hello, Ping, Update
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.release import Keyring
@@ -99,6 +100,11 @@ class StarMachine:
     def round(self) -> Round:
         """The round this peer is in, while it is in stars."""
         return self._rounds.round
+
+    @property
+    def last_average(self) -> LastAverage | None:
+        """The last average of the settling, or else of a star; None before the first."""
+        return (self._settle and self._settle.last_average) or self._rounds.last_average
 
     @property
     def contribution(self) -> Vector | None:

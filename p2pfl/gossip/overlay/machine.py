@@ -72,6 +72,7 @@ from p2pfl.core.trace import (
 from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.core.wire import Bye, Hello, Message, Ping, Update
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.bounds import Bounds
@@ -100,6 +101,8 @@ class PeerMachine:
         self._plan = plan
         self._weight = weight
         self._vector, self._round, self._mixed = initial, Round(0), False
+        self.last_average: LastAverage | None = None
+        """The last vector of this run that was mixed with a neighbor's. Any other may be this peer's steps alone."""
         self._bounds = Bounds(plan, initial)
         if resume is not None:
             checkpoint = resume.checkpoint
@@ -393,6 +396,7 @@ class PeerMachine:
             effects += self._drop(peer, Malformed("sent NaN, infinity or values over 1e30 in an update", peer))
         effects.append(Emit(self._record(result, now)))
         self._vector, self._mixed = result.vector, bool(result.heard) and not self._is_settling
+        self.last_average = LastAverage(self._round + 1, self._vector) if result.heard else self.last_average
         effects.append(Adopt(self._round, self._vector, self._mixed))
         if self._is_settling:
             heard = [self._neighborhood.members[peer].updates[self._round].claim for peer in result.heard]

@@ -2,6 +2,10 @@
 
 MODEL_FILE = "model.safetensors"
 """In a peer's run folder: its last model."""
+AVERAGE_FILE = "average.safetensors"
+"""In a peer's run folder: the shared tensors of its last average, without its own update. Members may get it."""
+PROOF_FILE = "average.proof"
+"""In a peer's run folder: its last average that has a proof of its release; see `p2pfl.gossip.group.proven`."""
 HISTORY_FILE = "history.f32"
 """In a peer's run folder: copies of its model from earlier rounds, raw little-endian float32."""
 STATE_FOLDER = "state"

@@ -14,10 +14,13 @@ import trio
 
 from p2pfl.core.errors import InvalidConfig, StoreFailed
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Evaluated, Event, Note, PeerFinished, Refused, State, Waiting
 from p2pfl.core.upload_log import Checkpoint, Record
 from p2pfl.core.wire import SPOKEN, VERSION
+from p2pfl.gossip.group.machine import GroupMachine
+from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import assign, notes, save_model, share_the_rest
@@ -30,6 +33,7 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.doctor.messages import RELEASE, MemberInfo
 from p2pfl.node.doctor.protocol import PROTOCOL, DoctorServer
 from p2pfl.node.driver import Driver, Hooks
+from p2pfl.node.jobs.last_average import save_average
 from p2pfl.node.jobs.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.model_keeper import ModelKeeper, open_history
 from p2pfl.node.joining.next_charter import NextCharterWatcher
@@ -119,7 +123,7 @@ class _Run:
 
     peer: Peer
     checkpoints: Checkpoints
-    machine: Machine
+    machine: GroupMachine | StarMachine | PeerMachine
     keeper: ModelKeeper
     trainer_state: bytes | None
     trace: TraceWriter
@@ -184,6 +188,7 @@ class _Run:
         if not is_training:
             self.record(Evaluated(keeper.rounds, peer.trainer.evaluate(keeper.vector)))
         self._save_model()
+        save_average(peer, self.machine.last_average)
         if self.finished is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
         if self.finished.outcome == "done":

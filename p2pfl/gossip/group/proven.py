@@ -1,0 +1,60 @@
+"""An average with the proof of its release, as bytes that can be stored and checked after the training.
+
+    the frame of a `Proof` in version 5 of the wire | what `Session.released` returns
+
+A proof shows that a group released the average. It does not show that members adopted it as it was: a liar can prove
+the far average that it has caused. So the receiver applies its step limit, as in catching up.
+"""
+
+import numpy as np
+
+from p2pfl.core.errors import Malformed
+from p2pfl.core.ids import Round
+from p2pfl.core.machine import Payload, Vector
+from p2pfl.core.wire import LENGTH_BYTES, Proof, Versions, decode_header, encode_header, header_length
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.release import Keyring, verified_release
+from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.session import Session
+
+_VERSION = 5
+"""Fixed, so that stored proofs stay readable."""
+
+
+def _is_provable(plan: GroupPlan, round: Round) -> bool:
+    """Return whether a group's average is the whole model of its members: neither a part, nor one input of a median."""
+    return plan.part(round).is_whole and not plan.takes_median(round)
+
+
+def proven_average(plan: GroupPlan, session: Session) -> tuple[bytes | Payload, ...]:
+    """Return the pieces of a session's average with its proof; none if it has no proof."""
+    round, statements = session.terms.round, session.proof() if session.is_released else ()
+    if not statements or not _is_provable(plan, round):
+        return ()
+    return encode_header(Proof(plan.charter, round, statements), _VERSION), session.released()
+
+
+def verify_average(plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, content: bytes) -> tuple[Round, Vector]:
+    """Return the round and the average, float32 [parameters], that some bytes prove under a charter.
+
+    Args:
+        plan: any member's plan under that charter.
+        keyring: checks the signatures of its members.
+        masks: how it masks updates.
+        content: the pieces of `proven_average`, joined.
+
+    Raises:
+        RemoteError: they prove no average of this charter.
+    """
+    end = LENGTH_BYTES + header_length(content[:LENGTH_BYTES])
+    proof = decode_header(content[LENGTH_BYTES:end], Versions(_VERSION, _VERSION))
+    if not isinstance(proof, Proof) or proof.charter != plan.charter or not _is_provable(plan, proof.round):
+        raise Malformed("sent an average without a proof under this charter")
+    released = verified_release(
+        plan.all_terms(proof.round), keyring, proof.statements, plan.masks_in(proof.round, masks)
+    )
+    data = np.frombuffer(content[end:], np.uint8)
+    average = released.open(data) if len(data) == released.format.length else None
+    if average is None:
+        raise Malformed("sent an average that contradicts its proof")
+    return released.round, average
