@@ -11,6 +11,9 @@ import numpy as np
 import torch
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.examples import joined
+from p2pfl.learning.loading.task_loader import copy_of
+from p2pfl.learning.nested import tensors
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.trainers.stopping_trainer import Stopping, StoppingTrainer
 from p2pfl.learning.trainers.trainer import Trainer
@@ -66,6 +69,7 @@ def alone_models(task: Task, data: Data, initial: Vector, rounds: int, training:
 
 def _trainer(task: Task, data: Data, training: Training, rounds: int) -> Trainer:
     settings = {name: getattr(training, name) for name in ("local_steps", "batch_size", "clip_norm", "seed")}
+    task = copy_of(task)  # it may keep something from step to step
     if training.patience:
         return StoppingTrainer(task, data, stopping=Stopping(training.patience, rounds), **settings)
     return Trainer(task, data, **settings)
@@ -100,7 +104,7 @@ def central(
     """
     if not shares:
         raise InvalidConfig("central training needs the data of at least one peer")
-    pooled = Data(_joined([s.train for s in shares]), _joined(_distinct([s.test for s in shares])))
+    pooled = Data(joined([s.train for s in shares]), joined(_distinct([s.test for s in shares])))
     pooled_training = replace(training, batch_size=training.batch_size * len(shares))
     return alone(task, pooled, initial, rounds, pooled_training, after_round)
 
@@ -143,11 +147,14 @@ def averaged_models(
         yield trainers[0].model_after(vector, mixed=True)
 
 
-def _joined(parts: Sequence[Examples]) -> Examples:
-    return Examples(torch.cat([p.inputs for p in parts]), torch.cat([p.targets for p in parts]))
-
-
 def _distinct(parts: Sequence[Examples]) -> list[Examples]:
+    """Return the first part alone if all are the same. Of a dataset, a few examples decide."""
     first = parts[0]
-    same = all(torch.equal(p.inputs, first.inputs) and torch.equal(p.targets, first.targets) for p in parts)
-    return [first] if same else list(parts)
+    chosen = torch.arange(len(first) if first.is_plain else min(len(first), 16))
+
+    def is_same(part: Examples) -> bool:
+        return len(part) == len(first) and all(
+            map(torch.equal, tensors(part.take(chosen)), tensors(first.take(chosen)))
+        )
+
+    return [first] if all(map(is_same, parts[1:])) else list(parts)

@@ -14,6 +14,10 @@ from p2pfl.learning.task_contract import Task
 
 _HELD = "_p2pfl_constants"
 """The attribute of tasks and models with what is held: of a task the tensors by name, of a model their names."""
+_BEGUN = "_p2pfl_integers"
+"""The attribute of a task with the first values of its tensors that are not floating point, by name."""
+OWN_SHAPES = "_p2pfl_own_shapes"
+"""The attribute of a member's task and models with the names of tensors whose shapes differ from the charter's."""
 _HUGE = 1e30
 
 
@@ -28,12 +32,21 @@ def hold(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
     tensors = tensors_of(model)
     names = [*frozen_parameters(model), *(name for name in buffers if name in tensors)]
     setattr(task, _HELD, {name: tensors[name].detach() for name in names})
+    hold_integers(task, model)
+
+
+def hold_integers(task: Task, model: nn.Module) -> None:
+    """Let the task's models begin with the integers of `model`. No vector has them, and `model()` may draw them."""
+    whole = {name: tensor.detach() for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()}
+    vars(task)[_BEGUN] = {name: tensor.clone() for name, tensor in whole.items()}
 
 
 def hold_constants(task: Task, model: nn.Module, terms: ModelTerms) -> None:
-    """Let a task's models have the constants of the initial model, `model`, if the charter has constants."""
+    """Let a task's models have the constants of the initial model, `model`, as far as the charter has any."""
     if terms.averaged is not None:
         hold(task, model, terms.constant or ())
+    else:
+        hold_integers(task, model)
 
 
 def mark(task: Task, model: nn.Module) -> None:
@@ -42,16 +55,21 @@ def mark(task: Task, model: nn.Module) -> None:
     These are the task's constants, and buffers with infinite values, such as causal masks: nothing can average them.
     """
     held, tensors = constants_of(task), tensors_of(model)
+    vars(model)[OWN_SHAPES] = vars(task).get(OWN_SHAPES, frozenset())
     for name, value in held.items():
         if name in tensors and tensors[name].shape == value.shape:
             tensors[name].data = value
+    for name, value in vars(task).get(_BEGUN, {}).items():
+        if name in tensors and tensors[name].shape == value.shape:
+            tensors[name].data = value.clone()  # each model may count in it
     parameters = {id(parameter) for parameter in model.parameters()}
     infinite = [
         name for name, tensor in tensors.items()
         if id(tensor) not in parameters and tensor.is_floating_point() and not bool(tensor.isfinite().all())
     ]  # fmt: skip
     if held or infinite:
-        setattr(model, _HELD, frozenset([*held, *infinite]))
+        # Not by setattr, which wrappers such as torch.compile pass on to the module in them.
+        vars(model)[_HELD] = frozenset([*held, *infinite])
 
 
 def constants_of(task: Task) -> Mapping[str, Tensor]:
@@ -107,4 +125,4 @@ def fingerprints(model: nn.Module, names: Iterable[str]) -> dict[str, int]:
 def _checksum(tensor: Tensor) -> int:
     """Return the sum of a tensor's bits, read as integers."""
     words = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[tensor.element_size()]
-    return int(tensor.detach().contiguous().view(words).sum(dtype=torch.int64))
+    return int(tensor.detach().reshape(-1).view(words).sum(dtype=torch.int64))

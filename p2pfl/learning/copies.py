@@ -40,7 +40,7 @@ def has_streams(device: torch.device) -> bool:
 def send(tensor: Tensor, device: torch.device) -> Tensor:
     """Return examples on a device. They are copied while it computes what was queued before, such as the last step."""
     is_plain = tensor.is_cpu and tensor.layout == torch.strided and not tensor.requires_grad
-    if not (has_streams(device) and is_plain and 0 < tensor.nbytes <= MAX_PINNED):
+    if not (has_streams(device) and is_plain and 0 < _pinned_size(tensor) <= MAX_PINNED):
         return tensor.to(device)
     runtime, side = RUNTIMES[device.type], _side_stream(device)
     current = runtime.current_stream(device)
@@ -104,8 +104,8 @@ def fetch(tensors: Sequence[Tensor], device: torch.device) -> Callable[[], list[
     """
     copies, later, room = [], [], MAX_PINNED
     for tensor in map(Tensor.detach, tensors):
-        if tensor.device == device and 0 < tensor.nbytes <= room:
-            room -= tensor.nbytes
+        if tensor.device == device and 0 < (size := _pinned_size(tensor)) <= room:
+            room -= size
             copies.append(_pinned(tensor.shape, tensor.dtype))
             later.append((copies[-1], tensor))
         else:
@@ -152,6 +152,11 @@ def _pieces(size: int) -> Iterator[tuple[slice, Tensor]]:
     buffers = [_pinned((min(size, PIECE),), torch.float32) for _ in firsts[:2]]
     for number, first in enumerate(firsts):
         yield slice(first, first + PIECE), buffers[number % 2][: size - first]
+
+
+def _pinned_size(tensor: Tensor) -> int:
+    """Return the bytes that a pinned copy takes: torch rounds each block up to a power of two."""
+    return 1 << (tensor.nbytes - 1).bit_length() if tensor.nbytes else 0
 
 
 def _pinned(shape: Sequence[int], dtype: torch.dtype) -> Tensor:

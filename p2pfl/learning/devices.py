@@ -1,6 +1,7 @@
 """The devices that torch computes on: which there are, and which one a setting names."""
 
 import torch
+from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
 
@@ -38,3 +39,13 @@ def device_of(setting: str) -> torch.device:
         InvalidConfig: there is no such device on this machine.
     """
     return usable(next(iter(accelerators()), "cpu") if setting == "auto" else setting)
+
+
+def moved(model: nn.Module, device: torch.device) -> nn.Module:
+    """Move a model to a device. Unlike with `Module.to` alone, a buffer that two modules share stays one tensor."""
+    places = [(module, name, buffer) for module in model.modules() for name, buffer in module._buffers.items()]
+    model = model.to(device)
+    first: dict[int, Tensor | None] = {}
+    for module, name, buffer in places:
+        module._buffers[name] = first.setdefault(id(buffer), module._buffers[name])
+    return model

@@ -1,6 +1,6 @@
 """Evaluates a model on examples, and predicts classes for inputs. The model is not changed."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -11,13 +11,19 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.learning.copies import send
+from p2pfl.learning.examples import classes_in
+from p2pfl.learning.loading.task_loader import EVALUATION_BATCH
+from p2pfl.learning.nested import Nested, call, each, on_tensors, scores_in, tensors
 from p2pfl.learning.task import Examples, Task, blame
 
 CHUNK = 1024
-"""Examples per forward pass, which limits the memory of intermediate layers. A guess: a layer of 32 filters on 32 by 32
-pixels takes 128 MiB."""
+"""Examples per forward pass of a task without `evaluation_batch`. A guess: a layer of 32 filters on 32 by 32 pixels
+takes 128 MiB."""
+MAX_JOINED = 1 << 28
+"""The most bytes of outputs that a task's loss and metrics get at once: 6 million examples with 10 classes. A guess."""
+_NEEDS_GRADIENTS = "_p2pfl_needs_gradients"
 
 
 @dataclass(frozen=True)
@@ -60,7 +66,7 @@ def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
     """
     from sklearn.metrics import confusion_matrix  # noqa: PLC0415 - slow to load, and training does not need it
 
-    labels, probabilities = predict(task, model, examples.inputs)
+    labels, probabilities = predict(task, model, examples)
     targets = examples.targets.numpy()
     classes = probabilities.shape[1]
     rankings = [ranking(targets == c, probabilities[:, c]) for c in ([1] if classes == 2 else range(classes))]
@@ -74,8 +80,10 @@ def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
     )
 
 
-def are_classes(outputs: Tensor, targets: Tensor) -> bool:
+def are_classes(outputs: Tensor, targets: Nested) -> bool:
     """Return whether a model is a classifier: it has outputs [n, 2+], and targets [n] are numbers of these classes."""
+    if not isinstance(targets, Tensor):
+        return False
     if outputs.ndim != 2 or outputs.shape[1] < 2 or targets.ndim != 1 or targets.is_floating_point():
         return False
     return bool(((targets >= 0) & (targets < outputs.shape[1])).all())
@@ -88,18 +96,45 @@ def measure(task: Task, model: nn.Module, examples: Examples) -> Evaluation | di
         InvalidConfig: the model or the metrics fail.
         RoundFailed: the outputs are not finite.
     """
-    targets = examples.targets
+    metrics = score(task, model, examples)
     with blame(task, "model"):
-        outputs = forward(model, examples.inputs)
-    with blame(task, "metrics"), torch.inference_mode():
-        metrics = {name: float(value) for name, value in task.metrics(outputs, targets).items()}
-    if not are_classes(outputs, targets):
-        return metrics
+        has_rows = any(tensor.ndim for tensor in tensors(next(_pieces(model, examples))[0]))
+        if not (
+            has_rows and classes_in(examples) is not None and are_classes(forward(model, examples), examples.targets)
+        ):
+            return {name: value for name, value in metrics.items() if name != "loss"} or metrics
+    del metrics["loss"]
     metrics.pop("accuracy", None)
     return replace(evaluate(task, model, examples), further=metrics)
 
 
-def predict(task: Task, model: nn.Module, inputs: Tensor) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
+def score(
+    task: Task, model: nn.Module, examples: Examples, failure: Callable[[str], P2pflError] = InvalidConfig,
+    *, only_loss: bool = False,
+) -> dict[str, float]:  # fmt: skip
+    """Return the task's loss and metrics of a model, by name.
+
+    They are computed on all outputs at once. Only where these have different shapes or exceed `MAX_JOINED`, as those
+    of language models do, each is a mean over parts, weighted by their numbers of examples.
+
+    Raises:
+        P2pflError: what `failure` returns, if the task fails.
+    """
+    device, found, counts = _device_of(model), [], []
+    with blame(task, "model", failure):
+        for outputs, targets, count in _joined(_pieces(model, examples)):
+            with blame(task, "loss", failure), torch.no_grad():  # on the device, as in training
+                loss = float(task.loss(*on_tensors(lambda tensor: tensor.to(device), (outputs, targets))))
+            with blame(task, "metrics", failure), torch.no_grad():
+                metrics = {} if only_loss else task.metrics(outputs, targets)
+                found.append({"loss": loss} | {name: float(value) for name, value in metrics.items()})
+            counts.append(count)
+    if len(found) == 1:
+        return found[0]
+    return {name: float(np.average([one.get(name, np.nan) for one in found], weights=counts)) for name in found[0]}
+
+
+def predict(task: Task, model: nn.Module, inputs: Nested) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
     """Return the most probable class of each input [n, ...], int64 [n], and all probabilities, float64 [n, classes].
 
     Raises:
@@ -117,22 +152,84 @@ def predict(task: Task, model: nn.Module, inputs: Tensor) -> tuple[NDArray[np.in
     return outputs.argmax(1).numpy(), probabilities
 
 
-def forward(model: nn.Module, inputs: Tensor) -> Tensor:
-    """Return a model's outputs [n, ...] for inputs [n, ...], in evaluation mode and without gradients.
+def forward(model: nn.Module, inputs: Nested) -> Tensor:
+    """Return a model's outputs [n, ...] for inputs [n, ...] or for `Examples`; of several outputs, its logits.
 
-    Inputs and outputs are on the CPU, wherever the model is.
+    The model is in evaluation mode. Inputs and outputs are on the CPU, wherever the model is.
     """
-    device = next((tensor.device for tensor in chain(model.parameters(), model.buffers())), inputs.device)
-    with _evaluating(model), torch.inference_mode():
-        if len(inputs) <= CHUNK:
-            return model(send(inputs, device)).cpu()  # type: ignore[no-any-return]
-        outputs: list[Tensor] = []
-        for chunk in inputs.split(CHUNK):
-            sent = send(chunk, device)  # before waiting for the last outputs, so it travels while they are computed
-            if outputs:
-                outputs[-1] = outputs[-1].cpu()
-            outputs.append(model(sent))
-        return torch.cat([each.cpu() for each in outputs])
+    if not isinstance(inputs, Examples):
+        inputs = Examples(inputs, torch.empty(len(next(tensors(inputs)))))
+    return torch.cat([scores_in(outputs) for outputs, _, _ in _pieces(model, inputs)])
+
+
+_Piece = tuple[Nested, Nested, int]
+"""Outputs and targets on the CPU, and their number."""
+
+
+def _pieces(model: nn.Module, examples: Examples) -> Iterator[_Piece]:
+    """Yield the outputs for one batch after another."""
+    device, last = _device_of(model), None
+    for chosen in torch.arange(len(examples)).split(vars(model).get(EVALUATION_BATCH) or CHUNK):
+        inputs, targets = examples.take(chosen)
+        # Sent before waiting for the last outputs, so that they travel while these are computed.
+        sent = on_tensors(lambda tensor: send(tensor, device), inputs)
+        if last is not None:
+            yield on_tensors(Tensor.cpu, last)
+        last = _outputs(model, sent), targets, len(chosen)
+    yield on_tensors(Tensor.cpu, last)
+
+
+def _outputs(model: nn.Module, inputs: Nested) -> Nested:
+    """Return the tensors that a model gives in evaluation mode. Other values, such as caches, become None."""
+    # Not `inference_mode`: a tensor that the model keeps from there could never take part in training.
+    with _evaluating(model), torch.set_grad_enabled(_NEEDS_GRADIENTS in vars(model)):
+        try:
+            outputs = call(model, inputs)
+        except RuntimeError as error:
+            if "require grad" not in str(error) or torch.is_grad_enabled():
+                raise
+            vars(model)[_NEEDS_GRADIENTS] = True  # it differentiates in its forward pass, as models of forces do
+            return _outputs(model, inputs)
+    return each(lambda value: value.detach() if isinstance(value, Tensor) else None, outputs)
+
+
+def _joined(pieces: Iterator[_Piece]) -> Iterator[_Piece]:
+    """Join consecutive pieces as far as their shapes and the memory allow."""
+    group: list[_Piece] = []
+    size, shapes = 0, None
+    for piece in pieces:
+        found = list(tensors(piece))
+        own = [tensor.shape[1:] for tensor in found]
+        has_rows = all(tensor.shape[:1] in ((), (piece[2],)) for tensor in found)
+        more = sum(tensor.nbytes for tensor in found)
+        if group and (own != shapes or size + more > MAX_JOINED or not has_rows):
+            yield _one_of(group)
+            group, size = [], 0
+        group.append(piece)
+        size, shapes = size + more, own if has_rows else None
+    yield _one_of(group)
+
+
+def _one_of(group: list[_Piece]) -> _Piece:
+    counts = [count for _, _, count in group]
+
+    def join(*parts: Any) -> Any:
+        if isinstance(parts[0], Tensor) and parts[0].ndim:
+            return torch.cat(parts)
+        if isinstance(parts[0], Tensor):  # a mean over its batch, such as a loss
+            return sum(part * count for part, count in zip(parts, counts, strict=True)) / sum(counts)
+        return None
+
+    if len(group) == 1:
+        return group[0]
+    outputs, targets = ([piece[place] for piece in group] for place in (0, 1))
+    # Targets may be a list with an item for each example, such as the boxes in each picture.
+    is_list = isinstance(targets[0], list)
+    return each(join, *outputs), list(chain(*targets)) if is_list else each(join, *targets), sum(counts)
+
+
+def _device_of(model: nn.Module) -> torch.device:
+    return next((tensor.device for tensor in chain(model.parameters(), model.buffers())), torch.device("cpu"))
 
 
 def ranking(positive: NDArray[np.bool_], scores: NDArray[Any]) -> Ranking:
@@ -150,9 +247,10 @@ def ranking(positive: NDArray[np.bool_], scores: NDArray[Any]) -> Ranking:
 
 @contextmanager
 def _evaluating(model: nn.Module) -> Iterator[None]:
-    was_training = model.training
+    modes = [(module, module.training) for module in model.modules()]
     model.eval()
     try:
         yield
     finally:
-        model.train(was_training)
+        for module, was_training in modes:
+            module.training = was_training

@@ -1,7 +1,8 @@
 """Seeds torch's global generators for a while, for layers and initializers that take no generator of their own."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from typing import Any
 
 import torch
 
@@ -15,13 +16,18 @@ def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
     """
     state = torch.get_rng_state()
     torch.default_generator.manual_seed(seed)
-    other = {"cuda": torch.cuda, "mps": torch.mps}.get("" if device is None else device.type)
-    other_state = None if other is None else other.get_rng_state()
-    if other is not None:
-        other.manual_seed(seed)
     try:
-        yield
+        if device is None or device.type not in ("cuda", "mps"):
+            yield
+            return
+        other: Any = getattr(torch, device.type)
+        # Without this, torch would take the generator of the first GPU.
+        with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
+            other_state = other.get_rng_state(device)
+            other.manual_seed(seed)
+        try:
+            yield
+        finally:
+            other.set_rng_state(other_state, device)
     finally:
         torch.set_rng_state(state)
-        if other is not None and other_state is not None:
-            other.set_rng_state(other_state)

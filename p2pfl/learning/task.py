@@ -12,9 +12,10 @@ from p2pfl.learning.loading.task_loader import (
     read_data,
     with_learning_rate,
 )
+from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.task_contract import Data, Examples, Task
 
 __all__ = [
-    "Data", "Examples", "LoadedTask", "Task", "blame", "load_agreed_task", "load_task", "make_model", "read_data",
-    "with_learning_rate",
+    "Data", "Examples", "LoadedTask", "LoopTask", "Task", "blame", "load_agreed_task", "load_task", "make_model",
+    "read_data", "with_learning_rate",
 ]  # fmt: skip

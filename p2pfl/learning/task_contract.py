@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
+from p2pfl.learning.examples import Examples as Examples  # noqa: PLC0414 - its former place
+from p2pfl.learning.loading.starting_point import files_of
+from p2pfl.learning.nested import Nested, on_tensors, scores_in
 from p2pfl.learning.number_files import read_numbers
 
 if TYPE_CHECKING:
@@ -22,38 +25,11 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Examples:
-    """Inputs with their targets.
-
-    Attributes:
-        inputs: a tensor [n, ...].
-        targets: a tensor [n]; int64 if the targets are class numbers.
-
-    Raises:
-        ValueError: the numbers of inputs and targets differ.
-    """
-
-    inputs: Tensor
-    targets: Tensor
-
-    def __post_init__(self) -> None:
-        if self.inputs.ndim < 1 or self.targets.ndim < 1 or len(self.inputs) != len(self.targets):
-            raise ValueError(
-                f"inputs of shape {list(self.inputs.shape)} and targets of shape {list(self.targets.shape)}: "
-                "give one target for each input"
-            )
-
-    def __len__(self) -> int:
-        """Return the number of examples."""
-        return len(self.targets)
-
-
-@dataclass(frozen=True)
 class Data:
     """The examples of one peer.
 
     Attributes:
-        train: the peer trains on these.
+        train: the peer trains on these. A task may also give a `Dataset`, or a tuple of inputs and targets.
         test: the peer is evaluated on these. The built-in tasks give all peers the same test examples.
         notes: what the member should know about how its files were read, one line each.
         owners: only for simulations: whose each training example is, as a number or a name, [n]. With
@@ -79,6 +55,36 @@ class Task(ABC):
     lower_is_better: tuple[str, ...] = ()
     """The names of metrics that fall as the model gets better. The loss and usual names, such as `rmse`, are known."""
 
+    starts_from: str | Path | None = None
+    """A checkpoint to start from: a safetensors file, or a folder from `save_pretrained`. Only who drafts the
+    charter or simulates needs it. A relative path starts where the command runs. None: as `model` makes it."""
+
+    evaluation_batch: int | None = None
+    """How many examples are evaluated at once. None: `training.batch_size`, for which training has room, too."""
+
+    changing_buffers: tuple[str, ...] = ()
+    """The names of buffers that training changes so seldom that a short trial takes them for constant."""
+
+    @property
+    def pretrained(self) -> Path:
+        """A folder with the configuration and the tokenizer of `starts_from`. Members get them with the charter.
+
+        Raises:
+            InvalidConfig: the checkpoint is no folder with such files.
+        """
+        return vars(self)["pretrained"] if "pretrained" in vars(self) else files_of(self)
+
+    @pretrained.setter
+    def pretrained(self, value: Any) -> None:  # Tasks may have used this name before it had a meaning.
+        vars(self)["pretrained"] = value
+
+    def for_member(self, settings: Mapping[str, object]) -> None:  # noqa: B027 - most models are the same for all
+        """Set attributes by which this member's model differs, such as the size of its head. Default: none.
+
+        It is called on a copy of the task, before `model` and `data`. Only personal tensors may get other shapes.
+        `settings` is the `[data]` table of the peer's `peer.toml`.
+        """
+
     def with_table(self, table: TableTerms) -> Task:
         """Return this task configured for the table that the charter describes (`task.table`).
 
@@ -92,17 +98,36 @@ class Task(ABC):
 
     @abstractmethod
     def model(self) -> nn.Module:
-        """Return a new, untrained model on the CPU that maps inputs [n, ...] to float32 logits [n, classes]."""
+        """Return a new, untrained model on the CPU, from inputs [n, ...] to float32 logits [n, classes].
+
+        It may also take and return dicts and tuples; see `p2pfl.learning.nested.call`.
+        """
 
     @abstractmethod
     def data(self, settings: Mapping[str, object]) -> Data:
         """Read this peer's data. `settings` is the `[data]` table of the peer's `peer.toml`."""
 
-    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the scalar that training minimizes. Default: the mean cross entropy of logits [n, classes]."""
+    def collate(self, items: list[Any]) -> Nested:
+        """Return a minibatch of a dataset's items: (inputs, targets), or a dict with `labels`.
+
+        Default: torch's, with float32 in place of float64.
+        """
+        import torch  # noqa: PLC0415 - importing this module must not load torch
+
+        if isinstance(items[0], Mapping):  # torch would transpose the lists of numbers that tokenizers give
+            items = [{k: torch.tensor(v) if isinstance(v, list) else v for k, v in item.items()} for item in items]
+        batch = torch.utils.data.default_collate(items)
+        return on_tensors(lambda tensor: tensor.float() if tensor.dtype == torch.float64 else tensor, batch)
+
+    def loss(self, outputs: Nested, targets: Nested) -> Tensor:
+        """Return the scalar that training minimizes.
+
+        Default: the `loss` in the outputs if they are a dict with one, else the mean cross entropy of the logits.
+        """
         from torch.nn import functional  # noqa: PLC0415 - importing this module must not load torch
 
-        return functional.cross_entropy(outputs, targets)
+        own: Tensor | None = outputs.get("loss") if isinstance(outputs, Mapping) else None
+        return functional.cross_entropy(scores_in(outputs), targets) if own is None else own
 
     def measure(self, model: nn.Module, train: Examples) -> bool:
         """Write statistics of the training data into the model's buffers before the first step. Default: none.
@@ -117,9 +142,16 @@ class Task(ABC):
         del model, train
         return False
 
-    def metrics(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-        """Return metrics of the outputs for test examples, by name. Default: the accuracy."""
-        return {"accuracy": float((outputs.argmax(1) == targets).float().mean())}
+    def metrics(self, outputs: Nested, targets: Nested) -> dict[str, float]:
+        """Return metrics of the outputs for test examples, by name. Default: the accuracy.
+
+        A model that computes its own loss has a default only if it gives one class for each example.
+        """
+        if isinstance(outputs, Mapping) and "loss" in outputs:
+            logits = outputs.get("logits")
+            if logits is None or logits.shape[1:] <= (1,) or logits.shape[:-1] != targets.shape or targets.ndim > 1:
+                return {}
+        return {"accuracy": float((scores_in(outputs).argmax(1) == targets).float().mean())}
 
     def optimizer(self, parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         """Return the optimizer of the local steps. Default: SGD with a learning rate of 0.1."""
@@ -138,7 +170,7 @@ class Task(ABC):
     def load_state_dict(self, state: Mapping[str, object]) -> None:  # noqa: B027 - most tasks have nothing to load
         """Continue with what `state_dict` returned. Called after a restart, when there is a new optimizer."""
 
-    def read_inputs(self, path: Path) -> Tensor:
+    def read_inputs(self, path: Path) -> Nested:
         """Read inputs for `p2pfl predict`. Default: a CSV or Parquet file of numbers, or a .npy array, as float32.
 
         Raises:

@@ -81,6 +81,9 @@ def _packed(value: object, tensors: list[Tensor], where: str) -> object:
         case Tensor() if value.layout == torch.strided and value.dtype in _DTYPES.values():
             tensors.append(value)
             return ["tensor", str(value.dtype).removeprefix("torch."), list(value.shape)]
+        case Tensor() if value.layout == torch.sparse_coo:  # such as the momentum of sparse embeddings
+            parts = (value._indices(), value._values(), list(value.shape))
+            return ["sparse", *(_packed(part, tensors, where) for part in parts)]
         case list() | tuple() if type(value) in (list, tuple):  # a named tuple would lose its names
             word = "list" if isinstance(value, list) else "tuple"
             return [word, *(_packed(item, tensors, f"{where}[{i}]") for i, item in enumerate(value))]
@@ -135,4 +138,6 @@ def _unpacked(value: Any, rest: memoryview) -> tuple[Any, memoryview]:
     for item in items:
         inner, rest = _unpacked(item[1] if word == "dict" else item, rest)
         found.append((item[0], inner) if word == "dict" else inner)
+    if word == "sparse":
+        return torch.sparse_coo_tensor(*found, check_invariants=True), rest
     return {"list": list, "tuple": tuple, "dict": dict}[word](found), rest

@@ -28,6 +28,8 @@ def device(monkeypatch):
 class WithAdam(Mine):
     """Adam has its moments on the device, and counts steps on the CPU."""
 
+    evaluation_batch = 16
+
     def optimizer(self, parameters):
         return torch.optim.Adam(parameters)
 

@@ -197,7 +197,6 @@ def test_every_kind_of_value_comes_back_as_it_was():
     [
         (np.float32(1), r"\['state'\]\[0\]\['mine'\] is float32"),
         ({1.5: 0}, r"\['mine'\] has a key of type float"),
-        (torch.eye(2).to_sparse(), r"\['mine'\] is a tensor of torch.float32, torch.sparse_coo"),
         (torch.zeros(1, dtype=torch.complex64), r"\['mine'\] is a tensor of torch.complex64"),
         (torch.return_types.max((1, 2)), r"\['mine'\] is max"),
         ([print], r"\['mine'\]\[0\] is builtin_function_or_method"),

@@ -38,7 +38,7 @@ class Request:
 
 
 class LocalWork(Protocol):
-    """The local work that an engine offers to an algorithm in a round. Each minibatch is used once."""
+    """The local work that an engine offers to an algorithm in a round."""
 
     @property
     def lr(self) -> float:
@@ -48,8 +48,11 @@ class LocalWork(Protocol):
     def count(self) -> int:
         """The number of steps that `steps` makes."""
 
-    def gradient(self, x: Tensor) -> Tensor:
-        """Return the gradient of each peer at `x` over its next minibatch, as a new flat tensor."""
+    def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
+        """Return the gradient of each peer at `x` over its next minibatch, as a new flat tensor.
+
+        With `again`, it is over the minibatch of the last call, as SAM and variance reduction need it.
+        """
 
     def steps(
         self,

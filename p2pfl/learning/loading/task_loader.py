@@ -7,18 +7,25 @@ from __future__ import annotations
 
 import copy
 import inspect
+import math
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
+from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.extras import missing_extra
 from p2pfl.core.table_terms import TableTerms
+from p2pfl.learning.examples import DatasetExamples, Examples
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.loading.class_files import ClassFile, is_own
+from p2pfl.learning.loading.starting_point import CARRIED, carried_by, start_from
 from p2pfl.learning.loading.task_errors import blame
+from p2pfl.learning.loop_task import LoopData, LoopTask
+from p2pfl.learning.nested import tensors
 from p2pfl.learning.task_contract import Data, Task
 from p2pfl.tables.read_options import files_read, reading_of
 
@@ -27,6 +34,13 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from p2pfl.core.charter import Charter
+
+T = TypeVar("T", bound=Task)
+
+MAX_COPIED = 1 << 20
+"""Larger attributes of a task, in bytes, are taken for data that nobody changes. A guess."""
+EVALUATION_BATCH = "_p2pfl_evaluation_batch"
+"""The attribute of a model with the `evaluation_batch` of its task."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +87,40 @@ def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
         InvalidConfig: see `load_task`.
     """
     loaded = load_task(charter.task.source, base, charter.task.sha256, charter.task.table)
+    start_from(loaded.task, base / charter.model.file)
+    evaluate_in_batches(loaded.task, charter.training.batch_size)
     return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
+
+
+def evaluate_in_batches(task: Task, batch_size: int) -> None:
+    """Let a user's task evaluate as many examples at once as it trains on, unless it has chosen a number."""
+    if task.evaluation_batch is None and not is_built_in(task):
+        vars(task)["evaluation_batch"] = batch_size
+
+
+def is_built_in(task: Task) -> bool:
+    """Return whether a task is one of p2pfl's, whose models are known to be small and ordinary."""
+    return type(task).__module__.startswith("p2pfl.learning.tasks.")
+
+
+def copy_of(task: T) -> T:
+    """Return a task for another peer in this process. They share only what is large, or cannot be copied."""
+    twin = copy.copy(task)
+    for name, value in vars(task).items():
+        if not name.startswith("_p2pfl") and not callable(value) and _weight(value) <= MAX_COPIED:
+            with suppress(Exception):  # such as an open file
+                vars(twin)[name] = copy.deepcopy(value)
+    return twin
+
+
+def _weight(value: object, depth: int = 3) -> float:
+    """Estimate the bytes of a value. It is infinite for what seems to be data."""
+    if hasattr(value, "nbytes"):
+        return float(value.nbytes)
+    if isinstance(value, Data | Examples) or (hasattr(value, "__len__") and len(value) > MAX_COPIED // 64):
+        return math.inf
+    items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
+    return 64 + (sum(_weight(item, depth - 1) for item in items) if depth else 0)
 
 
 def with_learning_rate(task: Task, rate: float | None) -> Task:
@@ -97,19 +144,69 @@ def read_data(task: Task, settings: Mapping[str, object]) -> Data:
     Raises:
         InvalidConfig: the task fails, or its data is empty or not finite.
     """
+    if isinstance(task, LoopTask):
+        opened, count = open_loop(task, settings)
+        return Data(LoopData(opened, count), LoopData(opened, 0))
     with reading_of(settings) as rest, files_read() as files, blame(task, "data"):
         data = task.data(rest)
     name = f"{type(task).__name__}.data"
     if not isinstance(data, Data):
         raise InvalidConfig(f"{name} returned {type(data).__name__}; return Data(train=Examples(...), test=...)")
-    for part, examples in (("train", data.train), ("test", data.test)):
-        if len(examples) == 0:
-            raise InvalidConfig(f"{name} returned no {part} examples; check the paths and the shares in [data]")
-        if examples.inputs.is_floating_point() and not bool(examples.inputs.isfinite().all()):
-            raise InvalidConfig(f"{name} returned {part} inputs with nan or inf; fill or drop missing values")
+    data = replace(data, train=_examples(task, "train", data.train), test=_examples(task, "test", data.test))
     if data.owners is not None and len(data.owners) != len(data.train):
         raise InvalidConfig(f"{name} returned {len(data.owners)} owners of {len(data.train)} train examples; name each")
     return replace(data, notes=(*data.notes, *files.values()))
+
+
+def _examples(task: Task, part: str, given: Any) -> Examples:
+    """Return what a task gave as its train or test examples, checked."""
+    import torch  # noqa: PLC0415 - importing this module must not load torch
+
+    said = f"{type(task).__name__}.data returned"
+    with blame(task, "data"):
+        if isinstance(given, Examples):
+            examples = given
+        elif isinstance(given, tuple) and len(given) == 2:
+            examples = Examples(*given)
+        elif hasattr(given, "__getitem__") and hasattr(given, "__len__") and not _is_stream(given):
+            examples = DatasetExamples(given, task.collate)
+        else:
+            raise InvalidConfig(
+                f"{said} a {type(given).__name__} as {part} examples; give Examples, or a Dataset with a length and an "
+                "item for each index; a p2pfl.LoopTask can use any loader"
+            )
+        if len(examples) == 0:
+            raise InvalidConfig(f"{said} no {part} examples; check the paths and the shares in [data]")
+        is_lazy = isinstance(examples, DatasetExamples)
+        inputs = examples.take(torch.arange(min(2, len(examples))))[0] if is_lazy else examples.inputs
+    if any(tensor.is_floating_point() and not bool(tensor.isfinite().all()) for tensor in tensors(inputs)):
+        raise InvalidConfig(f"{said} {part} inputs with nan or inf; fill or drop missing values")
+    return examples
+
+
+def _is_stream(dataset: object) -> bool:
+    from torch.utils.data import IterableDataset  # noqa: PLC0415 - importing this module must not load torch
+
+    return isinstance(dataset, IterableDataset)
+
+
+def open_loop(task: LoopTask, settings: Mapping[str, object]) -> tuple[LoopTask, int]:
+    """Return a copy of a task that has opened a peer's data, and the number of examples; 0 if it does not tell.
+
+    Raises:
+        InvalidConfig: the task fails.
+    """
+    opened = copy_of(task)
+    opened.settings = dict(settings)
+    with blame(task, "data"):
+        count = type(opened).data(opened, settings)
+    if count is not None and (not isinstance(count, Integral) or int(count) < 1):
+        found = count if isinstance(count, Integral) else type(count).__name__
+        raise InvalidConfig(
+            f"{type(task).__name__}.data returned {found}; a LoopTask keeps its data in attributes, and returns the "
+            "number of its training examples, at least 1, or None"
+        )
+    return opened, int(count or 0)
 
 
 def make_model(task: Task) -> Module:
@@ -127,6 +224,8 @@ def make_model(task: Task) -> Module:
     if not isinstance(model, nn.Module):
         raise InvalidConfig(f"{type(task).__name__}.model returned {type(model).__name__}; return a torch.nn.Module")
     mark(task, model)
+    # Not by setattr, which wrappers such as torch.compile pass on to the module in them.
+    vars(model).update({EVALUATION_BATCH: task.evaluation_batch, CARRIED: carried_by(task)})
     return model
 
 

@@ -18,7 +18,8 @@ from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.task import Data, Task, make_model
 from p2pfl.learning.trainers.shared_part import SharedPart, positions, to_tensor, to_vector
-from p2pfl.learning.trainers.trainer import Trained, Trainer, round_seed, verify_finite
+from p2pfl.learning.trainers.task_steps import verify_finite
+from p2pfl.learning.trainers.trainer import Trained, Trainer, round_seed
 from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
 
 FADING = 0.25
@@ -138,7 +139,7 @@ class AlgorithmTrainer(Trainer):
                 state = {**state, "x": to_tensor(measured.vector)}
                 self._proposed = _Proposed(state, (), math.nan, 0)
                 return replace(measured, vector=self._join((state["x"],)))
-            local = _Local(self, round, until, self._rate, self._local_steps)
+            local = _Local(self, round, until, self._work.rate, self._local_steps)
             with seeded(round_seed(self._seed, round), self._device), self._verifying_constants(round):
                 state, request = self._algorithm.propose(state, local, self._space)
             vectors = self._with_buffers(request.vectors)
@@ -147,7 +148,7 @@ class AlgorithmTrainer(Trainer):
             for other in vectors[1:]:
                 verify_finite(round, "mean step", float(torch.linalg.vector_norm(other, dtype=torch.float64)))
         except Exception:
-            self._optimizer = self._make_optimizer()  # its momentum may not be finite either
+            self._work.reset()
             raise
         clipped = bool(self._clip_norm) and norm > self._clip_norm
         if clipped:
@@ -221,17 +222,11 @@ class AlgorithmTrainer(Trainer):
 
     # Local work, for `_Local`
 
-    @property
-    def _rate(self) -> float:
-        """The learning rate, or nan if the optimizer has several or none."""
-        rates = {float(group["lr"]) for group in self._optimizer.param_groups if "lr" in group}
-        return rates.pop() if len(rates) == 1 else math.nan
-
-    def _gradient(self, x: Tensor, number: int) -> tuple[Tensor, float]:
-        """Return the gradient at `x` over the next minibatch, and the loss."""
+    def _gradient(self, x: Tensor, number: int, again: bool) -> tuple[Tensor, float]:
+        """Return the gradient at `x` over the next minibatch, or `again` over the last one, and the loss."""
         assign(self._model, to_vector(x))
         self._model.train()
-        loss = self._backward(number)
+        loss = self._ordinary.backward(number, again=again)
         gradient = torch.zeros_like(x)
         for parameter, place in self._trainable:
             if parameter.grad is not None:
@@ -263,9 +258,9 @@ class _Local:
         self.lr, self.count, self.loss = lr, count, math.nan
         self._trainer, self._number, self._until = trainer, number, until
 
-    def gradient(self, x: Tensor) -> Tensor:
+    def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
         """See `LocalWork.gradient`."""
-        gradient, self.loss = self._trainer._gradient(x, self._number)
+        gradient, self.loss = self._trainer._gradient(x, self._number, again)
         self.count = 1
         return gradient
 

@@ -3,6 +3,7 @@
 import torch
 from torch import Tensor
 
+from p2pfl.learning.nested import Nested
 from p2pfl.learning.task import Examples
 
 
@@ -25,13 +26,13 @@ class Batches:
         """The number of examples."""
         return len(self._examples)
 
-    def take(self) -> tuple[Tensor, Tensor]:
+    def take(self) -> tuple[Nested, Nested]:
         """Return the next minibatch: inputs [batch, ...] and targets [batch]."""
         if len(self.order) < self._batch_size:
             epoch = torch.randperm(self.count, generator=self.generator)
             self.order = torch.cat([self.order, epoch])
         chosen, self.order = self.order[: self._batch_size], self.order[self._batch_size :]
-        return self._examples.inputs.index_select(0, chosen), self._examples.targets.index_select(0, chosen)
+        return self._examples.take(chosen)
 
     def resumed(self, count: int, order: Tensor, generator: Tensor) -> tuple["Batches", list[str]]:
         """Return minibatches that continue a saved epoch, and notes for the user.

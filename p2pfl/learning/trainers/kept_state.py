@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
@@ -77,11 +78,30 @@ def restore_task(task: Task, optimizer: torch.optim.Optimizer, state: Mapping[st
                 f"{type(schedule).__name__}: the checkpoint does not have this schedule's state; it starts anew"
             )
             continue
-        for name, value in values.items():
-            if isinstance(getattr(schedule, name, None), Counter):  # as MultiStepLR counts its milestones
-                values[name] = Counter(value)
-        schedule.load_state_dict(values)
+        load_into(schedule, values)
     return lost
+
+
+def state_of(kept: Any) -> Any:
+    """Return the state of a generator, or of an object with `state_dict`, in the types that a checkpoint holds."""
+    return kept.get_state() if isinstance(kept, torch.Generator) else _plain(kept.state_dict())
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _plain(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_plain, value))
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def load_into(kept: Any, state: Any) -> None:
+    """Give an object back what `state_of` returned."""
+    if isinstance(kept, torch.Generator):
+        kept.set_state(state)
+        return
+    counted = {name for name in state if isinstance(getattr(kept, str(name), None), Counter)}  # MultiStepLR's steps
+    kept.load_state_dict({name: Counter(value) if name in counted else value for name, value in state.items()})
 
 
 def schedules_of(task: Task, optimizer: torch.optim.Optimizer) -> list[LRScheduler]:
@@ -120,9 +140,7 @@ _CHANGING = {"last_epoch", "best", "num_bad_epochs", "cooldown_counter", "T_cur"
 
 def _encodable(schedule: LRScheduler) -> dict[str, Any] | None:
     """Return a schedule's state; None if a checkpoint cannot hold it."""
-    state = {
-        name: dict(value) if isinstance(value, Counter) else value for name, value in schedule.state_dict().items()
-    }
+    state: dict[str, Any] = state_of(schedule)
     try:
         encode(state, type(schedule).__name__)
     except InvalidConfig:

@@ -8,10 +8,12 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.guards import guards_of
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
-from p2pfl.learning.algorithms import Algorithm
+from p2pfl.learning.algorithms import Algorithm, DiLoCo, LocalSgd, PartialSharing
 from p2pfl.learning.devices import CPU
+from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.task import Data, Task, blame, make_model
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
+from p2pfl.learning.trainers.loop_steps import refusal
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
 from p2pfl.learning.trainers.stopping_trainer import Stopping, StoppingTrainer
 from p2pfl.learning.trainers.trainer import Trainer
@@ -25,10 +27,32 @@ def verify_task(algorithm: Algorithm | None, task: Task) -> None:
         InvalidConfig: the algorithm needs the learning rate, and the task's optimizer is not plain SGD; or the model
             lacks a tensor that the algorithm's options name.
     """
+    if isinstance(task, LoopTask) and algorithm is not None:
+        inner = algorithm.inner if isinstance(algorithm, PartialSharing) else algorithm
+        if type(inner) not in (LocalSgd, DiLoCo) or inner.plain:
+            raise refusal(task, f"{inner.name} has to change single steps", "take d-psgd, diloco or partial-sharing")
     if algorithm is not None:
         AlgorithmTrainer.verify(algorithm, task)
         if algorithm.plain:
             learning_rate(task)
+
+
+def verify_terms(task: Task, training: TrainingTerms, averaging: AveragingTerms, has_example_noise: bool) -> None:
+    """Check that a task can be trained under these terms.
+
+    Raises:
+        InvalidConfig: see `verify_task`; or a term needs steps that p2pfl makes itself, and the task has its own loop.
+    """
+    if isinstance(task, LoopTask):
+        for is_set, key, needs in (
+            (has_example_noise, "privacy.examples", "has to clip the gradient of each example"),
+            (training.patience, "training.patience", "needs the outputs for each held-out example"),
+            (training.learning_rate, "training.learning_rate", "would replace its optimizers"),
+            (training.window, "training.window", "would have to stop it between two steps"),
+        ):
+            if is_set:
+                raise refusal(task, f"{key} {needs}", "remove that setting, or use a p2pfl.Task")
+    verify_task(algorithm_of(training, averaging), task)
 
 
 def make_trainer(
@@ -55,7 +79,12 @@ def make_trainer(
         InvalidConfig: the terms conflict with each other, the task or the data.
     """
     algorithm = algorithm_of(training, averaging)
-    verify_task(algorithm, task)
+    verify_terms(task, training, averaging, example_noise is not None)
+    if averaging.weights == "samples" and not len(data.train):
+        raise refusal(
+            task, 'averaging.weights = "samples" needs its number of examples',
+            "return it from `data`, or give it to p2pfl.join as `examples`",
+        )  # fmt: skip
     terms: dict[str, Any] = {
         "local_steps": training.local_steps, "batch_size": training.batch_size, "clip_norm": training.clip_norm,
         "seed": seed, "device": device,

@@ -8,13 +8,17 @@ can predict the choice. `p2pfl.core.privacy` computes the privacy cost of the st
 account.
 """
 
+import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from operator import itemgetter
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.modules.batchnorm import _NormBase
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, LocalError, RoundFailed
@@ -25,6 +29,7 @@ from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.copies import send
 from p2pfl.learning.devices import CPU
+from p2pfl.learning.nested import Nested, call, on_tensors
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.vector import Vector
@@ -32,6 +37,13 @@ from p2pfl.learning.vector import Vector
 MAX_VALUES = 1 << 23
 """The most values in gradients of single examples at a time: 32 MiB in float32 and twice that in float64. A guess at
 what fits into memory beside everything else."""
+NO_MEAN = (
+    "{task}.loss gets one example at a time under privacy.examples, and it is no plain mean over the examples: class "
+    "weights that are divided by their sum, sums, and terms between examples lose their effect; write it as "
+    "(weights[targets] * losses).mean()"
+)
+_COMPARISONS = 3
+"""In how many rounds after a start the loss is tested for that. An untrained model may give all the same loss."""
 _NO_LOSS = 0.0
 """The reported loss of a round whose minibatches were all empty."""
 
@@ -111,6 +123,27 @@ class PrivateTrainer(Trainer):
         verify_model(self._model, terms, type(task).__name__)
         self._example_noise = example_noise
         self._rate, self._expected = min(1.0, batch_size / count), min(batch_size, count)
+        self._comparisons = _COMPARISONS
+
+    def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
+        """See `Trainer.train`. The note says so if the task's loss means something else for single examples."""
+        trained = super().train(vector, round, seconds, mixed)
+        self._comparisons -= 1
+        if self._comparisons < 0 or self._is_a_mean():
+            return trained
+        self._comparisons = 0
+        return replace(trained, note=NO_MEAN.format(task=type(self._task).__name__))
+
+    def _is_a_mean(self) -> bool:
+        """Return whether the loss of some examples is the mean of their single losses."""
+        task, examples = self._task, self._data.train
+        chosen = torch.linspace(0, len(examples) - 1, min(len(examples), max(2, self._expected))).long()
+        self._model.eval()
+        with blame(task, "loss", RoundFailed), torch.no_grad():
+            batch = on_tensors(lambda tensor: tensor.to(self._device), examples.take(chosen))
+            parts = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(chosen))]
+            whole, *single = (float(task.loss(call(self._model, x), y)) for x, y in [batch, *parts])
+        return math.isclose(whole, sum(single) / len(single), rel_tol=1e-3, abs_tol=1e-6)
 
     def _without_steps(self, number: int, vector: Vector) -> Trained:
         del vector
@@ -130,7 +163,7 @@ class PrivateTrainer(Trainer):
         coins = Coins(suite, entropy(SEED_BYTES), self._rate)
         noise = Gaussian(suite, entropy(SEED_BYTES), bytes(SEED_BYTES), DEVIATION)
         optimizer = WholeOptimizer(
-            self._optimizer,
+            self._ordinary.optimizer,
             noise=terms.noise,
             clip=terms.clip,
             batch_size=self._expected,
@@ -152,20 +185,24 @@ class PrivateTrainer(Trainer):
 
     def _gradients(self, number: int, chosen: Tensor) -> tuple[dict[Tensor, Tensor], Tensor]:
         """Return the gradient of each example, [examples, ...] by trainable parameter, and the losses, [examples]."""
-        model, task, examples = self._model, self._task, self._data.train
+        model, task = self._model, self._task
         trained = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
         held = {name: p.detach() for name, p in model.named_parameters() if not p.requires_grad}
         held |= dict(model.named_buffers())
 
-        def loss_of(parameters: dict[str, Tensor], input: Tensor, target: Tensor) -> Tensor:
-            outputs = torch.func.functional_call(model, parameters | held, (input[None],))
-            return task.loss(outputs, target[None])
+        def loss_of(parameters: dict[str, Tensor], input: Nested, target: Nested) -> Tensor:
+            def apply(*arguments: Nested, **named: Nested) -> Nested:
+                return torch.func.functional_call(model, parameters | held, arguments, named)
+
+            inputs, targets = on_tensors(lambda tensor: tensor[None], (input, target))
+            return task.loss(call(model, inputs, apply), targets)
 
         each = torch.func.vmap(torch.func.grad_and_value(loss_of), in_dims=(None, 0, 0), randomness="different")
-        with blame(task, "loss", RoundFailed, f"round {number}: "):
-            grads, losses = each(
-                trained, *(send(part[chosen], self._device) for part in (examples.inputs, examples.targets))
-            )
+        with blame(task, "data", RoundFailed, f"round {number}: "):
+            batch = on_tensors(lambda tensor: send(tensor, self._device), self._data.train.take(chosen))
+        # The fused kernels of attention have no rule for `vmap`.
+        with blame(task, "loss", RoundFailed, f"round {number}: "), sdpa_kernel(SDPBackend.MATH):
+            grads, losses = each(trained, *batch)
         for what, values in (("loss", [losses]), ("gradient", list(grads.values()))):
             if not all(bool(torch.isfinite(value).all()) for value in values):
                 raise RoundFailed(
@@ -188,10 +225,12 @@ def verify_model(model: nn.Module, terms: ExampleTerms, task: str) -> None:
         InvalidConfig: the model has layers that mix examples, or Opacus is not installed.
     """
     validator = _validator()
-    errors = validator.validate(model.train(), strict=False)
-    if errors:
-        names = ", ".join(sorted({name for name, part in model.named_modules() if _is_refused(validator, part)}))
-        reason = str(errors[0]).split(". ")[0]
+    # Opacus replaces attention only because its hooks cannot follow it, and `torch.func` needs no hooks.
+    parts = {name: part for name, part in model.train().named_modules() if type(part) is not nn.MultiheadAttention}
+    refused = {name: errors for name, part in parts.items() if (errors := _errors_of(validator, part))}
+    if refused:
+        names = ", ".join(sorted(refused))
+        reason = str(next(iter(refused.values()))[0]).split(". ")[0]
         raise InvalidConfig(
             f"{task}.model: privacy.examples cannot train {names}: {reason}; replace it, "
             "for example batch norm by nn.GroupNorm"
@@ -201,8 +240,11 @@ def verify_model(model: nn.Module, terms: ExampleTerms, task: str) -> None:
     verify_rounding(terms.noise, terms.clip, sum(p.numel() for p in model.parameters() if p.requires_grad))
 
 
-def _is_refused(validator: Any, part: nn.Module) -> bool:
-    return type(part) in validator.VALIDATORS and bool(validator.VALIDATORS[type(part)](part))
+def _errors_of(validator: Any, part: nn.Module) -> list[Exception]:
+    is_trained = any(parameter.requires_grad for parameter in part.parameters())
+    # Batch norm mixes examples, and writes their statistics, even if it has nothing to train.
+    is_checked = type(part) in validator.VALIDATORS and (is_trained or isinstance(part, _NormBase))
+    return list(validator.VALIDATORS[type(part)](part)) if is_checked else []
 
 
 def _validator() -> Any:

@@ -14,18 +14,20 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.constants import constants_of, fingerprints
-from p2pfl.learning.copies import send
-from p2pfl.learning.devices import CPU
-from p2pfl.learning.evaluation import forward
+from p2pfl.learning.devices import CPU, moved
+from p2pfl.learning.evaluation import score
+from p2pfl.learning.loading.task_loader import EVALUATION_BATCH, is_built_in
+from p2pfl.learning.loop_task import LoopData, LoopTask
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Task, blame, make_model
 from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
-from p2pfl.learning.trainers.batches import Batches
-from p2pfl.learning.trainers.kept_state import HeldTensors, restore_task, task_state
+from p2pfl.learning.trainers.kept_state import HeldTensors
+from p2pfl.learning.trainers.loop_steps import LoopSteps, refusal
+from p2pfl.learning.trainers.task_steps import TaskSteps, verify_finite
 from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding, share_the_rest
 
 STATE_FORMAT = 1
@@ -37,7 +39,7 @@ class Trained:
 
     Attributes:
         vector: the model after the steps, float32 [size]. It belongs to the caller.
-        loss: the mean loss of the minibatches.
+        loss: the mean loss of the minibatches; nan if a task's own loop tells none.
         norm: the L2 norm of the update before clipping.
         clipped: whether the update was scaled down.
         steps: the number of optimizer steps; fewer than configured if time ran out.
@@ -93,13 +95,18 @@ class Trainer:
         self._seed = seed
         self._clock = clock
         self._device = device
-        self._model = make_model(task).to(device)
+        self._model = moved(make_model(task), device)
+        if task.evaluation_batch is None and not is_built_in(task):
+            vars(self._model)[EVALUATION_BATCH] = batch_size
         self._layout = layout(self._model)
         self._kept = HeldTensors(task, self._model)
-        self._has_constants = False
-        """Whether it is known that training leaves the task's constants alone."""
-        self._optimizer = self._make_optimizer()
-        self._batches = Batches(data.train, batch_size, seed)
+        self._constants: dict[str, int] | None = None
+        """The checksums of the task's constants before the first steps."""
+        self._work: TaskSteps | LoopSteps
+        if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
+            self._work = LoopSteps(task, data.train, self._model, local_steps, batch_size, seed)
+        else:
+            self._work = TaskSteps(task, data, self._model, batch_size, seed, device)
 
     @property
     def size(self) -> int:
@@ -161,7 +168,7 @@ class Trainer:
             norm = _distance(trained, vector)
             verify_finite(round, "model", norm)
         except Exception:
-            self._optimizer = self._make_optimizer()  # its momentum may not be finite either
+            self._work.reset()
             raise
         if self._clip_norm and norm > self._clip_norm:
             scale = np.float32(self._clip_norm / norm)
@@ -176,13 +183,7 @@ class Trainer:
             InvalidConfig: the vector does not fit the model.
         """
         assign(self._model, vector)
-        task, test = self._task, self._data.test
-        with blame(task, "model", RoundFailed):
-            outputs = forward(self._model, test.inputs)
-        with blame(task, "loss", RoundFailed), torch.inference_mode():
-            loss = float(task.loss(outputs, test.targets))
-        with blame(task, "metrics", RoundFailed), torch.inference_mode():
-            return {"loss": loss} | {name: float(value) for name, value in task.metrics(outputs, test.targets).items()}
+        return self._work.evaluate()
 
     def state(self) -> bytes:
         """Return everything besides the vector and the round that a new trainer needs to continue identically.
@@ -199,19 +200,9 @@ class Trainer:
 
     def begin_state(self) -> Callable[[], bytes]:
         """Like `state`, without waiting for copies from a GPU. Any thread may call the result, also during steps."""
-        batches = self._batches
-        with blame(self._task, "optimizer"):
-            moved = self._optimizer.state_dict()
-        return Encoding(self._extra_state() | {
-            "format": STATE_FORMAT,
-            "optimizer": self._optimizer_signature(),
-            "state": moved,
-            "held": self._kept.state(),
-            "task": task_state(self._task, self._optimizer),
-            "examples": batches.count,
-            "order": batches.order,
-            "generator": batches.generator.get_state(),
-        }, f"{type(self._task).__name__}.optimizer: its state")  # fmt: skip
+        state = self._extra_state() | self._work.state() | {"format": STATE_FORMAT, "held": self._kept.state()}
+        part = "optimizer" if isinstance(self._work, TaskSteps) else "train"
+        return Encoding(state, f"{type(self._task).__name__}.{part}: its state")
 
     def restore(self, state: bytes) -> list[str]:
         """Continue from a state that `state` returned.
@@ -231,17 +222,15 @@ class Trainer:
                 raise InvalidConfig(
                     f"the trainer's state has format {values['format']}; this version of p2pfl reads {STATE_FORMAT}"
                 )
-            if values["optimizer"] != self._optimizer_signature():
-                raise InvalidConfig("the trainer's state belongs to another optimizer or model; was the task changed?")
-            optimizer = self._make_optimizer()
-            optimizer.load_state_dict(values["state"])
-            batches, notes = self._batches.resumed(values["examples"], values["order"], values["generator"])
-            held = self._kept.matching(values["held"])
-            self._restore_extra(values)
-            notes += restore_task(self._task, optimizer, values.get("task"))
+            held: list[tuple[Tensor, Tensor]] = []
+
+            def the_rest() -> None:
+                held.extend(self._kept.matching(values["held"]))
+                self._restore_extra(values)
+
+            notes = self._work.restore(values, the_rest)
         except DECODE_ERRORS as error:
             raise InvalidConfig(f"not the state of a trainer for this task: {' '.join(str(error).split())}") from error
-        self._optimizer, self._batches = optimizer, batches
         with torch.no_grad():
             for tensor, restored in held:
                 tensor.copy_(restored)
@@ -271,11 +260,7 @@ class Trainer:
 
     def _without_steps(self, number: int, vector: Vector) -> Trained:
         """Return the model with the statistics that the task wrote into its buffers."""
-        train, context = self._data.train, f"round {number}: "
-        with blame(self._task, "model", RoundFailed, context):
-            outputs = forward(self._model, train.inputs)
-        with blame(self._task, "loss", RoundFailed, context), torch.inference_mode():
-            loss = float(self._task.loss(outputs, train.targets))
+        loss = score(self._task, self._model, self._data.train, RoundFailed, only_loss=True)["loss"]
         measured = flatten(self._model)
         norm = _distance(measured, vector)
         verify_finite(number, "loss", loss)
@@ -284,28 +269,23 @@ class Trainer:
 
     @contextmanager
     def _verifying_constants(self, number: int) -> Iterator[None]:
-        """Check in the first steps that they leave alone what no peer sends.
+        """Check that the steps leave alone what no peer sends. Otherwise members would end with different models.
 
         Raises:
             RoundFailed: they change it.
         """
-        names = () if self._has_constants else constants_of(self._task)
-        before = fingerprints(self._model, names)
+        names = constants_of(self._task)
+        if self._constants is None:
+            self._constants = fingerprints(self._model, names)
         yield
         after = fingerprints(self._model, names)
-        changed = [name for name in names if before[name] != after[name]]
+        changed = [name for name in names if self._constants[name] != after[name]]
         if changed:
             raise RoundFailed(
                 f"round {number}: training changes {changed[0]}, which stays as in the initial model under this "
-                "charter; make it a buffer if it is a frozen parameter, and draw the model again: p2pfl charter model"
+                "charter; make it a buffer if it is a frozen parameter, name it in the task's changing_buffers, and "
+                "draw the model again: p2pfl charter model"
             )
-        self._has_constants = True
-
-    def _optimizer_signature(self) -> list[Any]:
-        """Return the optimizer's class and the shapes of its parameters. A saved state fits no other optimizer."""
-        kind = type(self._optimizer)
-        shapes = [list(p.shape) for group in self._optimizer.param_groups for p in group["params"]]
-        return [kind.__name__, shapes]
 
     def _extra_state(self) -> dict[str, object]:
         """Return what a subclass saves in addition."""
@@ -319,42 +299,18 @@ class Trainer:
 
         `steer` is called before each step and may change the gradients.
         """
-        self._model.train()
-        total, steps = 0.0, 0
-        while steps < self._local_steps and (steps == 0 or self._clock() < until):
-            total += self._backward(number)
-            steer()
-            with blame(self._task, "optimizer", RoundFailed, f"round {number}: "):
-                self._optimizer.step()
-            steps += 1
-        return total / steps, steps
 
-    def _backward(self, number: int) -> float:
-        """Compute the gradient of the next minibatch; return its loss."""
-        task, context = self._task, f"round {number}: "
-        inputs, targets = (send(part, self._device) for part in self._batches.take())
-        self._optimizer.zero_grad(set_to_none=True)
-        with blame(task, "model", RoundFailed, context):
-            outputs = self._model(inputs)
-        with blame(task, "loss", RoundFailed, context):
-            loss = task.loss(outputs, targets)
-            value = float(loss.detach())
-            verify_finite(number, "loss", value)
-            loss.backward()
-        return value
+        def goes_on(steps: int) -> bool:
+            return steps < self._local_steps and (steps == 0 or self._clock() < until)
 
-    def _make_optimizer(self) -> torch.optim.Optimizer:
-        parameters = [p for p in self._model.parameters() if p.requires_grad]
-        if not parameters:
-            raise InvalidConfig(f"{type(self._task).__name__}.model has no parameters that require a gradient")
-        with blame(self._task, "optimizer"):
-            optimizer = self._task.optimizer(parameters)
-        if not isinstance(optimizer, torch.optim.Optimizer):
-            kind = type(optimizer).__name__
-            raise InvalidConfig(
-                f"{type(self._task).__name__}.optimizer returned {kind}; return a torch.optim.Optimizer"
-            )
-        return optimizer
+        return self._work.run(number, goes_on, steer)
+
+    @property
+    def _ordinary(self) -> TaskSteps:
+        """The steps, for a subclass that needs their gradients or their optimizer."""
+        if not isinstance(self._work, TaskSteps):
+            raise refusal(self._task, "this needs the gradients of single steps", "use a p2pfl.Task")
+        return self._work
 
 
 def _verify_settings(local_steps: int, batch_size: int, clip_norm: float, seed: int) -> None:
@@ -375,16 +331,3 @@ def _distance(new: Vector, old: Vector) -> float:
     with np.errstate(over="ignore", invalid="ignore"):  # the caller reports values that are not finite
         difference = torch.from_numpy(new - old)
     return float(torch.linalg.vector_norm(difference, dtype=torch.float64))
-
-
-def verify_finite(number: int, what: str, value: float) -> None:
-    """Check that a result of training is finite.
-
-    Raises:
-        RoundFailed: it is not.
-    """
-    if not math.isfinite(value):
-        raise RoundFailed(
-            f"training diverged in round {number}: the {what} is {value}; "
-            "lower the learning rate in the task's optimizer, or bring its inputs to a smaller scale"
-        )

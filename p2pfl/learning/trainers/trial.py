@@ -1,9 +1,18 @@
-"""A short trial of a task, which shows the buffers that training leaves as they are."""
+"""Short trials of a task: which buffers training leaves as they are, and whether its state is the whole model."""
 
-from p2pfl.core.errors import P2pflError
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.learning.constants import fingerprints, float_buffers
+from p2pfl.learning.evaluation import forward
+from p2pfl.learning.examples import Examples
+from p2pfl.learning.loading.task_loader import copy_of, is_built_in, make_model
+from p2pfl.learning.loop_task import LoopTask
+from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task_contract import Data, Task
 from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.vector import assign, flatten, share_the_rest
 
 _TRIAL_ROUNDS = 2
 """In the first round a task may measure statistics and make no steps."""
@@ -15,8 +24,10 @@ def constant_buffers(task: Task, data: Data) -> list[str]:
     Returns:
         their names; none if the training fails, because then nothing is known.
     """
+    if isinstance(task, LoopTask):  # its round may take hours
+        return []
     try:
-        trainer = Trainer(task, data, local_steps=1, batch_size=2, clip_norm=0.0, seed=0)
+        trainer = Trainer(copy_of(task), data, local_steps=1, batch_size=2, clip_norm=0.0, seed=0)
         before = fingerprints(trainer.model, float_buffers(trainer.model))
         vector = trainer.start()
         for number in range(_TRIAL_ROUNDS):
@@ -24,4 +35,56 @@ def constant_buffers(task: Task, data: Data) -> list[str]:
     except P2pflError:
         return []
     after = fingerprints(trainer.model, before)
-    return [name for name, value in before.items() if after[name] == value]
+    return [name for name, value in before.items() if after[name] == value and name not in task.changing_buffers]
+
+
+def verify_copies(task: Task, data: Data) -> None:
+    """Check that two models of a task with the same state compute the same, as averaging assumes.
+
+    Raises:
+        InvalidConfig: they do not, because `model` draws something that is not in `state_dict`.
+    """
+    if is_built_in(task):
+        return
+    with seeded(1):
+        first = make_model(task)
+    with seeded(2):
+        second = make_model(task)
+    assign(second, flatten(first))
+    share_the_rest(first, second)
+    one, other = _loose_tensors(first), _loose_tensors(second)
+    drawn = [name for name in one.keys() & other.keys() if not _are_equal(one[name], other[name])]
+    if isinstance(task, LoopTask):
+        differ = bool(drawn)
+    else:
+        try:
+            few = data.test.subset(torch.arange(min(len(data.test), 2)))
+            outputs = [_seeded_outputs(model, few) for model in (first, first, second)]
+        except Exception:  # noqa: BLE001 - training says what is wrong, and where
+            return
+        differ = _are_equal(*outputs[:2]) and not _are_equal(*outputs[1:])
+    if differ:
+        raise InvalidConfig(
+            f"{type(task).__name__}.model draws {min(drawn, default='something')} at random, which is not in its "
+            "state_dict, so each member would have another model; make it a persistent buffer, or draw it with a "
+            "fixed seed"
+        )
+
+
+def _seeded_outputs(model: nn.Module, examples: Examples) -> Tensor:
+    with seeded(0):
+        return forward(model, examples)
+
+
+def _are_equal(one: Tensor, other: Tensor) -> bool:
+    return one.shape == other.shape and torch.allclose(one, other, rtol=1e-4, atol=1e-6, equal_nan=True)
+
+
+def _loose_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors that a model holds beside its state, by name. Those that it computes are not among them."""
+    return {
+        f"{prefix}.{name}".lstrip("."): value
+        for prefix, module in model.named_modules()
+        for name, value in (vars(module) | {n: module._buffers[n] for n in module._non_persistent_buffers_set}).items()
+        if isinstance(value, Tensor) and value.layout == torch.strided and not module._forward_pre_hooks
+    }

@@ -1,0 +1,134 @@
+"""Where a task's training starts: a checkpoint, or the initial model of a charter.
+
+A folder from `save_pretrained` has small files beside the weights: the configuration and the tokenizer. They are
+carried in the metadata of every model file that is made from it. So the charter's hash of the initial model covers
+them, they reach each member with that file, and an export can write them again.
+
+Importing this module does not load torch.
+"""
+
+import base64
+import json
+import tempfile
+import zlib
+from collections.abc import Mapping
+from functools import lru_cache
+from pathlib import Path
+
+from safetensors import SafetensorError, safe_open
+
+from p2pfl.core.errors import InvalidConfig
+
+CARRIED = "_p2pfl_carried"
+"""The attribute of a model with the metadata that each of its files gets."""
+FILE, KINDS, STARTED = "carried.file.", "carried.kinds", "carried.checkpoint"
+"""Keys of that metadata: before a file's name; which tensors are buffers, frozen or tied; whether it was trained."""
+SUFFIXES = (".json", ".txt", ".model", ".jinja", ".tiktoken")
+"""Of the files that are carried. Code is not among them."""
+MAX_FILES = 64 << 20
+"""The most bytes of all carried files together. The largest tokenizers have 35 MB, and a header may have 100."""
+_START = "_p2pfl_start"
+_folders: dict[int, tempfile.TemporaryDirectory[str]] = {}
+"""They are removed when the process ends."""
+
+
+def start_from(task: object, path: Path | None) -> None:
+    """Let a task start from this file or folder, in place of its own `starts_from`; None undoes it."""
+    vars(task)[_START] = path and path.absolute()
+
+
+def start_of(task: object) -> Path | None:
+    """Return the file or folder that a task starts from; None if it has none."""
+    given = vars(task).get(_START) or getattr(task, "starts_from", None)
+    return Path(given).expanduser() if isinstance(given, str | Path) else None
+
+
+def weight_files(path: Path) -> list[Path]:
+    """Return the safetensors files of a checkpoint.
+
+    Raises:
+        InvalidConfig: there are none.
+    """
+    if not path.exists():
+        raise InvalidConfig(
+            f"there is no checkpoint {path}; name a safetensors file, or a folder that save_pretrained has written"
+        )
+    files = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
+    files = [file for file in files if file.name.startswith("model")] or files
+    if not files or path.suffix.lower() in (".pt", ".pth", ".ckpt", ".bin", ".pkl"):
+        raise InvalidConfig(
+            f"{path}: has no weights as safetensors, and p2pfl opens no pickle, which can run code; load the model in "
+            'Python, and write it with p2pfl.save_model(model, "start.safetensors")'
+        )
+    return files
+
+
+def carried_by(task: object) -> Mapping[str, str]:
+    """Return the metadata that the models of a task carry. Empty if it has no checkpoint, or that is not here."""
+    path = start_of(task)
+    if path is None or not path.exists():
+        return {}
+    status = path.stat()
+    return _carried(path.absolute(), (status.st_mtime_ns, status.st_size, status.st_ino))
+
+
+@lru_cache(maxsize=4)
+def _carried(path: Path, version: object) -> dict[str, str]:
+    del version  # only for the cache
+    try:
+        if not path.is_dir():
+            with safe_open(path, "numpy") as file:
+                return {key: value for key, value in (file.metadata() or {}).items() if key.startswith("carried.")}
+        files = [file for file in sorted(path.iterdir()) if _is_carried(file.name) and file.is_file()]
+        if sum(file.stat().st_size for file in files) > MAX_FILES:
+            raise InvalidConfig(
+                f"{path}: has more than {MAX_FILES >> 20} MiB of text files; remove what is no tokenizer"
+            )
+        return {FILE + file.name: base64.b64encode(zlib.compress(file.read_bytes())).decode() for file in files}
+    except (OSError, SafetensorError):
+        return {}  # Loading the weights says what is wrong.
+
+
+def _is_carried(name: str) -> bool:
+    """Return whether a file of this name belongs to a model. A trainer's logs, which tell about the data, do not."""
+    is_plain = name == Path(name).name and name.isprintable() and not name.startswith(".")
+    is_known = any(word in name for word in ("config", "token", "vocab", "merges", "piece", "template", "normalizer"))
+    return is_plain and is_known and name.endswith(SUFFIXES)
+
+
+def write_files(carried: Mapping[str, str], folder: Path) -> int:
+    """Write the carried files into a folder; return their number.
+
+    Raises:
+        InvalidConfig: they are damaged or too large, or cannot be written.
+    """
+    files = {key.removeprefix(FILE): value for key, value in carried.items() if key.startswith(FILE)}
+    room = MAX_FILES
+    for name, packed in files.items():
+        try:
+            unpacker = zlib.decompressobj()
+            content = unpacker.decompress(base64.b64decode(packed), room + 1)
+            room -= len(content)
+            # The author of a charter could name a path outside the folder, or code, or send a zip bomb.
+            if not _is_carried(name) or room < 0 or not unpacker.eof:
+                raise InvalidConfig(f"the initial model carries {name[:80]!r}, which is no small file of a model")
+            (folder / name).write_bytes(content)
+        except (ValueError, zlib.error, OSError) as error:
+            raise InvalidConfig(f"{folder}: cannot write {name[:80]!r} from the model's file: {error}") from error
+    return len(files)
+
+
+def files_of(task: object) -> Path:
+    """Return a temporary folder with the files that a task's checkpoint carries; see `Task.pretrained`."""
+    carried = carried_by(task)
+    key = hash(json.dumps(carried, sort_keys=True))
+    if key not in _folders:
+        folder = tempfile.TemporaryDirectory(prefix="p2pfl-")
+        if not write_files(carried, Path(folder.name)):
+            folder.cleanup()
+            raise InvalidConfig(
+                f"{type(task).__name__}.pretrained: {start_of(task) or 'the task'} has no configuration of a model; "
+                "set the task's starts_from, or --start, to a folder that save_pretrained has written"
+            )
+        _folders[key] = folder
+    return Path(_folders[key].name)

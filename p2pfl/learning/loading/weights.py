@@ -1,0 +1,95 @@
+"""Reads an existing checkpoint into a model, as people really have them: renamed by wrappers, or with another head."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor, nn
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.loading.starting_point import CARRIED, STARTED, weight_files
+
+_WRAPPERS = ("_orig_mod", "base_layer")
+"""Parts of names that `torch.compile` and the adapters of `peft` insert anywhere."""
+
+
+def read_weights(path: Path) -> dict[str, Tensor]:
+    """Return the tensors of a safetensors file, or of a folder with such files, by name.
+
+    Raises:
+        InvalidConfig: they cannot be read.
+    """
+    found: dict[str, Tensor] = {}
+    for part in weight_files(path):
+        try:
+            with safe_open(part, framework="pt") as file:
+                found |= {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - it is no mapping
+        except (OSError, SafetensorError) as error:
+            raise InvalidConfig(
+                f'{part}: not a readable safetensors file; write it with p2pfl.save_model(model, "start.safetensors")'
+            ) from error
+    return found
+
+
+def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
+    """Give a model the tensors of a checkpoint that have its names and shapes.
+
+    Returns:
+        What the user should know, one line each: which tensors keep their new values, and which are not used.
+
+    Raises:
+        InvalidConfig: the checkpoint cannot be read, is not finite, or has less than half of the model's values.
+    """
+    saved = {_bare(name): tensor for name, tensor in read_weights(path).items()}
+    own = {_bare(name): value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
+    before, after = _prefixes(saved, own)
+    saved = {after + name.removeprefix(before) if name.startswith(before) else name: saved[name] for name in saved}
+    fitting = {name: tensor for name, tensor in own.items() if name in saved and saved[name].shape == tensor.shape}
+    given = {id(tensor): tensor.numel() for tensor in fitting.values()}
+    new = {id(tensor): name for name, tensor in reversed(own.items()) if id(tensor) not in given}
+    missing = [name for name in own if name in new.values()]
+    if sum(given.values()) < sum(own[name].numel() for name in missing):
+        name = missing[0]
+        found = f"has the shape {list(saved[name].shape)}" if name in saved else "is not in it"
+        raise InvalidConfig(
+            f"{path}: most of the model is not in this checkpoint; {name} {list(own[name].shape)} {found}; "
+            "is it a checkpoint of this model?"
+        )
+    with torch.no_grad():
+        for name, tensor in fitting.items():
+            if isinstance(tensor, nn.Parameter) and not bool(saved[name].isfinite().all()):
+                raise InvalidConfig(f"{path}: {name} has nan or inf; take a checkpoint from before training diverged")
+            tensor.data = saved[name].to(tensor.dtype, copy=True)
+    vars(model)[CARRIED] = {**vars(model).get(CARRIED, {}), STARTED: "true"}
+    unused = [name for name in saved if name not in fitting and name not in missing]
+    lines = [f"{path}: training starts from {len(given)} of its tensors"]
+    lines += [f"not in the checkpoint with this shape, and so untrained: {some(missing)}"] if missing else []
+    return lines + ([f"in the checkpoint, but not in the model: {some(unused)}"] if unused else [])
+
+
+def some(names: list[str]) -> str:
+    """Return the first names, and the number of the others."""
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+
+
+def _bare(name: str) -> str:
+    return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
+
+
+def _prefixes(saved: Collection[str], own: Collection[str]) -> tuple[str, str]:
+    """Return what to take off the checkpoint's names, and what to put before them, so that most are the model's.
+
+    Wrappers add such beginnings: `module.` of DataParallel, or the attribute of a Lightning module. If several fit
+    equally well, as for two encoders of one kind, nothing is guessed.
+    """
+    votes = Counter({("", ""): sum(name in own for name in saved)})
+    votes.update((start, "") for name in saved for start in _starts(name) if name.removeprefix(start) in own)
+    votes.update(("", start) for name in own for start in _starts(name) if name.removeprefix(start) in saved)
+    (best, most), *others = votes.most_common(2)
+    return ("", "") if others and others[0][1] == most else best
+
+
+def _starts(name: str) -> Iterable[str]:
+    return (name[: place + 1] for place, letter in enumerate(name) if letter == ".")

@@ -1,0 +1,95 @@
+"""A task with a training loop of its own. Importing this module does not load torch."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.examples import Examples
+from p2pfl.learning.task_contract import Task
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+
+class LoopTask(Task):
+    """A model and the loop that trains it, with its own loaders, optimizers and data of any size.
+
+    A peer calls `data` and `setup` when it starts, and then `evaluate` and `train` in each round. It always passes the
+    same model object, so optimizers and loaders can be kept in attributes.
+
+    A peer that is started again gets back the attributes that have `state_dict` and `load_state_dict`, such as
+    optimizers, schedules and scalers, the generators, and the numbers and tensors that `train` has set. Override
+    `state_dict` and `load_state_dict` for anything else.
+
+    Attributes:
+        settings: the `[data]` table of this peer's `peer.toml`.
+        local_steps, batch_size: as in the charter. The loop decides whether to follow them.
+    """
+
+    settings: Mapping[str, Any] = MappingProxyType({})
+    local_steps = 1
+    batch_size = 1
+
+    def data(self, settings: Mapping[str, object]) -> Any:
+        """Open this peer's data, and keep it in attributes. Default: nothing.
+
+        Returns:
+            The number of training examples, which only `averaging.weights = "samples"` needs; or None.
+        """
+        del settings
+
+    def setup(self, model: nn.Module) -> None:
+        """Make the optimizers and schedules for the model, which is on its device by now. Default: nothing."""
+
+    @abstractmethod
+    def train(self, model: nn.Module, round: int) -> float | Tensor | None:
+        """Train the model, which has the last average, in place. Rounds count from 0. Return the mean loss, or None."""
+
+    @abstractmethod
+    def evaluate(self, model: nn.Module) -> Mapping[str, float | Tensor]:
+        """Return metrics of the model on held-out data, by name. The loss is called `loss`."""
+
+
+class LoopData(Examples):
+    """Stands for the examples of a `LoopTask`, which only the task sees.
+
+    Args:
+        task: a copy of the task that has opened its data.
+        count: the number of training examples; 0 if the task does not tell.
+    """
+
+    settings: Mapping[str, Any]
+    _count: int
+    _opened: list[LoopTask]
+
+    def __init__(self, task: LoopTask, count: int) -> None:
+        vars(self).update(settings=task.settings, _count=count, _opened=[task], targets=None)
+
+    def __len__(self) -> int:
+        """Return the number of training examples; 0 if nobody knows."""
+        return self._count
+
+    def __repr__(self) -> str:
+        return f"LoopData({self._count})"
+
+    @property
+    def is_plain(self) -> bool:
+        """See `Examples.is_plain`."""
+        return False
+
+    def opened(self) -> LoopTask | None:
+        """Return the task that has opened the data; only once, because training changes it."""
+        return self._opened.pop() if self._opened else None
+
+    def take(self, chosen: Tensor) -> tuple[Any, Any]:
+        """Refuse.
+
+        Raises:
+            InvalidConfig: always.
+        """
+        del chosen
+        raise InvalidConfig("this needs single examples, and a LoopTask keeps them to itself; use a p2pfl.Task for it")

@@ -1,0 +1,117 @@
+"""Inputs, targets and outputs that are tensors, or dicts, tuples and lists of them, to any depth.
+
+Importing this module does not load torch.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import fields, is_dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+Nested = Any
+"""A tensor, or a dict, tuple, list or dataclass of such values."""
+
+LABELS = "labels"
+"""The key of the targets in a minibatch that is a dict, as in `transformers`."""
+
+
+def each(function: Callable[..., Any], first: Nested, *others: Nested) -> Nested:
+    """Return `first` with `function` applied to each value in it, and to the same values of `others`."""
+    if isinstance(first, Mapping):
+        found = {key: each(function, value, *(other[key] for other in others)) for key, value in first.items()}
+        return type(first)(**found) if is_dataclass(first) else found  # as the outputs of transformers
+    if isinstance(first, tuple | list):
+        items = [each(function, *values) for values in zip(first, *others, strict=True)]
+        return type(first)(*items) if hasattr(first, "_fields") else type(first)(items)
+    if is_dataclass(first) and not isinstance(first, type):
+        named = [{field.name: getattr(one, field.name) for field in fields(one)} for one in (first, *others)]
+        return replace(first, **each(function, *named))
+    return function(first, *others)
+
+
+def on_tensors(function: Callable[[Tensor], Any], value: Nested) -> Nested:
+    """Return `value` with `function` applied to each tensor. All else stays."""
+    from torch import Tensor  # noqa: PLC0415 - importing this module must not load torch
+
+    if isinstance(value, Tensor):
+        return function(value)
+    return each(lambda leaf: function(leaf) if isinstance(leaf, Tensor) else leaf, value)
+
+
+def tensors(value: Nested) -> Iterator[Tensor]:
+    """Yield the tensors in a value, in its order."""
+    found: list[Tensor] = []
+    on_tensors(found.append, value)
+    yield from found
+
+
+def as_tensors(value: Any, *, are_targets: bool = False) -> Nested:
+    """Return arrays, data frames and lists of numbers as tensors. Tensors stay as they are.
+
+    Floating point becomes float32, as models have it, and integer targets become int64, as losses need it.
+
+    Raises:
+        ValueError: something is neither of these.
+    """
+    import torch  # noqa: PLC0415 - importing this module must not load torch
+
+    if isinstance(value, torch.Tensor):
+        return value
+    if isinstance(value, Mapping):
+        return {key: as_tensors(item, are_targets=are_targets) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return tuple(as_tensors(item, are_targets=are_targets) for item in value)
+    try:
+        array = np.asarray(value)
+    except ValueError:  # rows of different lengths
+        array = np.empty(0, object)
+    if array.dtype.kind not in "biuf":
+        raise ValueError(
+            f"a {type(value).__name__} that is no table of numbers cannot become a tensor; give tensors or arrays, or "
+            "a Dataset and Task.collate for text and for examples of different lengths"
+        )
+    is_long = array.dtype.kind in "iu" and (are_targets or array.dtype != np.uint8)
+    wanted = np.float32 if array.dtype.kind == "f" else np.int64 if is_long else array.dtype
+    return torch.from_numpy(np.require(array, wanted, ["C", "W"]))
+
+
+def call(model: nn.Module, inputs: Nested, through: Callable[..., Nested] | None = None) -> Nested:
+    """Call a model: with a dict as named arguments, and with a tuple or list as positional ones.
+
+    A model with a single argument of another name gets them whole. One that does not take `labels` does not get them.
+
+    Args:
+        model: the model.
+        inputs: a minibatch.
+        through: is called in place of the model, with the same arguments.
+    """
+    function = through or model
+    if not isinstance(inputs, Mapping | tuple | list):
+        return function(inputs)
+    taken = inspect.signature(getattr(model, "_orig_mod", model).forward).parameters
+    is_open = any(one.kind in (one.VAR_KEYWORD, one.VAR_POSITIONAL) for one in taken.values())
+    is_single = len(taken) == 1 and not is_open
+    if not isinstance(inputs, Mapping):
+        return function(inputs) if is_single and len(inputs) > 1 else function(*inputs)
+    named = {key: value for key, value in inputs.items() if key != LABELS or is_open or key in taken}
+    return function(inputs) if is_single and named.keys() != taken.keys() else function(**named)
+
+
+def scores_in(outputs: Nested) -> Tensor:
+    """Return the tensor that stands for a model's outputs: its `logits`, or else the first with a row for each input.
+
+    Raises:
+        ValueError: there is none.
+    """
+    logits = outputs.get("logits") if isinstance(outputs, Mapping) else getattr(outputs, "logits", None)
+    found = next((tensor for tensor in tensors(outputs if logits is None else logits) if tensor.ndim), None)
+    if found is None:
+        raise ValueError("the model's outputs have no tensor with a row for each input")
+    return found

@@ -1,0 +1,143 @@
+"""The local steps of an ordinary task: minibatches, the task's loss, and one optimizer."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.learning.copies import send
+from p2pfl.learning.evaluation import score
+from p2pfl.learning.nested import Nested, call, on_tensors
+from p2pfl.learning.task import Data, Task, blame
+from p2pfl.learning.trainers.batches import Batches
+from p2pfl.learning.trainers.kept_state import restore_task, task_state
+
+
+class TaskSteps:
+    """Makes optimizer steps on a model, and keeps the optimizer and the order of the examples.
+
+    Args:
+        task, data, batch_size, seed, device: see `p2pfl.learning.trainers.trainer.Trainer`.
+        model: the model, on the device.
+
+    Raises:
+        InvalidConfig: the task fails to make its optimizer.
+    """
+
+    def __init__(
+        self, task: Task, data: Data, model: nn.Module, batch_size: int, seed: int, device: torch.device
+    ) -> None:  # fmt: skip
+        self._task, self._test, self._model, self._device = task, data.test, model, device
+        self.optimizer = self._make_optimizer()
+        self._batches = Batches(data.train, batch_size, seed)
+        self._last: tuple[Nested, Nested] | None = None
+
+    @property
+    def rate(self) -> float:
+        """The learning rate, or nan if the optimizer has several or none."""
+        rates = {float(group["lr"]) for group in self.optimizer.param_groups if "lr" in group}
+        return rates.pop() if len(rates) == 1 else math.nan
+
+    def run(self, number: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
+        """Make the steps of a round; return their mean loss and their number.
+
+        Args:
+            number: the round.
+            goes_on: says whether another step follows so many.
+            steer: is called before each step, and may change the gradients.
+        """
+        self._model.train()
+        total, steps = 0.0, 0
+        while goes_on(steps):
+            total += self.backward(number)
+            steer()
+            with blame(self._task, "optimizer", RoundFailed, f"round {number}: "):
+                self.optimizer.step()
+            steps += 1
+        return total / steps, steps
+
+    def backward(self, number: int, *, again: bool = False) -> float:
+        """Compute the gradient of the next minibatch, or `again` of the last one; return its loss."""
+        task, context = self._task, f"round {number}: "
+        if self._last is None or not again:
+            with blame(task, "data", RoundFailed, context):
+                self._last = self._batches.take()
+        inputs, targets = on_tensors(lambda tensor: send(tensor, self._device), self._last)
+        self.optimizer.zero_grad(set_to_none=True)
+        with blame(task, "model", RoundFailed, context):
+            outputs = call(self._model, inputs)
+        with blame(task, "loss", RoundFailed, context):
+            loss = task.loss(outputs, targets)
+            value = float(loss.detach())
+            verify_finite(number, "loss", value)
+            loss.backward()
+        return value
+
+    def evaluate(self) -> dict[str, float]:
+        """Return the loss and the metrics of the model on the test examples."""
+        return score(self._task, self._model, self._test, RoundFailed)
+
+    def reset(self) -> None:
+        """Begin with a new optimizer after a round that failed: its momentum may not be finite either."""
+        self.optimizer = self._make_optimizer()
+
+    def state(self) -> dict[str, object]:
+        """Return what `restore` takes."""
+        batches = self._batches
+        with blame(self._task, "optimizer"):
+            moved = self.optimizer.state_dict()
+        return {
+            "optimizer": self._signature(),
+            "state": moved,
+            "task": task_state(self._task, self.optimizer),
+            "examples": batches.count,
+            "order": batches.order,
+            "generator": batches.generator.get_state(),
+        }
+
+    def restore(self, values: dict[str, Any], and_the_rest: Callable[[], None]) -> list[str]:
+        """Continue from a state; return notes on what could not be restored.
+
+        `and_the_rest` is called when the state is known to fit, and before anything changes.
+        """
+        if values["optimizer"] != self._signature():
+            raise InvalidConfig("the trainer's state belongs to another optimizer or model; was the task changed?")
+        optimizer = self._make_optimizer()
+        optimizer.load_state_dict(values["state"])
+        batches, notes = self._batches.resumed(values["examples"], values["order"], values["generator"])
+        and_the_rest()
+        notes += restore_task(self._task, optimizer, values.get("task"))
+        self.optimizer, self._batches = optimizer, batches
+        return notes
+
+    def _signature(self) -> list[Any]:
+        """Return the optimizer's class and the shapes of its parameters. A saved state fits no other optimizer."""
+        shapes = [list(p.shape) for group in self.optimizer.param_groups for p in group["params"]]
+        return [type(self.optimizer).__name__, shapes]
+
+    def _make_optimizer(self) -> torch.optim.Optimizer:
+        name = type(self._task).__name__
+        parameters = [p for p in self._model.parameters() if p.requires_grad]
+        if not parameters:
+            raise InvalidConfig(f"{name}.model has no parameters that require a gradient")
+        with blame(self._task, "optimizer"):
+            optimizer = self._task.optimizer(parameters)
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            raise InvalidConfig(f"{name}.optimizer returned {type(optimizer).__name__}; return a torch.optim.Optimizer")
+        return optimizer
+
+
+def verify_finite(number: int, what: str, value: float) -> None:
+    """Check that a result of training is finite.
+
+    Raises:
+        RoundFailed: it is not.
+    """
+    if not math.isfinite(value):
+        raise RoundFailed(
+            f"training diverged in round {number}: the {what} is {value}; "
+            "lower the learning rate in the task's optimizer, or bring its inputs to a smaller scale"
+        )
