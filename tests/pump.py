@@ -52,7 +52,7 @@ from p2pfl.core.machine import (
     Trained,
     Vector,
 )
-from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, PrivacyTerms, TaskTerms, TrainingTerms
+from p2pfl.core.terms import PROTECTION, AveragingTerms, Deadlines, ModelTerms, PrivacyTerms, TaskTerms, TrainingTerms
 from p2pfl.core.trace import Event, RoundEnded
 from p2pfl.core.upload_log import Checkpoint, Record, Resume, resume
 from p2pfl.core.wire import Hello, Message, Ping, Update, decode_header, encode_header
@@ -349,10 +349,10 @@ class GroupPump(Pump[int, GroupMachine]):
         change_clip: the largest change of a value, where changes are averaged in words of 16 bits.
         privacy: noise on updates, which then have a norm of 1 at most.
         samples: each member's number of samples, if that is its weight.
-        protection: the charter's protections against dishonest members; None for those of the first release.
+        protection: the charter's protections against dishonest members; by default those of new charters.
     """
 
-    protection: int | None = None
+    protection: int | None = PROTECTION
     masked = False
     change_clip: float | None = None
     privacy: PrivacyTerms | None = None

@@ -1,5 +1,6 @@
 """`p2pfl replay`: a trace of the simulated network in words."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -24,8 +25,8 @@ def replay(
     peers: Annotated[int, typer.Option(help="With --seed: the number of peers.")] = 8,
     topology: Annotated[str, typer.Option(help="With --seed: groups, or the name of a fixed graph.")] = "groups",
     group: Annotated[int, typer.Option(help="With --seed: the intended number of members in a group.")] = 4,
-    masks: Annotated[bool, typer.Option("--masks", help="With --seed: mask the members' updates.")] = False,
-    bits: Annotated[int, typer.Option(help="With --masks: the bits of a masked value, 32 or 16.")] = 32,
+    masks: Annotated[bool, typer.Option(help="With --seed: whether masks hide the members' updates.")] = True,
+    bits: Annotated[int, typer.Option(help="With masks: the bits of a masked value, 32 or 16.")] = 32,
     weighted: Annotated[
         bool, typer.Option("--weighted", help="With --seed: weight members by their number of examples.")
     ] = False,
@@ -50,23 +51,28 @@ def replay(
         Path | None, typer.Option(help="Write the trace to this file, and print only how the run ended.")
     ] = None,
     protection: Annotated[
-        int, typer.Option(min=1, max=4, help="With --seed: averaging.protection; 1 for a charter without it.")
-    ] = 1,
+        int | None,
+        typer.Option(
+            min=1, max=4, help="With --seed: averaging.protection, by default as in new charters; 1 for none."
+        ),
+    ] = None,
 ) -> None:
     """Explain a trace of the simulated network line by line: when, which peer, its input and its reaction.
 
     The seed determines the whole run, so the same options always print the same. The exit code is 1 if the run
     violated an invariant.
     """
+    from p2pfl.core.terms import PROTECTION
     from p2pfl.simulation.matrix import plan_of, run_matrix
     from p2pfl.simulation.replay import load, run_mix, tell
 
     if (trace is None) == (seed is None):
         raise InvalidConfig("give either a trace's file or --seed; see p2pfl replay --help")
+    protection = protection or PROTECTION
     if trace is not None:
         lines, reason = load(trace)
     elif matrix:
-        lines, reason = run_matrix(plan_of(seed or 0, matrix, kill, lie, role))
+        lines, reason = run_matrix(replace(plan_of(seed or 0, matrix, kill, lie, role), protection=protection))
     else:
         network = {"peers": peers, "topology": topology, "group": group, "masked": masks}
         lines, reason = run_mix(seed or 0, mix, **network, bits=bits, weighted=weighted, protection=protection)

@@ -47,6 +47,8 @@ PATIENCE = 400.0
 """Virtual seconds after the last fault within which a run has to finish: several times the slowest seen."""
 BATCH = 8
 """Runs that a process makes before it reports."""
+GROUPS = (4, 8)
+"""The sizes of groups that `soak` takes in turn: two groups, and one of the size that new charters have."""
 REGRESSIONS = Path("tests/simulation/regressions")
 
 
@@ -95,7 +97,7 @@ class Failure:
             for name in ("group", "peers", "topology", "bits", "protection")
             if (value := getattr(self.case, name)) != getattr(usual, name)
         ]
-        flags = " --masks" * self.case.masked + " --weighted" * self.case.weighted
+        flags = " --no-masks" * (not self.case.masked) + " --weighted" * self.case.weighted
         return f"p2pfl replay --seed {self.case.seed} --mix {self.case.mix}{''.join(options)}{flags}"
 
 
@@ -142,8 +144,9 @@ def soak(seconds: float, folder: Path, say: Callable[[str], None], *, seed: int,
         try:
             while time.monotonic() < ends:
                 while len(running) < 2 * (os.cpu_count() or 1):
-                    cases = [Case(seed + offset, mix) for offset in range(BATCH // len(mixes)) for mix in mixes]
-                    seed += BATCH // len(mixes)
+                    seeds = range(seed, seed + BATCH // len(mixes))
+                    cases = [Case(each, mix, group=GROUPS[each % len(GROUPS)]) for each in seeds for mix in mixes]
+                    seed = seeds.stop
                     running.add(pool.submit(run_cases, cases))
                 finished, running = wait(running, return_when=FIRST_COMPLETED)
                 for future in finished:

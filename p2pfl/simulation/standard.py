@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.guards import guards_of
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Machine, Vector
-from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, TaskTerms, TrainingTerms
+from p2pfl.core.terms import PROTECTION, AveragingTerms, Deadlines, ModelTerms, TaskTerms, TrainingTerms
 from p2pfl.core.upload_log import Checkpoint, resume
 from p2pfl.crypto.charter.beacon import beacon_of
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
@@ -64,7 +64,7 @@ CHANGE_CLIP = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """All settings that a run of the standard network depends on.
+    """All settings that a run of the standard network depends on. Masks and protection are those of new charters.
 
     Attributes:
         seed: of everything that is random.
@@ -92,13 +92,13 @@ class Case:
     group: int = 4
     rounds: int = 3
     words: int = 64
-    masked: bool = False
+    masked: bool = True
     topology: str = "groups"
     weighted: bool = False
     bits: int = 32
     median: bool = False
     clip_norm: float = 0.0
-    protection: int = 1
+    protection: int = PROTECTION
     measured: bool = False
     says: str = ""
 
@@ -301,6 +301,8 @@ def decode_case(text: str) -> Case:
         if values.pop("case") != 1:
             raise InvalidConfig("this version reads cases of version 1 only")
         faults = values.pop("faults")
+        # Cases that were saved before these settings existed ran without them.
+        values = {"masked": False, "protection": 1} | values
         return Case(**values, faults=None if faults is None else decode_schedule(faults))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidConfig(f"not a case of the simulated network: {error!r}") from error

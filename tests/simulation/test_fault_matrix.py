@@ -83,9 +83,10 @@ def test_the_matrix(members: int, seeds: int, outcomes: set[str]) -> None:
     assert reached - {"skip", "late", "waits"} == outcomes
 
 
-def test_in_a_group_of_eight_every_stage_alone() -> None:
-    """In a group of four, `test_the_matrix` has them."""
-    verdicts = [run_plan(draw_plan(seed, 8)) for seed in range(len(STAGES))]
+@pytest.mark.parametrize("members", [4, pytest.param(8, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seed", range(len(STAGES)), ids=STAGES)
+def test_every_stage_alone(seed: int, members: int) -> None:
+    verdicts = [run_plan(draw_plan(seed, members))]
     assert not failures(verdicts), failures(verdicts)
     assert excused(verdicts) <= MAX_EXCUSED
 
@@ -102,15 +103,17 @@ def test_in_a_group_of_eight_every_stage_alone() -> None:
         (386, 8),  # one that was cut off takes nobody for gone that it has only not heard again
     ],
 )
-def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int) -> None:
-    verdict = run_plan(draw_plan(seed, members))
+@pytest.mark.parametrize("protection", [1, 4])
+def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int, protection: int) -> None:
+    """These seeds failed once, under a charter without `protection`."""
+    verdict = run_plan(replace(draw_plan(seed, members), protection=protection))
     assert not verdict.reason
     assert not verdict.weak
 
 
 def test_one_that_is_a_round_ahead_waits_for_the_others_adverts() -> None:
     """With exactly as many left as a sum takes, who skipped at their first word would be ahead again, and so on."""
-    network, judge = matrix_network(draw_plan(86, 4))
+    network, judge = matrix_network(replace(draw_plan(86, 4), protection=1))
     judge.run()
     for place in judge.spared:
         ended = [event for _, event in network.peers[place].events if isinstance(event, RoundEnded)]
@@ -251,20 +254,20 @@ def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
 
 @pytest.mark.parametrize("lie", sorted(LIARS_OUTCOMES.keys() - NEED_PROTECTION))
 @pytest.mark.parametrize(
-    ("members", "seeds"),
+    ("members", "seeds", "protection"),
     [
-        (4, 3),
-        pytest.param(8, 1, marks=pytest.mark.slow),
-        pytest.param(8, 3, marks=[pytest.mark.slow, pytest.mark.long]),  # 2 seconds for each seed and lie
+        (4, 1, 4),
+        pytest.param(4, 3, 1, marks=pytest.mark.long),
+        pytest.param(8, 2, 4, marks=[pytest.mark.slow, pytest.mark.long]),  # 2 seconds for each seed and lie
     ],
 )
-def test_a_liar_costs_at_most_the_round(lie: str, members: int, seeds: int) -> None:
+def test_a_liar_costs_at_most_the_round(lie: str, members: int, seeds: int, protection: int) -> None:
     """Never a second set of survivors, never another sum than the survivors'; `LIARS_OUTCOMES` says what it may cost.
 
-    That holds also under charters of the first release. `test_lies.py` has the lies under new ones, beside a death.
+    That holds also under charters of the first release. `test_lies.py` has the lies beside a death.
     A result that is none is noticed, and its chunk's deputy replaces it.
     """
-    verdicts = [run_plan(Plan(seed, members, 0, lie=lie)) for seed in range(seeds)]
+    verdicts = [run_plan(Plan(seed, members, 0, lie=lie, protection=protection)) for seed in range(seeds)]
     assert not failures(verdicts), failures(verdicts)
 
 

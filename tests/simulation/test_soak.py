@@ -19,6 +19,7 @@ from p2pfl.core.upload_log import Uploading, Voted
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.round import session
 from p2pfl.gossip.round.chunks import averaged
+from p2pfl.node.disk.draft import draft_charter
 from p2pfl.simulation import soak
 from p2pfl.simulation.faults import (
     Crash,
@@ -46,6 +47,7 @@ from p2pfl.simulation.soak import (
     shrink_case,
     standard_network,
 )
+from p2pfl.simulation.standard import charter_of
 
 REGRESSIONS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 
@@ -72,27 +74,25 @@ class Drawn:
         return [Case(self.first + seed, self.mix, **self.network) for seed in range(begin, end)]
 
 
+FIRST_RELEASE = {"protection": 1}
 DRAWN = {
-    "plain": Drawn(0, 100, 1000),
-    "plain, worse than any TCP": Drawn(0, 10, 100, "hostile"),
-    "masked groups of 4": Drawn(20_000, 20, 400, network={"masked": True}),
-    "masked groups of 8": Drawn(20_000, 10, 100, network={"masked": True, "group": 8}),
-    "masked changes in 16 bits": Drawn(0, 10, 120, network={"masked": True, "group": 8, "bits": 16}),
-    "protected groups of 4": Drawn(0, 20, 100, network={"masked": True, "protection": 4}),
-    "checked groups without masks": Drawn(0, 10, 100, network={"protection": 4}),
-    "checked stars": Drawn(0, 5, 50, network={"masked": True, "protection": 4, "topology": "torus", "peers": 9}),
-    "limited steps": Drawn(0, 5, 50, network={"masked": True, "protection": 4, "clip_norm": 1.0, "rounds": 6}),
-    "protected, worse than any TCP": Drawn(
-        40, 10, 50, "hostile", {"masked": True, "protection": 3, "peers": 5, "group": 5}
-    ),
-    "masked torus": Drawn(40_000, 10, 25, network={"masked": True, "topology": "torus", "peers": 12}),
-    "masked exponential graph": Drawn(
-        40_000, 10, 20, "hostile", {"masked": True, "topology": "exponential", "peers": 13}
-    ),
-    "masked ring": Drawn(40_000, 10, 15, network={"masked": True, "topology": "ring"}),
+    "groups of 4": Drawn(0, 12, 500),
+    "groups of 8": Drawn(20_000, 4, 100, network={"group": 8}),
+    "worse than any TCP": Drawn(0, 4, 100, "hostile"),
+    "changes in 16 bits": Drawn(0, 2, 120, network={"group": 8, "bits": 16}),
+    "without masks": Drawn(0, 6, 200, network={"masked": False}),
+    "limited steps": Drawn(0, 2, 50, network={"clip_norm": 1.0, "rounds": 6}),
+    "torus": Drawn(0, 1, 50, network={"topology": "torus", "peers": 9}),
+    "exponential graph": Drawn(40_000, 0, 20, "hostile", {"topology": "exponential", "peers": 13}),
+    "ring": Drawn(40_000, 1, 15, network={"topology": "ring"}),
+    "protection 3": Drawn(40, 1, 50, "hostile", {"protection": 3, "peers": 5, "group": 5}),
+    "first release": Drawn(20_000, 2, 100, network=FIRST_RELEASE),
+    "first release, without masks": Drawn(0, 4, 300, network=FIRST_RELEASE | {"masked": False}),
+    "first release, worse than any TCP": Drawn(0, 1, 100, "hostile", FIRST_RELEASE | {"masked": False}),
+    "first release, torus": Drawn(40_000, 0, 25, network=FIRST_RELEASE | {"topology": "torus", "peers": 12}),
 }
-BLOCK = 10
-"""Seeds of one test: so few that processes which share the tests end at the same time."""
+IN_TEST_PROTOCOL = 10
+"""The fewest seeds of each network in `make test-protocol`."""
 
 
 @pytest.mark.parametrize("path", REGRESSIONS, ids=lambda path: path.stem)
@@ -101,12 +101,18 @@ def test_what_once_failed_does_not(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "begin"), [(name, begin) for name, drawn in DRAWN.items() for begin in range(0, drawn.usual, BLOCK)]
+    ("name", "seed"),
+    [
+        pytest.param(name, seed, marks=[] if seed < drawn.usual else pytest.mark.long)
+        for name, drawn in DRAWN.items()
+        for seed in range(max(IN_TEST_PROTOCOL, drawn.many // 10))
+    ],
 )
-def test_no_drawn_fault_breaks_what_is_promised(name: str, begin: int) -> None:
-    check(soak.run_cases(DRAWN[name].cases(begin, begin + BLOCK)))
+def test_no_drawn_fault_breaks_what_is_promised(name: str, seed: int) -> None:
+    check(soak.run_cases(DRAWN[name].cases(seed, seed + 1)))
 
 
+@pytest.mark.alone
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
@@ -143,7 +149,7 @@ def test_members_that_weigh_by_samples_get_through_faults_and_adopt_what_follows
 
 def test_a_wrong_sum_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.gossip.round.plain_sum.averaged", lambda parts: averaged(parts) * np.float32(1.001))
-    assert "sends a result in round 0 that no uploads give" in run_case(Case(1, "none"))
+    assert "sends a result in round 0 that no uploads give" in run_case(Case(1, "none", masked=False))
 
 
 def test_an_average_that_nobody_computed_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,6 +204,17 @@ def test_every_fault_is_drawn() -> None:
 def test_files_that_are_no_cases_are_refused(text: str) -> None:
     with pytest.raises(InvalidConfig):
         decode_case(text)
+
+
+def test_a_case_that_was_saved_without_masks_and_protection_runs_without_them() -> None:
+    case = decode_case('{"case": 1, "seed": 1, "faults": null}')
+    assert case == Case(1, masked=False, protection=1)
+    assert Failure(case, "").command() == "p2pfl replay --seed 1 --mix standard --protection 1 --no-masks"
+
+
+def test_a_new_case_has_the_masks_and_protection_of_a_new_charter(tmp_path: Path) -> None:
+    new, simulated = draft_charter(tmp_path, "new", "quadratics", {}).averaging, charter_of(Case(1)).averaging
+    assert (simulated.masks, simulated.protection, simulated.audit) == (new.masks, new.protection, new.audit)
 
 
 def test_a_case_is_what_its_file_says() -> None:
@@ -295,7 +312,7 @@ def run_cli(*arguments: str) -> int:
 def test_a_case_s_command_runs_that_case(capsys: pytest.CaptureFixture[str]) -> None:
     case = Case(5, peers=6, group=3, masked=True, weighted=True, bits=16)
     command = Failure(case, "").command()
-    assert command == "p2pfl replay --seed 5 --mix standard --group 3 --peers 6 --bits 16 --masks --weighted"
+    assert command == "p2pfl replay --seed 5 --mix standard --group 3 --peers 6 --bits 16 --weighted"
     assert run_cli(*command.split()[2:]) == 0
     told = capsys.readouterr().out
     assert told == "".join(f"{line}\n" for line in tell(run_traced(case)[0]))

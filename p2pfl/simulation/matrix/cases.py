@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import combinations_with_replacement
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import PROTECTION
 from p2pfl.simulation.faults import Crash, Delay, Fault, Freeze, Partition
 from p2pfl.simulation.hosts import stream
 from p2pfl.simulation.matrix.outcomes import LIARS_OUTCOMES
@@ -133,6 +134,7 @@ class Plan:
         kill: a crash between two effects, in place of strikes.
         lie: a lie that one member tells from the beginning: a key of `liars.LIES`; empty for none.
         role: one of `LIARS_ROLES`: which member lies, beside the one that a strike kills; empty for any, and no strike.
+        protection: the charter's `averaging.protection`; 1 for a charter without it.
     """
 
     seed: int
@@ -142,13 +144,15 @@ class Plan:
     kill: Kill | None = None
     lie: str = ""
     role: str = ""
+    protection: int = PROTECTION
 
     def command(self) -> str:
         """Return the command that replays the case."""
         kill = "" if self.kill is None else f" --kill {self.kill}"
         lie = f" --lie '{self.lie}'" if self.lie else ""
         role = f" --role {self.role}" if self.role else ""
-        return f"p2pfl replay --seed {self.seed} --matrix {self.members}{kill}{lie}{role}"
+        protection = "" if self.protection == PROTECTION else f" --protection {self.protection}"
+        return f"p2pfl replay --seed {self.seed} --matrix {self.members}{kill}{lie}{role}{protection}"
 
 
 _COMBINATIONS = [*((stage,) for stage in STAGES), *combinations_with_replacement(STAGES, 2)]

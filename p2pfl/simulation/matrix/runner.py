@@ -72,17 +72,7 @@ def matrix_network(plan: Plan, *, strict: bool | None = None, log: bool = False)
 
 def _case(plan: Plan) -> Case:
     """Return the network of a plan, without its faults."""
-    size = plan.members
-    case = Case(
-        plan.seed,
-        "none",
-        Schedule(),
-        size,
-        size,
-        ROUNDS,
-        masked=True,
-        protection=PROTECTION if plan.lie and plan.role else 1,
-    )
+    case = Case(plan.seed, "none", Schedule(), plan.members, plan.members, ROUNDS, protection=plan.protection)
     return replace(case, measured=True, clip_norm=1.0, protection=PROTECTION) if plan.lie in NEED_LENGTHS else case
 
 

@@ -67,7 +67,7 @@ def lose(pump: GroupPump, part: Part, round: int, senders: set[int], receivers: 
     )
 
 
-def test_members_that_share_a_base_send_half_of_it_and_keep_what_did_not_fit() -> None:
+def test_members_that_share_a_base_send_half_of_it_and_keep_what_did_not_fit(protection) -> None:
     pump = Changing(8, 1000, rounds=3, group_size=8)
     pump.start()
     pump.run()
@@ -78,7 +78,7 @@ def test_members_that_share_a_base_send_half_of_it_and_keep_what_did_not_fit() -
             # Seven chunks to their aggregators and the own one to its deputy, with a header each: half of the vector.
             # The result of one eighth goes to seven members: together 0.94 of it.
             assert pump.sent[place, Round(round)] == 8 * HEADER_BYTES + 2 * 1000
-        assert pump.sent[place, Round(3)] > 4 * 1000, "models that all end with are whole"
+        assert protection or pump.sent[place, Round(3)] > 4 * 1000, "models that are summed after training are whole"
         first = checkpoint(node, 0)
         assert first.update is not None
         own = np.clip(pump.step(place, Round(0), pump.initial), -CLIP, CLIP)
@@ -185,6 +185,7 @@ def test_an_upload_that_nobody_summed_is_dropped() -> None:
     assert checkpoint(pump.nodes[2], 0).update is None
 
 
+@pytest.mark.usefixtures("first_release")
 def test_an_enrollment_that_names_another_base_than_the_adverts_begins_nothing() -> None:
     class Lying(Changing):
         def transmit(self, sender: int, receiver: int, message: Message, payload: Vector | None) -> None:

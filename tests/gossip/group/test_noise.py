@@ -63,7 +63,7 @@ def test_an_average_is_of_bounded_updates_and_noise_of_the_stated_size() -> None
         assert record.loss == 0.5, "one's own, in one's own trace"
 
 
-def test_what_a_round_may_tell_is_kept_before_the_first_chunk_leaves() -> None:
+def test_what_a_round_may_tell_is_kept_before_the_first_chunk_leaves(protection) -> None:
     class Ordered(Noisy):
         def transmit(self, sender: int, receiver: int, message: Message, payload: Vector | None) -> None:
             if isinstance(message, Chunk) and message.part is Part.UPLOAD and message.round < 2:
@@ -76,7 +76,8 @@ def test_what_a_round_may_tell_is_kept_before_the_first_chunk_leaves() -> None:
     pump.run()
     for node in pump.nodes.values():
         costs = [(record.round, record.rho) for record in uploads(node)]
-        assert costs == [(0, rho_of(NOISE)), (1, rho_of(NOISE)), (2, 0.0)], "the last sums what was released before"
+        # A sum after training, which equal bases need only without protection, adds up what was released before.
+        assert costs == [(0, rho_of(NOISE)), (1, rho_of(NOISE)), *([] if protection else [(2, 0.0)])]
 
 
 def test_noise_is_drawn_anew_each_round_and_by_each_member() -> None:

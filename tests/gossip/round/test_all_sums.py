@@ -24,7 +24,7 @@ from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.matrix.cases import TO_HALF, TO_ONE
 from p2pfl.simulation.standard import Case, standard_network
 
-PLAIN = Case(4, "none", None, 4, 4, 2, protection=4)
+PLAIN = Case(4, "none", None, 4, 4, 2, masked=False, protection=4)
 STAR = Case(4, "none", None, 4, 4, 2, masked=True, protection=4, topology="complete")
 """Member 1 is the center in round 0."""
 END = Case(4, "none", None, 6, 3, 1, masked=True, protection=4)

@@ -43,7 +43,7 @@ Lie = Callable[[Bytes], Bytes]
 
 def added(number: int, value: int) -> Lie:
     def lie(result: Bytes) -> Bytes:
-        result.view("<u4")[number] += np.uint32(value)
+        result.view("<u4")[number : number + 1] += np.uint32(value)  # a slice wraps around without a warning
         return result
 
     return lie
@@ -117,6 +117,11 @@ class Audited(GroupPump):
         return np.allclose(self.nodes[place].adopted[Round(0)], expected, rtol=1e-4, atol=1e-3)
 
 
+def replaced(protection: int | None) -> str:
+    """Return the audit of a round whose false sum was replaced. A proven liar tells no product for its deputy's sum."""
+    return "refuted, compared" if protection else "refuted, passed"
+
+
 @pytest.mark.parametrize("name", ["aes", "sm4"])
 def test_honest_sums_pass(name: str) -> None:
     pump = type("Suite", (Audited,), {"suite_name": name})(4, rounds=2)
@@ -130,14 +135,14 @@ def test_honest_sums_pass(name: str) -> None:
 
 @pytest.mark.parametrize("covers", [False, True])
 @pytest.mark.parametrize("how", LIES)
-def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: bool) -> None:
+def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: bool, protection) -> None:
     """Also where the liar's own product is made to fit: its deputy's word on the liar's upload counts."""
     pump = Audited(4, rounds=1, lies={LIAR: LIES[how]})
     pump.covers = covers
     pump.finish_round()
     for place in (0, 2, 3):
         record = pump.nodes[place].rounds[0]
-        assert (record.outcome, record.audit) == (Outcome.FULL, "refuted, passed")
+        assert (record.outcome, record.audit) == (Outcome.FULL, replaced(protection))
         assert pump.is_right(place)
         assert pump.notes(place) == [
             "round 0: the sum of chunk 1 that m1 signed was refuted: the survivors' products contradict it"
@@ -145,7 +150,7 @@ def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: b
 
 
 @pytest.mark.parametrize("kind", [Challenge, Products])
-def test_a_liar_does_not_escape_by_silence(kind: type) -> None:
+def test_a_liar_does_not_escape_by_silence(kind: type, protection) -> None:
     pump = Audited(4, rounds=1, lies={LIAR: added(4, 77)})
     chain(pump, lambda s, r, m: says(m, kind) and s == LIAR and m.statement.signer == LIAR)
     pump.finish_round()
@@ -153,11 +158,13 @@ def test_a_liar_does_not_escape_by_silence(kind: type) -> None:
         record = pump.nodes[place].rounds[0]
         assert record.audit.startswith("refuted")
         # Its product is missing where its deputy's result is checked, and nothing unchecked replaces what is refuted.
-        assert record.outcome == (Outcome.FULL if kind is Challenge else Outcome.PARTIAL)
+        # Under a new charter, members compare that result with the uploads.
+        assert record.outcome == (Outcome.FULL if kind is Challenge or protection else Outcome.PARTIAL)
         wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
         assert np.abs(np.delete(wrong, range(2, 5))).max() < 1e-2
 
 
+@pytest.mark.usefixtures("first_release")
 def test_a_liar_that_shows_one_member_the_truth_is_refuted_all_the_same() -> None:
     """Else their challenges would differ, and nobody could check anything.
 
@@ -200,25 +207,29 @@ def test_a_wrong_product_costs_a_repetition_and_no_chunk(place: int) -> None:
         assert all("another member got the same sum" in note for note in pump.notes(node_place))
 
 
-def test_a_deputy_cannot_slander_a_sum_to_put_its_own_in_its_place() -> None:
+def test_a_deputy_cannot_slander_a_sum_to_put_its_own_in_its_place(protection) -> None:
     pump = Audited(4, rounds=1, lies={DEPUTY: added(4, 12345)})
     pump.slanders, pump.covers, pump.covered = frozenset({DEPUTY}), True, "/multiply/1/1"
     pump.finish_round()
     for place in (0, 1, 3):
         record = pump.nodes[place].rounds[0]
-        assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
+        if protection:
+            assert (record.outcome, pump.is_right(place)) == (Outcome.FULL, True)
+        else:
+            assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
         wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
         assert np.abs(np.delete(wrong, range(2, 5))).max() < 1e-2, "only that chunk is lost"
 
 
 @pytest.mark.parametrize("place", range(4))
-def test_one_that_dies_before_its_product_leaves_the_sums_unchecked_and_valid(place: int) -> None:
+def test_one_that_dies_before_its_product_leaves_the_sums_valid(place: int, protection) -> None:
     pump = Audited(4, rounds=1)
     die_at(pump, place, Products)
     pump.finish_round()
     for living, node in pump.nodes.items():
         if node.alive:
-            assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.FULL, "incomplete")
+            assert node.rounds[0].outcome == Outcome.FULL
+            assert node.rounds[0].audit == ("compared" if protection else "incomplete")
             assert pump.is_right(living)
 
 
@@ -245,15 +256,15 @@ def test_lies_about_changes_and_weighted_models_are_found(change_clip: float | N
         pump.finish_round()
     honest, lied_to = (pump.nodes[0].adopted[Round(0)] for pump in pumps)
     assert honest.tobytes() == lied_to.tobytes()
-    assert [pump.nodes[0].rounds[0].audit for pump in pumps] == ["passed", "refuted, passed"]
-    assert {pump.nodes[place].rounds[0].outcome for pump in pumps for place in pump.nodes} == {Outcome.FULL}
+    assert [pump.nodes[0].rounds[0].audit for pump in pumps] == ["passed", "refuted, compared"]
+    assert {pump.nodes[place].rounds[0].outcome for pump in pumps for place in (0, 2, 3)} == {Outcome.FULL}
 
 
 def is_result(message: Message) -> bool:
     return says(message, Result) or (isinstance(message, Chunk) and message.part is Part.RESULT)
 
 
-def test_a_deputy_that_takes_over_and_falsifies_costs_no_more_than_the_chunk() -> None:
+def test_a_deputy_that_takes_over_and_falsifies_costs_no_more_than_the_chunk(protection) -> None:
     """Its aggregator's result reaches nobody before the deputy's does."""
     pump = Audited(4, rounds=1, lies={DEPUTY: added(4, 1)})
     challenged = set()
@@ -267,7 +278,10 @@ def test_a_deputy_that_takes_over_and_falsifies_costs_no_more_than_the_chunk() -
     pump.finish_round()
     for place in (0, 1, 3):
         record = pump.nodes[place].rounds[0]
-        assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
+        if protection:
+            assert (record.outcome, pump.is_right(place)) == (Outcome.FULL, True)
+        else:
+            assert (record.outcome, record.audit) == (Outcome.PARTIAL, "refuted, lost")
         wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
         assert np.abs(np.delete(wrong, range(2, 5))).max() < 1e-2
 
@@ -298,6 +312,7 @@ def test_members_that_have_one_result_from_its_aggregator_or_its_deputy_check_it
 
 
 @pytest.mark.parametrize("also_mute", [(), (OTHER,)])
+@pytest.mark.usefixtures("first_release")
 def test_a_deputy_that_contradicts_its_aggregator_has_nothing_adopted(also_mute: tuple[int, ...]) -> None:
     """Not even where the check of what it signed instead cannot be completed."""
     pump = Audited(4, rounds=1)
@@ -325,15 +340,16 @@ def test_a_deputy_that_contradicts_its_aggregator_has_nothing_adopted(also_mute:
         assert "the other that may sign it signed another" in pump.notes(place)[0]
 
 
-def test_whoever_only_watches_checks_too() -> None:
+def test_whoever_only_watches_checks_too(protection) -> None:
     pump = Audited(4, rounds=1, lies={LIAR: added(4, 1)})
     pump.slow = {3}
     pump.finish_round()
     record = pump.nodes[3].rounds[0]
-    assert (record.outcome, record.audit) == (Outcome.LATE, "refuted, passed")
+    assert (record.outcome, record.audit) == (Outcome.LATE, replaced(protection))
     assert pump.is_right(3, (0, 1, 2))
 
 
+@pytest.mark.usefixtures("first_release")
 def test_whoever_watches_later_checks_what_replaced_a_refuted_sum() -> None:
     """Nobody has the refuted result any more, nor was the first run's challenge about the one that is here."""
     pump = Audited(4, rounds=1, lies={LIAR: added(4, 1)})
@@ -455,14 +471,15 @@ class Star(Audited):
         return super().build(place, known)
 
 
-def test_a_star_s_sums_are_checked_with_its_center_s_own_word() -> None:
+def test_a_star_s_sums_are_checked(protection) -> None:
     pump = Star(5, rounds=1)
     pump.finish_round()
-    assert {node.rounds[0].audit for node in pump.nodes.values()} == {"unbound"}
+    assert {node.rounds[0].audit for node in pump.nodes.values()} == {"passed" if protection else "unbound"}
     assert {node.rounds[0].outcome for node in pump.nodes.values()} == {Outcome.FULL}
 
 
 @pytest.mark.parametrize("covers", [False, True])
+@pytest.mark.usefixtures("first_release")
 def test_a_center_that_falsifies_costs_the_round_unless_its_own_product_covers_it(covers: bool) -> None:
     pump = Star(5, rounds=1, lies=dict.fromkeys(range(5), added(4, 1)))
     pump.covers = covers

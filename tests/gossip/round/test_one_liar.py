@@ -123,14 +123,17 @@ def test_shares_without_owners_and_owners_without_shares_are_left_out() -> None:
 
 @pytest.mark.parametrize("members", [4, 5, 8])
 @pytest.mark.parametrize("change_clip", [None, 64.0])
-def test_the_sum_of_an_aggregator_whose_own_update_was_left_out_passes(members: int, change_clip: float | None) -> None:
+def test_the_sum_of_an_aggregator_whose_own_update_was_left_out_passes(
+    members: int, change_clip: float | None, protection
+) -> None:
     pump = type("Changes", (Federation,), {"change_clip": change_clip})(members, rounds=1)
     chain(pump, lambda sender, receiver, message: sender == 1 and is_upload(message))
     pump.finish_round()
     right = tuple(place for place in range(members) if place != 1)
     for place in right:
         record = pump.nodes[place].rounds[0]
-        assert (record.outcome, record.audit) == (Outcome.FULL, "unbound"), "one chunk's deputy is not in the sum"
+        assert record.outcome == Outcome.FULL
+        assert record.audit == ("compared" if protection else "unbound"), "one chunk's deputy is not in the sum"
         assert change_clip is not None or pump.holds(pump.nodes[place], *right)
         assert not pump.notes(place)
 
@@ -283,6 +286,7 @@ def test_the_center_of_a_star_cannot_sum_with_a_few_of_its_leaves(
         assert pump.nodes[place].error is None
 
 
+@pytest.mark.usefixtures("first_release")
 def test_a_center_that_falsifies_and_keeps_its_product_to_itself_has_no_sum_adopted() -> None:
     pump = Star(5, rounds=2, lies=dict.fromkeys(range(5), added(4, 1)))
     center = pump.plan(0).terms(Round(0)).center
@@ -303,6 +307,7 @@ def keeps_own_part(pump: Federation, deputy: int = 2) -> None:
 @pytest.mark.parametrize("members", [4, 8])
 @pytest.mark.parametrize("leaves", [False, True])
 @pytest.mark.parametrize("dead", [None, 3])
+@pytest.mark.usefixtures("first_release")
 def test_an_aggregator_that_keeps_its_upload_from_its_deputy_has_no_sum_adopted(
     members: int, leaves: bool, dead: int | None
 ) -> None:
@@ -333,7 +338,7 @@ def test_an_aggregator_that_keeps_its_upload_from_its_deputy_has_no_sum_adopted(
         assert np.all(node.adopted[Round(0)][wrong] == 0), "the lost chunk stays as it was"
 
 
-def test_an_upload_that_got_lost_between_honest_members_accuses_nobody() -> None:
+def test_an_upload_that_got_lost_between_honest_members_accuses_nobody(protection) -> None:
     pump = Federation(4, rounds=1)
     challenged = set()
 
@@ -345,7 +350,7 @@ def test_an_upload_that_got_lost_between_honest_members_accuses_nobody() -> None
     chain(pump, drop)
     pump.finish_round()
     for place, node in pump.nodes.items():
-        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.FULL, "agreed")
+        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.FULL, "passed" if protection else "agreed")
         assert pump.holds(node, 0, 1, 2, 3)
         assert not pump.notes(place)
 

@@ -26,7 +26,6 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Effect, SendBulk, Vector
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Part
-from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
@@ -78,10 +77,6 @@ class Watched(GroupPump):
     """Notes what each member knows when it uploads."""
 
     masked = True
-    protection = 1
-
-    def plan(self, place: int) -> GroupPlan:
-        return replace(super().plan(place), protection=self.protection)
 
     def __init__(self, members: int, parameters: int, **charter: object) -> None:
         self.seen: dict[tuple[int, Round], Seen] = {}
@@ -171,7 +166,7 @@ def masked(pump: Watched, who: int, round: Round, chunk: int) -> bytes:
             keys.append((key, 1 if names[1] > names[0] else -1))
     for key, sign in keys:
         masks = stream(key, position, len(words), size)
-        if pump.protection > 1 and key != keys[0][0]:
+        if pump.protection is not None and key != keys[0][0]:
             of_headers = hkdf(key, mine.session, canonical(["p2pfl/header-mask/1", "aes"]))
             masks[:4] = stream(of_headers, position, 4, size)
         words = [word + sign * mask for word, mask in zip(words, masks, strict=True)]
@@ -179,11 +174,10 @@ def masked(pump: Watched, who: int, round: Round, chunk: int) -> bytes:
     return head + b"".join((word % 2**mine.bits).to_bytes(size, "little") for word in words[4:])
 
 
-@pytest.mark.parametrize("members", [3, 4, 5, 8])
 @pytest.mark.parametrize("bits", [32, 16])
-@pytest.mark.parametrize("protection", [1, 2])
+@pytest.mark.parametrize(("members", "protection"), [(3, 4), (4, 4), (5, 4), (8, 4), (4, None), (5, 2), (3, 3)])
 def test_every_byte_that_is_uploaded_is_what_the_formulas_say(
-    members: int, bits: int, protection: int, monkeypatch: pytest.MonkeyPatch
+    members: int, bits: int, protection: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Watched, "protection", protection)
     if bits == 16:

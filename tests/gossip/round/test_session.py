@@ -143,6 +143,7 @@ def test_an_advert_for_an_attempt_that_never_was_is_no_sign_of_taking_part() -> 
 
 
 @pytest.mark.parametrize("signature", [64, 128])
+@pytest.mark.usefixtures("first_release")
 def test_the_proof_of_the_largest_group_fits_into_a_message(signature: int) -> None:
     members, statements = tuple(range(64)), Statements()
     enrolled = Enrolled(replace(session_of_five().terms, group=members), None, 0, bytes(32), members, b"")

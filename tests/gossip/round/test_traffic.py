@@ -65,7 +65,7 @@ class SlowMaskedLanes(SlowLanes):
 
 @pytest.mark.parametrize("kind", [SlowLanes, SlowMaskedLanes])
 def test_nothing_is_sent_twice_that_is_still_on_its_way(kind: type[SlowLanes]) -> None:
-    pump = kind(MEMBERS, PARAMETERS, rounds=1)
+    pump = kind(MEMBERS, PARAMETERS, rounds=2)
     pump.start()
     pump.run()
     assert all(record.outcome == "full" for node in pump.nodes.values() for record in node.rounds)
