@@ -1,0 +1,289 @@
+"""The machine that runs one member's script. All members of the job have links to each other.
+
+Each process has a random *life*, and the hash of all members' lives names the *attempt*. After a crash a member has a
+new life, so all begin a new attempt with new scripts. No secret is ever saved, so none can serve twice. A link that
+breaks only delays an attempt.
+
+A member's `STATUS` has its life, its attempt, its state, and how far both directions of the stream are. It is sent when
+that changes, and every few seconds. `DATA` is a piece of the stream.
+"""
+
+import hashlib
+import struct
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.errors import Malformed, P2pflError, RemoteError, RoundFailed, Unreachable
+from p2pfl.core.ids import PeerId, Round, Seconds
+from p2pfl.core.machine import (
+    AcceptBulk,
+    BulkOffered,
+    BulkReceived,
+    Compute,
+    Computed,
+    Disconnect,
+    Effect,
+    Finish,
+    Input,
+    LinkDown,
+    LinkUp,
+    Received,
+    RefuseBulk,
+    Send,
+    SendBulk,
+    SetTimer,
+    Started,
+    StopRequested,
+    TimerFired,
+    WorkKey,
+)
+from p2pfl.core.text import elapsed_text
+from p2pfl.core.wire import JobMessage, Message
+from p2pfl.gossip.vertical.script import Progress, Read, Script, Step, Work, Write
+from p2pfl.gossip.vertical.stream import Incoming, Outgoing
+
+STATUS, DATA = 0, 1
+RUNNING, DONE, FAILED = 0, 1, 2
+LIFE_BYTES = 16
+_STATUS = struct.Struct(">16s16sBQQQ")
+"""Life, attempt, state; bytes written, bytes received, and the limit for more."""
+_DATA = struct.Struct(">16sQ")
+"""Attempt and offset."""
+TICK = 2.0
+RESEND = 60.0
+"""Seconds without a confirmation after which pieces count as lost, although the link seems to be up."""
+FAREWELL = 10.0
+"""Seconds for which a member that has failed stays, so that the others hear of it."""
+MAX_LIVES = 10
+MAX_WORK = 16
+"""Most tasks that are given to the driver at once. A new attempt waits for them."""
+
+
+@dataclass
+class _Other:
+    """What we know of another member."""
+
+    name: str
+    lives: list[bytes] = field(default_factory=list)
+    attempt: bytes = b""
+    state: int = RUNNING
+    written: int = 0
+    is_linked: bool = False
+    heard: float = 0.0
+    moved: float = 0.0
+    told: bytes = b""
+    outgoing: Outgoing = field(default_factory=Outgoing)
+    incoming: Incoming = field(default_factory=Incoming)
+
+
+class ScriptMachine:
+    """Runs a script until those of all members have returned.
+
+    It finishes with `Unreachable` if a member is silent for `patience` seconds, and with `RoundFailed` if one gives up.
+
+    Args:
+        charter: the hash of the job's charter.
+        others: the names of the other members.
+        life: `LIFE_BYTES` random bytes, new in each process.
+        script: makes this member's script, anew for each attempt.
+
+    Attributes:
+        result: what the script has returned.
+    """
+
+    def __init__(
+        self,
+        charter: bytes,
+        others: Mapping[PeerId, str],
+        life: bytes,
+        script: Callable[[], Script[Any]],
+        patience: float,
+        progress: Progress = lambda *_: None,
+    ) -> None:
+        self.result: Any = None
+        self._charter, self._life, self._new_script = charter, life, script
+        self._patience, self._progress = patience, progress
+        self._others = {peer: _Other(name) for peer, name in others.items()}
+        self._by_name = {other.name: other for other in self._others.values()}
+        self._attempt, self._state = bytes(16), RUNNING
+        self._script: Script[Any] | None = None
+        self._step: Step | None = None
+        self._results: dict[int, Any] = {}
+        self._begun, self._working = 0, 0
+        self._last_sender = ""
+        self._error: P2pflError | None = None
+        self._leave_at, self._is_finished = float("inf"), False
+
+    def handle(self, input: Input, now: Seconds) -> list[Effect]:
+        """See `p2pfl.core.machine.Machine`."""
+        if isinstance(input, BulkOffered):
+            return [AcceptBulk() if self._takes(input.peer, input.message) else RefuseBulk("is not the next piece")]
+        if self._is_finished:
+            return []
+        effects: list[Effect] = []
+        try:
+            effects += self._note(input, now)
+            effects += self._advance()
+        except P2pflError as error:
+            self._fail(error, now)
+        effects += self._messages(now)
+        states = {other.state if other.attempt == self._attempt else RUNNING for other in self._others.values()}
+        if (self._state != RUNNING and RUNNING not in states) or now >= self._leave_at:
+            self._is_finished = True
+            effects.append(Finish(self._error))
+        return effects
+
+    def _note(self, input: Input, now: float) -> list[Effect]:
+        match input:
+            case Started():
+                for other in self._others.values():
+                    other.heard = now
+                return [SetTimer("tick", Seconds(now + TICK))]
+            case LinkUp(peer) | LinkDown(peer):
+                other = self._others[peer]
+                other.is_linked, other.told = isinstance(input, LinkUp), b""
+                other.outgoing.rewind()
+            case Received(peer, JobMessage(topic=topic, body=body)):
+                if topic != STATUS or len(body) != _STATUS.size or body[32] > FAILED:
+                    return [Disconnect(peer, Malformed("sent a message that is no status", peer))]
+                self._note_status(self._others[peer], body, now)
+            case BulkReceived(peer, message, payload) if self._takes(peer, message):
+                self._others[peer].incoming.add(payload)
+            case Computed(WorkKey(chunk=int(index)), result):
+                self._working -= 1
+                if self._script is not None:  # Else it belongs to an earlier attempt.
+                    self._results[index] = result
+            case TimerFired():
+                self._tick(now)
+                return [SetTimer("tick", Seconds(now + TICK))]
+            case StopRequested():
+                self._leave_at = now
+                self._error = self._error or P2pflError("stopped before the end; the job begins again with the peer")
+        return []
+
+    def _note_status(self, other: _Other, body: bytes, now: float) -> None:
+        life, attempt, state, written, received, limit = _STATUS.unpack(body)
+        if life in other.lives[:-1]:
+            return
+        other.heard = now
+        if life not in other.lives and self._state != FAILED:
+            if len(other.lives) == MAX_LIVES:
+                raise RoundFailed(f"{other.name} has crashed {MAX_LIVES} times; ask its operator why")
+            other.lives.append(life)
+            self._begin_attempt()
+        other.attempt, other.state, other.written = attempt, state, written
+        if attempt == self._attempt:
+            if received > other.outgoing.confirmed:
+                other.moved = now
+            other.outgoing.confirm(received, limit)
+
+    def _begin_attempt(self) -> None:
+        if all(other.lives for other in self._others.values()):
+            lives = sorted([self._life, *(other.lives[-1] for other in self._others.values())])
+            self._attempt, self._state, self._script = hashlib.sha256(b"".join(lives)).digest()[:16], RUNNING, None
+            for other in self._others.values():
+                other.outgoing, other.incoming = Outgoing(), Incoming()
+
+    def _takes(self, peer: PeerId, message: Message) -> bool:
+        if not isinstance(message, JobMessage) or message.topic != DATA or len(message.body) != _DATA.size:
+            return False
+        attempt, offset = _DATA.unpack(message.body)
+        return attempt == self._attempt and self._others[peer].incoming.takes(offset, message.length)
+
+    def _tick(self, now: float) -> None:
+        for other in self._others.values():
+            other.told = b""
+            if now - other.moved > RESEND:
+                other.outgoing.rewind()
+            if not other.is_linked:
+                self._progress(f"waiting for {other.name}", 0, 0)
+            if now - other.heard > self._patience and not (other.state == DONE and other.attempt == self._attempt):
+                self._leave_at = now
+                raise Unreachable(
+                    f"{other.name} has left: nothing came from it for {elapsed_text(self._patience)}; "
+                    "propose the job again when its peer is up"
+                )
+
+    def _fail(self, error: P2pflError, now: float) -> None:
+        if isinstance(error, RemoteError):
+            error = RoundFailed(f"{self._last_sender} broke the protocol: {error.reason}")
+        self._state, self._error, self._script = FAILED, self._error or error, None
+        self._leave_at = min(self._leave_at, now + FAREWELL)
+
+    def _advance(self) -> list[Effect]:
+        """Run the script as far as it can go."""
+        if self._state == RUNNING and self._script is None and any(self._attempt) and not self._working:
+            self._script = self._new_script()
+            self._resume(None)
+        while self._script is not None:
+            match self._step:
+                case Write(member, data):
+                    self._by_name[member].outgoing.write(data)
+                    self._resume(None)
+                case Read(member, size):
+                    if (arrived := self._by_name[member].incoming.read(size)) is None:
+                        break
+                    self._last_sender = member
+                    self._resume(arrived)
+                case Work(tasks, text, done, total):
+                    if error := next((each for each in self._results.values() if isinstance(each, P2pflError)), None):
+                        raise error
+                    if text:
+                        self._progress(text, done + len(self._results), total or len(tasks) * (len(tasks) > 1))
+                    if len(self._results) < len(tasks):
+                        return self._work(self._step)
+                    self._resume([self._results[index] for index in range(len(tasks))])
+        # Only now, since what a member wrote before it gave up may let our script name the cause.
+        self._verify_others()
+        return []
+
+    def _resume(self, value: object) -> None:
+        self._results, self._begun = {}, 0
+        try:
+            self._step = self._script.send(value)  # type: ignore[union-attr]
+        except StopIteration as end:
+            self._script, self._state, self.result = None, DONE, end.value
+
+    def _work(self, step: Work) -> list[Effect]:
+        places = range(self._begun, min(len(step.tasks), self._begun + MAX_WORK - self._working))
+        self._begun, self._working = places.stop, self._working + len(places)
+        return [Compute(WorkKey("work", chunk=at), partial(_caught, step.tasks[at]), 1 << 30) for at in places]
+
+    def _verify_others(self) -> None:
+        """Raise if a member has given up, or has ended without the bytes that our script waits for."""
+        awaited = self._step.member if self._script is not None and isinstance(self._step, Read) else None
+        for other in self._others.values():
+            if other.attempt != self._attempt or other.state == RUNNING:
+                continue
+            is_drained = other.incoming.received >= other.written or (other.state == FAILED and not other.is_linked)
+            if (other.name == awaited and is_drained) or (other.state == FAILED and self._state == DONE):
+                raise RoundFailed(f"{other.name} has given up the job; its operator sees why")
+
+    def _messages(self, now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        for peer, other in self._others.items():
+            if not other.is_linked:
+                continue
+            written = 0 if self._state == RUNNING else other.outgoing.written
+            counts = written, other.incoming.received, other.incoming.limit
+            status = _STATUS.pack(self._life, self._attempt, self._state, *counts)
+            if status != other.told:
+                other.told = status
+                effects.append(Send(peer, JobMessage(self._charter, Round(0), STATUS, status)))
+            for offset, piece in other.outgoing.due() if other.attempt == self._attempt else ():
+                header = JobMessage(self._charter, Round(0), DATA, _DATA.pack(self._attempt, offset), len(piece))
+                other.moved = now
+                effects.append(SendBulk((peer,), header, np.frombuffer(piece, np.uint8)))
+        return effects
+
+
+def _caught(task: Callable[[], object]) -> object:
+    """Return a task's error as its result, so that it ends only the attempt to which the task belongs."""
+    try:
+        return task()
+    except P2pflError as error:
+        return error

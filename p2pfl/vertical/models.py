@@ -1,0 +1,121 @@
+"""What each member keeps of a model. Training measures with the same methods that score later."""
+
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Any, Literal
+
+import numpy as np
+from pydantic import Field
+from scipy.special import expit
+
+from p2pfl.core.settings import Settings
+from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.crypto.draws import Array
+from p2pfl.studies.boosting.forest import Forest
+from p2pfl.vertical.inputs import Linear
+
+SCORE_STEPS = 32
+"""A partner rounds a score to its deviation in training over this. Exact scores would identify its values."""
+
+
+def score_unit(scores: Array) -> float:
+    """Return the unit to which these scores of the people in training are rounded."""
+    return float(scores.std()) / SCORE_STEPS or 1.0
+
+
+def rounded(scores: Array, unit: float) -> Array:
+    """Return the nearest multiples of `unit`. Adding 0 turns -0 into 0, whose sign would tell one more bit."""
+    return np.asarray(np.rint(scores / unit) * unit + 0.0)
+
+
+class Trees(Settings):
+    """Boosted trees, as XGBoost stores them."""
+
+    xgboost: dict[str, Any]
+
+    @cached_property
+    def _forest(self) -> Forest:
+        return Forest.from_xgboost(self.xgboost)
+
+    def of(self, x: Array) -> Array:
+        """Return the margins, float64 [rows], for `x` [columns, rows]."""
+        return self._forest.margins(x.T)[:, 0]
+
+
+class Question(Settings):
+    """Whether a row goes right at a partner's cut: if its number is at least `at`, or if it has the level `at`."""
+
+    column: int
+    at: float
+    is_level: bool
+    if_missing: bool
+
+    def of(self, x: Array) -> Array:
+        """Return bool [rows]. Numbers count as float32, as they do in the bins."""
+        values = x[self.column].astype(np.float32)
+        return np.where(np.isnan(values), self.if_missing, values == self.at if self.is_level else values >= self.at)
+
+
+class _Kept(Settings):
+    """What every part has.
+
+    Attributes:
+        run: the salt of the attempt that trained it, in hexadecimal. Only parts of one run fit together.
+        id: the member's columns of ids.
+        columns: how its other columns are read, in the order of the model's.
+    """
+
+    format: Literal[1] = 1
+    run: str
+    id: tuple[str, ...]
+    columns: dict[str, ColumnTerms]
+
+
+class Part(_Kept):
+    """A partner's part of a joint model: a rounded score, or the questions that the trees ask."""
+
+    kind: Literal["part"] = "part"
+    score: Linear | None = None
+    unit: float = 1.0
+    questions: tuple[Question, ...] = ()
+
+    def of(self, x: Array) -> Array:
+        """Return all that the label holder gets about these rows: [1, rows] scores, or [questions, rows] answers."""
+        if self.score is not None:
+            return rounded(self.score.of(x), self.unit)[None]
+        return np.array([each.of(x) for each in self.questions], bool).reshape(len(self.questions), x.shape[1])
+
+
+class Model(_Kept):
+    """The label holder's part of a joint model; or, without `together`, a model that a member uses on its own.
+
+    Attributes:
+        classes: the two classes, of which the second is predicted; empty for a number.
+        alone: on this member's columns.
+        together: plus the partners' scores; or trees on this member's columns and then the partners' answers.
+        widths: how many scores or answers each partner gives, in the order of the trees' columns.
+    """
+
+    kind: Literal["model"] = "model"
+    target: str
+    classes: tuple[str, ...]
+    alone: Linear | Trees
+    together: Linear | Trees | None = None
+    widths: dict[str, int] = Field(default_factory=dict)
+
+    def predict(self, x: Array, given: Mapping[str, Array] | None = None) -> Array:
+        """Return each row's number or probability; with all partners' `Part.of`, by the joint model."""
+        if given is None or self.together is None:
+            return self.linked(self.alone.of(x))
+        return self.linked(joint_margins(self.together, x, [given[name] for name in self.widths]))
+
+    def linked(self, margins: Array) -> Array:
+        """Return the predictions for margins."""
+        return np.asarray(expit(margins)) if self.classes else margins
+
+
+def joint_margins(model: Linear | Trees, x: Array, given: list[Array]) -> Array:
+    """Return float64 [rows], from the label holder's columns and what partners have given."""
+    if isinstance(model, Trees):
+        return model.of(np.concatenate([x, *given], dtype=np.float32))
+    return np.asarray(sum((scores[0] for scores in given), model.of(x)))

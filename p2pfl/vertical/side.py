@@ -1,0 +1,80 @@
+"""One member's side of an attempt: who takes part, the salt, and how arrays and small messages travel."""
+
+import math
+from dataclasses import dataclass
+from typing import TypeVar
+
+import numpy as np
+from numpy.typing import DTypeLike
+from pydantic import ValidationError
+
+from p2pfl.core.errors import Malformed
+from p2pfl.core.settings import Settings
+from p2pfl.crypto.draws import Array, Entropy
+from p2pfl.crypto.suite import Suite
+from p2pfl.gossip.vertical.script import Read, Script, Write
+from p2pfl.vertical.terms import VerticalTerms
+
+MAX_MESSAGE = 1 << 18
+Message = TypeVar("Message", bound=Settings)
+
+
+@dataclass(frozen=True)
+class Side:
+    """What a script knows from the start.
+
+    Attributes:
+        name: of this member.
+        partners: all members but the label holder, sorted.
+        salt: the hash of the job's charter; after the greeting, that of the attempt, to which all have contributed.
+    """
+
+    terms: VerticalTerms
+    name: str
+    partners: tuple[str, ...]
+    suite: Suite
+    entropy: Entropy
+    salt: bytes
+
+    @property
+    def is_holder(self) -> bool:
+        """Whether this member is the label holder."""
+        return self.name == self.terms.holder
+
+
+def tell(member: str, message: Settings) -> Write:
+    """Return the step that sends a small message: its length, and JSON."""
+    data = message.model_dump_json().encode()
+    return Write(member, len(data).to_bytes(4) + data)
+
+
+def told(member: str, kind: type[Message]) -> Script[Message]:
+    """Wait for a small message.
+
+    Raises:
+        Malformed: it is too long, or its class does not allow it.
+    """
+    size = int.from_bytes((yield Read(member, 4)))
+    if size > MAX_MESSAGE:
+        raise Malformed(f"a message has more than {MAX_MESSAGE} bytes")
+    try:
+        return kind.model_validate_json((yield Read(member, size)))
+    except ValidationError:  # Its text would quote what was sent.
+        raise Malformed(f"a message is no valid {kind.__name__}") from None
+
+
+def put(member: str, values: Array, dtype: DTypeLike) -> Write:
+    """Return the step that sends an array, whose shape the other member knows."""
+    return Write(member, np.asarray(values, dtype).tobytes())
+
+
+def got(member: str, dtype: DTypeLike, *shape: int) -> Script[Array]:
+    """Wait for an array, which is read-only.
+
+    Raises:
+        Malformed: a number is not finite, or absurdly large.
+    """
+    values = np.frombuffer((yield Read(member, math.prod(shape) * np.dtype(dtype).itemsize)), dtype).reshape(shape)
+    if values.dtype.kind == "f" and not (np.abs(values) < 1e100).all():
+        raise Malformed("a number is not finite")
+    return values

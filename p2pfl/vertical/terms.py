@@ -1,0 +1,139 @@
+"""What all members of a vertical job agree on, and what each chooses for itself. Loads no arrays or tables."""
+
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.settings import Settings
+
+MAX_MEMBERS = 8
+MAX_IDS = 20_000_000
+"""Most ids of a member. A million take about 400 MB."""
+USUAL_STEPS = 4
+"""Scores for each person that a partner gives without further consent, in all jobs with one label holder."""
+MAX_QUESTIONS = 7
+"""Cuts of a column about which a partner answers."""
+Action = Literal["count", "match", "train", "transfer"]
+Keep = Literal["spaces", "case", "zeros"]
+
+
+def _printable(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("has characters that cannot be printed")
+    return text
+
+
+def _listed(value: Any) -> Any:
+    return (value,) if isinstance(value, str) else tuple(value) if isinstance(value, list) else value
+
+
+Text = Annotated[str, Field(min_length=1, max_length=200), AfterValidator(_printable)]
+_LISTED = BeforeValidator(_listed)
+
+
+class VerticalTerms(Settings):
+    """The terms of a job on different columns. A key that does not apply to the job must have its default.
+
+    Attributes:
+        action: `count` the common people, `match` them, `train` a joint model, or `transfer` one to each partner.
+        holder: the label holder, which proposes the job.
+        most_ids: partners refuse more ids from the label holder, so that it cannot list all telephone numbers.
+        id_parts: the columns that make up an id.
+        keep: what the cleaning of ids leaves alone: inner spaces, letter case, leading zeros.
+        target: the label holder's column that the model predicts: two classes, or a number.
+        model: the kind of joint model.
+        scheme: the homomorphic encryption.
+        key_bits: of Paillier's modulus.
+        steps: of a scorecard or regression. In each, a partner shows the label holder one score for each person.
+        trees: the most trees; training stops when the held-out loss no longer falls.
+        depth: of a tree.
+        rate: the learning rate of trees.
+        held_out: the share of people on whom models are measured, and not trained.
+        seed: chooses these people. With the same seed, a person is held out in every job.
+        waive_label_limits: the label holder lets partners get so many sums that they may compute its labels.
+        lookups: how many people the label holder may score in a day.
+        patience: seconds for which members wait for one that is away.
+    """
+
+    action: Action
+    holder: Text
+    most_ids: Annotated[int, Field(ge=1, le=MAX_IDS)]
+    id_parts: Annotated[int, Field(ge=1, le=8)] = 1
+    keep: Annotated[tuple[Keep, ...], Field(max_length=3), _LISTED] = ()
+    target: Text | None = None
+    model: Literal["scorecard", "regression", "trees"] = "scorecard"
+    scheme: Literal["ring-lwe", "paillier"] = "ring-lwe"
+    key_bits: Literal[2048, 3072] = 3072
+    steps: Annotated[int, Field(ge=1, le=32)] = USUAL_STEPS
+    trees: Annotated[int, Field(ge=1, le=1000)] = 100
+    depth: Annotated[int, Field(ge=1, le=6)] = 4
+    rate: Annotated[float, Field(gt=0, le=1)] = 0.1
+    held_out: Annotated[float, Field(ge=0.1, le=0.5)] = 0.2
+    seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    waive_label_limits: bool = False
+    lookups: Annotated[int, Field(ge=0, le=MAX_IDS)] = 100_000
+    patience: Annotated[float, Field(ge=1, le=86_400)] = 600.0
+
+    @property
+    def has_model(self) -> bool:
+        """Whether members read more than their ids."""
+        return self.action in ("train", "transfer")
+
+    @property
+    def has_trees(self) -> bool:
+        """Whether the job trains trees."""
+        return self.action == "train" and self.model == "trees"
+
+    @model_validator(mode="after")
+    def _check_keys(self) -> Self:
+        trains, has_sums = self.action == "train", self.has_model and not self.has_trees
+        if self.has_model and self.target is None:
+            raise ValueError("a model needs a target; name its column with --target")
+        if self.has_trees and self.scheme == "paillier":
+            raise ValueError("with Paillier's scheme each tree would take hours; use a scorecard, or ring-lwe")
+        for keys, applies, where in (
+            (["target"], self.has_model, "train and transfer"),
+            (["model", "held_out", "seed", "lookups"], trains, "train"),
+            (["scheme", "waive_label_limits"], has_sums, "a scorecard, a regression and transfer"),
+            (["key_bits"], self.scheme == "paillier", "the scheme paillier"),
+            (["steps"], trains and has_sums, "a scorecard and a regression"),
+            (["trees", "depth", "rate"], self.has_trees, "the model trees"),
+        ):
+            for key in keys:
+                if not applies and getattr(self, key) != type(self).model_fields[key].default:
+                    raise ValueError(f"{key} applies only to {where}; leave it out")
+        return self
+
+
+class VerticalCharter(BaseCharter):
+    """The charter of a vertical job."""
+
+    vertical: VerticalTerms
+
+    @model_validator(mode="after")
+    def _check_roles(self) -> Self:
+        if not 2 <= len(self.members) <= MAX_MEMBERS:
+            raise ValueError(f"a vertical job has 2 to {MAX_MEMBERS} members; choose them with --member")
+        if self.vertical.holder not in self.names():
+            raise ValueError("the label holder is not a member of the job")
+        return self
+
+
+class Choices(Settings):
+    """What a member gives when it proposes or approves. It stays with that member.
+
+    Attributes:
+        id: its column of ids, or the columns that make one up, in the same order as at the other members.
+        consent: to `trees`, or to `more-steps` than `USUAL_STEPS`.
+        columns: those that the model may use; by default all usable ones. One text may list several with commas.
+    """
+
+    id: Annotated[tuple[Text, ...], Field(max_length=8), _LISTED] = ()
+    consent: Annotated[tuple[Literal["trees", "more-steps"], ...], _LISTED] = ()
+    columns: Annotated[
+        tuple[Text, ...],
+        BeforeValidator(
+            lambda value: tuple(map(str.strip, value.split(","))) if isinstance(value, str) else _listed(value)
+        ),
+    ] = ()
