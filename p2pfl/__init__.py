@@ -26,19 +26,41 @@ if TYPE_CHECKING:
     from p2pfl.lab.results.runs import Run as Run
     from p2pfl.lab.settings.scenario import Scenario as Scenario
     from p2pfl.lab.simulate import simulate as simulate
+    from p2pfl.learning.flower import FlowerTask as FlowerTask
     from p2pfl.learning.loading.notebook import save_task as save_task
     from p2pfl.learning.task import Data as Data
     from p2pfl.learning.task import Examples as Examples
+    from p2pfl.learning.task import LoopTask as LoopTask
     from p2pfl.learning.task import Task as Task
     from p2pfl.learning.tasks.images import ImageFolder as ImageFolder
+    from p2pfl.learning.tasks.script import save_model as save_model
+    from p2pfl.node.script.joined import join as join
 
 __version__ = version("p2pfl-mesh")
-__all__ = ["Data", "Examples", "ImageFolder", "Run", "Scenario", "Task", "__version__", "save_task", "simulate"]
+__all__ = [
+    "Data",
+    "Examples",
+    "FlowerTask",
+    "ImageFolder",
+    "LoopTask",
+    "Run",
+    "Scenario",
+    "Task",
+    "__version__",
+    "join",
+    "save_model",
+    "save_task",
+    "simulate",
+]
 
 _HOMES = {
     "Data": "p2pfl.learning.task",
     "Examples": "p2pfl.learning.task",
     "Task": "p2pfl.learning.task",
+    "LoopTask": "p2pfl.learning.task",
+    "FlowerTask": "p2pfl.learning.flower",
+    "join": "p2pfl.node.script.joined",
+    "save_model": "p2pfl.learning.tasks.script",
     "ImageFolder": "p2pfl.learning.tasks.images",
     "Run": "p2pfl.lab.results.runs",
     "Scenario": "p2pfl.lab.settings.scenario",

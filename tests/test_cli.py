@@ -52,6 +52,7 @@ COMMANDS = [
             "demo",
             "report",
             "alone",
+            "finetune",
             "evaluate",
             "importance",
             "predict",

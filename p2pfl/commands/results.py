@@ -1,4 +1,4 @@
-"""`p2pfl report | alone | evaluate | importance | predict | export`: what a finished run gave."""
+"""`p2pfl report | alone | finetune | evaluate | importance | predict | export`: what a finished run gave."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -47,6 +47,30 @@ def alone(
         own = train_own(run, member, watch)
     figures = "  ".join(f"{name} {value:.4g}" for name, value in own.metrics.items())
     say(f"{own.path}: {own.member}'s own model after {counted(own.rounds, 'round')}; on held-out data: {figures}")
+
+
+@results_app.command(epilog="Next: p2pfl export RUN FILE --finetuned.")
+def finetune(
+    run: RunFolder,
+    member: ChosenMember = None,
+    rounds: Annotated[
+        int | None, typer.Option(min=1, help="Rounds of the charter's local steps. Default: a tenth of its rounds.")
+    ] = None,
+    only: Annotated[
+        list[str] | None, typer.Option(metavar="LAYER", help="Train only this layer, such as the head. Repeatable.")
+    ] = None,
+) -> None:
+    """Adapt the common model to this member's data, and show it beside the common one and the one trained alone.
+
+    Other members are not needed, and nothing is sent. The result has no noise, whatever the charter says.
+    """
+    from p2pfl.report import finetuning
+
+    with progress_bar("rounds") as watch:
+        found = finetuning.finetune(run, member, rounds, only or (), watch)
+    say(f"{found.path}: the common model after {counted(found.rounds, 'more round')} on {found.member}'s data")
+    say("on its held-out data:")
+    show(finetuning.render_finetuned(found))
 
 
 @results_app.command(epilog="Next: p2pfl predict RUN FILE, or p2pfl export RUN FILE.")
@@ -154,14 +178,22 @@ def _show_notes(notes: tuple[str, ...]) -> None:
 def export(
     run: RunFolder,
     output: Annotated[
-        Path, typer.Argument(help="The file to write: safetensors; or ONNX for a table's model, if it ends in .onnx.")
+        Path,
+        typer.Argument(
+            help="The file to write: safetensors; or ONNX for a table's model, if it ends in .onnx. If training "
+            "started from a folder of transformers, a name without an ending becomes such a folder."
+        ),
     ],
     member: ChosenMember = None,
+    finetuned: Annotated[bool, typer.Option("--finetuned", help="Write the model from p2pfl finetune.")] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
     from p2pfl.report.export import export_run
 
-    chosen, agreed = export_run(run, output, member)
+    chosen, agreed = export_run(run, output, member, finetuned=finetuned)
+    if finetuned:
+        say(f"{output}: the fine-tuned model of {chosen}")
+        return
     say(f"{output}: the model of {chosen}{', within the tolerance of all others' if agreed else ''}")
     if not agreed:
         say(NOT_AGREED)

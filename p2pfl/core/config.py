@@ -132,8 +132,8 @@ class PeerConfig(Settings):
         seed: the seed for the order of the training examples.
         threads: how many threads local steps and evaluations use. More than one is slower for small models, and if
             several peers share a machine. The last bits of the results depend on it.
-        device: where local steps and evaluations compute. `auto` takes a GPU if there is one. Averaging stays on the
-            CPU.
+        device: where local steps and evaluations compute. `auto` takes a GPU if there is one, and `cuda:1` the second.
+            Averaging stays on the CPU.
         evaluate_every: rounds between evaluations on the held-out data.
         history_every: rounds between copies of the model in `history.f32`, for plots of the consensus distance; 0 for
             no copies.
@@ -164,7 +164,7 @@ class PeerConfig(Settings):
     mdns: bool = False
     seed: Annotated[int, Field(ge=0)] = 0
     threads: Annotated[int, Field(ge=1, le=1024)] = 1
-    device: Literal["auto", "cpu", "cuda", "mps"] = "cpu"
+    device: Annotated[str, Field(pattern=r"^(auto|cpu|mps|cuda(:[0-9]{1,3})?)$")] = "cpu"
     evaluate_every: Annotated[int, Field(ge=1)] = 1
     history_every: Annotated[int, Field(ge=0)] = 0
     stop_seconds: Annotated[float, Field(gt=0, le=86400)] = 75.0

@@ -116,6 +116,7 @@ class _Pairs:
                 f"{setup.algorithm.name}: a peer has no neighbor to average with; take another topology"
             )
         self._draws = [stream(number, f"pairs/{peer}") for peer in range(peers)]
+        setup.verify_stackable()
         self._kernel = kernel_for(setup.task, setup.pool, None)
         start = torch.from_numpy(initial(setup.task, number))
         dtype = setup.pool.inputs.dtype if setup.pool.inputs.is_floating_point() else torch.float32

@@ -71,6 +71,7 @@ class DenseRun:
     ) -> None:  # fmt: skip
         self._scenario = scenario
         self._setup = setup = Setup(scenario)
+        setup.verify_stackable()
         self._seeds = [_Seed(scenario, seed, setup) for seed in scenario.seeds]
         rounds = scenario.training.rounds
         evaluated = evaluated_rounds(scenario)
@@ -104,6 +105,7 @@ class DenseRun:
                     np.concatenate([each.working(round) for each in presence])
                 ),
                 device=device,
+                seeds=tuple(scenario.seeds),
             ),
             None if state is None else {name: tensor.to(device) for name, tensor in state["engine"].items()},
             0 if state is None else state["round"],

@@ -17,8 +17,10 @@ from p2pfl.gossip.theory.compress import Compressor, Identity, compressor
 from p2pfl.gossip.theory.graphs import parse
 from p2pfl.gossip.theory.schedule import Schedule
 from p2pfl.lab.attacks import poisoned
+from p2pfl.lab.dense.kernels.optimizers import is_steered
 from p2pfl.lab.dense.plugin_checks import called
 from p2pfl.lab.dense.sampling import Shares, derived
+from p2pfl.lab.dense.suitability import verify_suits
 from p2pfl.lab.exchange.exchanges import EachSeed
 from p2pfl.lab.settings.contracts import Partition, Topology
 from p2pfl.lab.settings.matrix_file import MATRIX, read_matrices
@@ -29,16 +31,18 @@ from p2pfl.lab.settings.rates import RATES, Constant, RateSchedule
 from p2pfl.lab.settings.scenario import Averaging, Scenario
 from p2pfl.learning.algorithms import Algorithm, ChocoSgd, PartialSharing
 from p2pfl.learning.algorithms.factory import make_algorithm
-from p2pfl.learning.constants import float_buffers, frozen_parameters, hold
-from p2pfl.learning.evaluation import forward
+from p2pfl.learning.constants import float_buffers, hold
+from p2pfl.learning.evaluation import score
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.loading.class_files import is_own
+from p2pfl.learning.loading.task_loader import copy_of, evaluate_in_batches, with_learning_rate
 from p2pfl.learning.partition import by_classes, by_owner, by_quantity, dirichlet, iid
-from p2pfl.learning.seeding import seeded
-from p2pfl.learning.task import Data, Examples, Task, blame, load_task, make_model, read_data
+from p2pfl.learning.task import Data, Examples, LoopTask, Task, blame, load_task, make_model, read_data
+from p2pfl.learning.trainers.loop_steps import refusal
 from p2pfl.learning.trainers.make_trainer import learning_rate
-from p2pfl.learning.trainers.trial import constant_buffers
-from p2pfl.learning.vector import layout
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.trainers.trial import constant_buffers, verify_copies
+from p2pfl.learning.vector import layout, untrained
 from p2pfl.node.disk.store import read_text
 from p2pfl.tables.draft import training_for
 
@@ -72,9 +76,15 @@ class Setup:
         table = table_of(settings) if scenario.data.task == "tabular" else None
         self.task: Task = load_task(scenario.data.task, Path(), table=table).task
         own = settings if table is None else {key: value for key, value in settings.items() if key != TARGET}
-        self.data: Data = _read(self.task, own)
+        _verify_simulable(scenario, self.task)
+        evaluate_in_batches(self.task, scenario.training.batch_size)
+        is_loop = isinstance(self.task, LoopTask)
+        self.data: Data = self._own_data(0, scenario.seeds[0]) if is_loop else _read(self.task, own)
         if scenario.data.task not in BUILT_IN:
             _hold_constants(self.task, self.data)
+            verify_copies(self.task, self.data)
+        if scenario.attackers.among(scenario.peers) and not (self.data.train.is_plain or _only_lies(scenario)):
+            raise InvalidConfig("attackers poison only examples that are two tensors; take an attack on the updates")
         order = layout(make_model(self.task))
         terms, training = scenario.compression, scenario.training
         algorithm: Algorithm
@@ -113,7 +123,25 @@ class Setup:
                 f"{algorithm.name} makes one local step in a round, not {self.steps}; set local_steps to 1"
             )
         # A task's first metric is the one that matters most.
-        self.metric = next((name for name in _measured(self.task, self.data.test) if name != "loss"), "loss")
+        self.metric = next((name for name in _measured(self.task, self.data) if name != "loss"), "loss")
+
+    def verify_stackable(self) -> None:
+        """Check that stacked peers train the task as real ones do; see `verify_suits`."""
+        task = self.task if self.own else with_learning_rate(self.task, self.lr)
+        verify_suits(task, self.data, own_optimizer=self.own)
+
+    def data_of_peers(self, seed: int) -> list[Data]:
+        """Return the data of each peer. A task with its own loop takes its share itself, as in a demo."""
+        if isinstance(self.task, LoopTask):
+            return [self._own_data(number, seed) for number in range(self._scenario.peers)]
+        shares = self.shares(seed)
+        parts = [shares.order[start : start + count] for start, count in zip(shares.starts, shares.counts, strict=True)]
+        return [Data(self.pool.subset(torch.from_numpy(part)), self.data.test) for part in parts]
+
+    def _own_data(self, number: int, seed: int) -> Data:
+        data, peers = self._scenario.data, self._scenario.peers
+        shared = {"partition": data.partition, "alpha": data.alpha, "seed": seed, "peers": peers, "index": number}
+        return _read(self.task, {**data.settings, **shared})
 
     def rate(self, round: int) -> float:
         """Return the learning rate of a round; nan if the task's optimizer has more than one."""
@@ -177,7 +205,7 @@ class Setup:
         drawn = derived(seed, "partition") % 2**32
         if is_own(data.partition):
             return shares_of(load_own(self._scenario, "data.partition", Partition), self.data, peers, drawn)
-        if data.partition in ("dirichlet", "classes") and train.targets.ndim != 1:
+        if data.partition in ("dirichlet", "classes") and getattr(train.targets, "ndim", 0) != 1:
             raise InvalidConfig(
                 f'data.partition is {data.partition}, and {data.task} has no classes; take "order" or "iid"'
             )
@@ -224,11 +252,30 @@ _SUMS = {"doubly": "rows and columns", "row": "rows", "column": "columns"}
 
 def _hold_constants(task: Task, data: Data) -> None:
     """Leave out of vectors what training does not change. All seeds then have the same frozen parameters."""
-    with seeded(0):
-        model = make_model(task)
-    buffers = float_buffers(model)
-    if buffers or frozen_parameters(model):
-        hold(task, model, constant_buffers(task, data) if buffers else ())
+    model = untrained(task, 0)
+    hold(task, model, constant_buffers(task, data) if float_buffers(model) else ())
+
+
+def _verify_simulable(scenario: Scenario, task: Task) -> None:
+    """Refuse what a simulation would otherwise leave out without a word."""
+    if type(task).for_member is not Task.for_member:
+        raise InvalidConfig(
+            f"{type(task).__name__}.for_member gives members different models, and simulated peers all have one; "
+            "try it with p2pfl demo"
+        )
+    if not isinstance(task, LoopTask):
+        return
+    training = scenario.training
+    if scenario.engine == "dense" or training.algorithm == "ad-psgd":
+        raise refusal(task, 'the engine "dense" and ad-psgd make all steps themselves', 'use the engine "simnet"')
+    for key in ("learning_rate", "epochs", "window"):
+        if getattr(training, key):
+            raise refusal(task, f"training.{key} cannot steer it", "remove that setting")
+
+
+def _only_lies(scenario: Scenario) -> bool:
+    attack = attack_of(scenario)
+    return attack is None or not attack.poisons
 
 
 def _read(task: Task, settings: Mapping[str, object]) -> Data:
@@ -287,14 +334,17 @@ def _rate(algorithm: Algorithm, task: Task) -> tuple[float, bool]:
     Raises:
         InvalidConfig: it is another, and the algorithm needs the learning rate of plain SGD.
     """
+    if isinstance(task, LoopTask):
+        return math.nan, True
+    model = make_model(task)
+    with blame(task, "optimizer"):
+        optimizer = copy_of(task).optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
     try:
-        return learning_rate(task), False
+        return learning_rate(task), is_steered(optimizer, model)
     except InvalidConfig:
         if algorithm.plain:
             raise
-    with blame(task, "optimizer"):
-        groups = task.optimizer(make_model(task).parameters()).param_groups
-    rates = {float(group["lr"]) for group in groups}
+    rates = {float(group["lr"]) for group in optimizer.param_groups}
     return (rates.pop() if len(rates) == 1 else math.nan), True
 
 
@@ -310,7 +360,13 @@ def _steps(scenario: Scenario, examples: int) -> int:
     return steps
 
 
-def _measured(task: Task, test: Examples) -> list[str]:
+def _measured(task: Task, data: Data) -> list[str]:
     """Return the names of the task's metrics."""
-    with blame(task, "metrics"), torch.no_grad():
-        return list(task.metrics(forward(make_model(task), test.inputs), test.targets))
+    if isinstance(task, LoopTask):
+        meter = Trainer(task, data, local_steps=1, batch_size=task.evaluation_batch or 1, clip_norm=0.0, seed=0)
+        names = list(meter.evaluate(meter.start()))
+        if "loss" not in names:
+            raise InvalidConfig(f"{type(task).__name__}.evaluate returned no `loss`, which simulations need; add it")
+        return names
+    with blame(task, "metrics"):
+        return list(score(copy_of(task), make_model(task), data.test))

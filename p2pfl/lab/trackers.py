@@ -4,8 +4,10 @@ The curves come from the traces that peers write. So they can be sent while peer
 fault of a logger reaches a peer. Whatever has a `CurveLogger` can be added to `LOGGERS`.
 """
 
+import itertools
 import math
 import os
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
@@ -46,16 +48,38 @@ class CurveLogger(ABC):
         self.close()
 
 
+class _Names(dict[str, str]):
+    """The names of curves as a tracker allows them. Different curves keep different names.
+
+    Args:
+        forbidden: a pattern for the characters that it does not allow.
+    """
+
+    def __init__(self, forbidden: str) -> None:
+        super().__init__()
+        self._forbidden = re.compile(forbidden)
+
+    def __missing__(self, name: str) -> str:
+        plain = self._forbidden.sub(lambda found: {"@": "_at_", "_": ""}.get(found[0], "_"), name)
+        # MLflow takes names for paths, of at most 250 characters.
+        plain = "/".join(part.lstrip(".") for part in plain.split("/") if part.lstrip("."))[:240] or "metric"
+        taken = set(self.values())
+        self[name] = next(
+            free for n in itertools.count(1) if (free := plain if n == 1 else f"{plain}_{n}") not in taken
+        )
+        return self[name]
+
+
 class TensorBoardLogger(CurveLogger):
     """Writes event files. Show them with `tensorboard --logdir FOLDER`."""
 
     def __init__(self, folder: Path, member: str) -> None:
-        self._writer = event_writer()(str(folder / member))
+        self._writer, self._names = event_writer()(str(folder / member)), _Names(r"[^\w\-./]")
 
     def log(self, values: Mapping[str, float], rounds: int, at: float) -> None:
         """See `CurveLogger.log`."""
         for name, value in values.items():
-            self._writer.add_scalar(name, value, rounds, walltime=at)
+            self._writer.add_scalar(self._names[name], value, rounds, walltime=at)
 
     def close(self) -> None:
         """See `CurveLogger.close`."""
@@ -73,7 +97,7 @@ class MlflowLogger(CurveLogger):
             from mlflow.tracking import MlflowClient  # noqa: PLC0415 - an extra
         except ImportError as error:
             raise _missing("mlflow") from error
-        self._metric = Metric
+        self._metric, self._names = Metric, _Names(r"[^\w\- ./]")
         folder.mkdir(parents=True, exist_ok=True)
         self._client = MlflowClient(f"sqlite:///{(folder / 'mlflow.db').absolute()}")
         found = self._client.get_experiment_by_name("p2pfl")
@@ -83,7 +107,7 @@ class MlflowLogger(CurveLogger):
 
     def log(self, values: Mapping[str, float], rounds: int, at: float) -> None:
         """See `CurveLogger.log`."""
-        points = [self._metric(name, value, round(1000 * at), rounds) for name, value in values.items()]
+        points = [self._metric(self._names[name], value, round(1000 * at), rounds) for name, value in values.items()]
         self._client.log_batch(self._run, points)
 
     def close(self) -> None:
@@ -110,10 +134,14 @@ class WandbLogger(CurveLogger):
         self._run: Any = wandb.init(
             project="p2pfl", name=member, dir=str(folder), settings=settings, reinit="create_new"
         )
+        # Its own step must never go back, and a peer that is started again may repeat a round.
+        self._run.define_metric("*", step_metric="rounds")
+        self._names = _Names(r"^_|[^\w\- /]")  # a dot would nest, and its own names begin with an underscore
 
     def log(self, values: Mapping[str, float], rounds: int, at: float) -> None:
         """See `CurveLogger.log`."""
-        self._run.log({**values, "rounds": rounds, "_timestamp": at})
+        named = {self._names[name]: value for name, value in values.items()}
+        self._run.log({**named, "rounds": rounds, "_timestamp": at})
 
     def close(self) -> None:
         """See `CurveLogger.close`."""
@@ -179,11 +207,15 @@ class Curves:
         self._ends.close()
 
 
+_OURS = ("train_loss", "group_loss", "seconds", "members", "rounds")
+"""The names of a peer's own curves, which a task's metrics must not take."""
+
+
 def points_of(entry: Entry) -> Iterator[tuple[dict[str, float], int]]:
     """Yield the points of curves in an entry of a trace: the values, and the number of completed rounds."""
     match entry.event:
         case Evaluated(rounds, metrics):
-            yield dict(metrics), rounds
+            yield {f"test_{name}" if name in _OURS else name: value for name, value in metrics.items()}, rounds
         case RoundEnded() as ended:
             values = {
                 "train_loss": ended.loss,

@@ -160,7 +160,7 @@ class Space:
         """
         total, count = 0.0, len(range(self.n)[peers])
         for view in self.views(flat):
-            rows = view[peers].flatten(1)
+            rows = view[peers].reshape(count, -1)
             moved = torch.zeros(rows.shape[1], dtype=torch.float64, device=flat.device)
             for part in torch.split(rows, CACHED_ROWS):
                 apart = part - rows[0]

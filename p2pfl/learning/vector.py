@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -15,8 +15,10 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.constants import held_names, tensors_of
+from p2pfl.learning.constants import OWN_SHAPES, held_names, tensors_of
 from p2pfl.learning.copies import download, has_streams, upload
+from p2pfl.learning.loading.starting_point import CARRIED, start_of
+from p2pfl.learning.loading.weights import load_checkpoint, some
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Task, make_model
 
@@ -120,18 +122,24 @@ def lost_by_rounding(model: nn.Module, vector: Vector) -> Vector | None:
     return vector - flatten(model)
 
 
-def untrained(task: Task, seed: int) -> nn.Module:
+def untrained(task: Task, seed: int, tell: Callable[[str], None] = lambda _: None) -> nn.Module:
     """Return the model that training starts with: as the task makes it, but that of a table with less noise.
 
     Random weights of the inputs are noise, which stays in all directions that the examples hardly show: with 2,000
     inputs it costs 0.03 AUC. So a linear model of tables starts at zero. Hidden layers need random weights to break
     their symmetry, and small ones do that, too. Other tasks may have given their layers weights that must stay.
 
+    If the task starts from a checkpoint, the model has its weights, and `tell` hears how far they fit.
+
     Raises:
-        InvalidConfig: the task fails to make a model.
+        InvalidConfig: the task fails to make a model, or its checkpoint does not fit.
     """
     with seeded(seed):
         model = make_model(task)
+    if (start := start_of(task)) is not None:
+        for line in load_checkpoint(start, model):
+            tell(line)
+        return model
     trained = [module for module in model.modules() if any(p.requires_grad for p in module.parameters(recurse=False))]
     reads_tables = type(task).with_table is not Task.with_table
     if reads_tables and len(trained) == 1 and type(trained[0]) is nn.Linear:
@@ -162,15 +170,15 @@ def notes(model: nn.Module) -> list[str]:
     lines = []
     if tracking:
         lines.append(
-            f"{_some(tracking)}: running mean and variance are averaged with the parameters and num_batches_tracked "
+            f"{some(tracking)}: running mean and variance are averaged with the parameters and num_batches_tracked "
             "stays with each peer; where peers' data differ, so do these statistics, and nn.GroupNorm often does better"
         )
     wide = [name for name, tensor in _floats(model).items() if tensor.dtype != torch.float32]
     if wide:
-        lines.append(f"{_some(wide)}: not float32, but travels and is averaged as float32")
+        lines.append(f"{some(wide)}: not float32, but travels and is averaged as float32")
     held = [n for n in _whole(model) if not n.endswith("num_batches_tracked")]
     if held:
-        lines.append(f"{_some(held)}: not floating point, so it stays with each peer and is never averaged")
+        lines.append(f"{some(held)}: not floating point, so it stays with each peer and is never averaged")
     return lines
 
 
@@ -191,14 +199,14 @@ def save_model(
     Raises:
         InvalidConfig: the file cannot be written.
     """
-    kept = {name: names if every_name else names[:1] for name, names in _names(model).items()}
+    kept = {name: names if every_name else names[:1] for name, names in names_of(model).items()}
     tensors = {
         name: tensor.detach().clone(memory_format=torch.contiguous_format)
         for first, tensor in tensors_of(model).items()
         if only is None or first in only
         for name in kept[first]
     }
-    header, values = _in_order(save(tensors, dict(metadata)))
+    header, values = _in_order(save(tensors, {**vars(model).get(CARRIED, {}), **metadata}))
     temporary = path.with_name(f".{path.name}.tmp")
     try:
         with temporary.open("wb") as file:
@@ -247,10 +255,13 @@ def load_model(path: Path, model: nn.Module) -> dict[str, str]:
         reason = " ".join(str(error).split())
         raise InvalidConfig(f"{path}: not a readable safetensors file: {reason}; save the model again") from error
     wanted = tensors_of(model)
-    for first, names in _names(model).items():
+    for first, names in names_of(model).items():
         given = [found.pop(name) for name in names if name in found]
         if given:
             found[first] = given[0]
+    for name in vars(model).get(OWN_SHAPES, ()):  # a member's own head keeps its values until it has a file of its own
+        if name in found and found[name].shape != wanted[name].shape:
+            found[name] = wanted[name].detach()
     _verify_same(path, found, wanted)
     held = held_names(model)
     with torch.no_grad():
@@ -279,7 +290,7 @@ def _verify_same(path: Path, found: Mapping[str, Tensor], wanted: Mapping[str, T
         raise InvalidConfig(f"{path}: tensor {extra[0]!r} of shape {shape} is not in the model; {hint}")
 
 
-def _names(model: nn.Module) -> dict[str, list[str]]:
+def names_of(model: nn.Module) -> dict[str, list[str]]:
     """Return all names of each tensor of `tensors_of`, by its first name."""
     first: dict[int, str] = {}
     names: dict[str, list[str]] = {}
@@ -303,10 +314,6 @@ def _floats(model: nn.Module) -> dict[str, Tensor]:
 
 def _whole(model: nn.Module) -> list[str]:
     return [name for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()]
-
-
-def _some(names: list[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 def _count(shape: tuple[int, ...]) -> int:

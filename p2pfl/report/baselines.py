@@ -12,13 +12,19 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from torch import nn
+
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.baselines import Training, alone, averaged, central
-from p2pfl.learning.task import Data, make_model, read_data
+from p2pfl.learning.examples import classes_in
+from p2pfl.learning.loading.task_loader import copy_of
+from p2pfl.learning.seeding import seeded
+from p2pfl.learning.task import Data, LoopTask, make_model, read_data
+from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, flatten, load_model
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.report.run_folder import PeerRun, Run
+from p2pfl.report.run_folder import PeerRun, Run, task_of
 
 BASELINES_FILE = "baselines.json"
 MAX_POINTS = 60
@@ -64,9 +70,11 @@ class Baselines:
 
 
 def read_shares(run: Run) -> dict[str, Data] | None:
-    """Read each peer's data; None if it is not on this machine, as for a copied run."""
+    """Read each peer's data; None if it is not on this machine, as for a copied run, or only scripts have it."""
+    if isinstance(run.federation.task.task, Script):
+        return None
     try:
-        return {peer.name: read_data(run.federation.task.task, peer.home.data) for peer in run.peers}
+        return {peer.name: read_data(task_of(run.federation, peer.home), peer.home.data) for peer in run.peers}
     except InvalidConfig:
         return None
 
@@ -105,7 +113,8 @@ def baselines(run: Run, shares: Mapping[str, Data] | None, progress: Progress | 
     path, key = run.path / BASELINES_FILE, _key(run)
     kept = _load(path, key)
     if kept is not None or shares is None:
-        return kept or Baselines({}, {}, missing="the peers' data is not on this machine")
+        where = "in their scripts" if isinstance(run.federation.task.task, Script) else "not on this machine"
+        return kept or Baselines({}, {}, missing=f"the peers' data is {where}")
     fresh = _train(run, shares, progress or Silent())
     write_atomic(path, json.dumps({"key": key, **asdict(fresh)}).encode())
     return fresh
@@ -138,33 +147,39 @@ def _curve(values: Mapping[str, dict[str, float]]) -> Curve:
 
 def _train(run: Run, shares: Mapping[str, Data], progress: Progress) -> Baselines:
     task, rounds = run.federation.task.task, run.charter.rounds
-    models = len(shares) + (len(shares) > 1) + (run.charter.privacy is not None)
+    tasks = {peer.name: task_of(run.federation, peer.home) for peer in run.peers}
+    # Nobody can pool data that a loop keeps to itself, or whose members have different heads.
+    can_pool = not isinstance(task, LoopTask) and all(each is task for each in tasks.values())
+    models = len(shares) + can_pool * ((len(shares) > 1) + (run.charter.privacy is not None))
     progress.begin(models, models * rounds)
-    model = make_model(task)
-    load_model(run.federation.model_path, model)
-    initial = flatten(model)
-    alone_curves = {
-        peer.name: _attempt(
-            partial(alone, task, shares[peer.name], initial, rounds, training_of(run, peer), progress.advance),
-            measure(run, shares[peer.name], initial),
-        )
-        for peer in run.peers
-    }
+    alone_curves = {}
+    for peer in run.peers:
+        own, initial = shares[peer.name], flatten(initial_model(run, peer))
+        train = partial(alone, tasks[peer.name], own, initial, rounds, training_of(run, peer), progress.advance)
+        alone_curves[peer.name] = _attempt(train, measure(run, peer, own, initial))
     data = list(shares.values())
     together: Curve = {}
-    if len(data) > 1:
+    if can_pool and len(data) > 1:
         train = partial(central, task, data, initial, rounds, training_of(run, run.peers[0]), progress.advance)
-        together = _attempt(train, measure(run, data[0], initial))
+        together = _attempt(train, measure(run, run.peers[0], data[0], initial))
     noiseless: Curve = {}
-    if run.charter.privacy is not None:
+    if can_pool and run.charter.privacy is not None:
         trainings = [training_of(run, peer) for peer in run.peers]
         train = partial(averaged, task, data, initial, rounds, trainings, progress.advance)
-        noiseless = _attempt(train, measure(run, data[0], initial))
+        noiseless = _attempt(train, measure(run, run.peers[0], data[0], initial))
     counts = {name: _classes(share) for name, share in shares.items()}
     table = {
         name: Share(len(share.train), len(counts[name]) or None, alone_curves[name]) for name, share in shares.items()
     }
     return Baselines(table, together, len(set().union(*counts.values())) or None, noiseless=noiseless)
+
+
+def initial_model(run: Run, peer: PeerRun) -> nn.Module:
+    """Return the model with which a member begins to train alone."""
+    with seeded(peer.home.config.seed):  # for a head of its own
+        model = make_model(task_of(run.federation, peer.home))
+    load_model(run.federation.model_path, model)
+    return model
 
 
 def training_of(run: Run, peer: PeerRun) -> Training:
@@ -190,15 +205,16 @@ def spread_out(count: int, limit: int) -> list[int]:
 
 
 def _classes(share: Data) -> set[int]:
-    targets = share.train.targets
-    return set() if targets.is_floating_point() or targets.ndim != 1 else set(targets.tolist())
+    targets = classes_in(share.train)
+    return set() if targets is None else set(targets.tolist())
 
 
-def measure(run: Run, data: Data, vector: Vector) -> dict[str, float]:
+def measure(run: Run, peer: PeerRun, data: Data, vector: Vector) -> dict[str, float]:
     """Return a model's metrics, float32 [parameters], on a peer's held-out examples.
 
     Raises:
         RoundFailed: the task fails.
     """
-    trainer = Trainer(run.federation.task.task, data, local_steps=1, batch_size=1, clip_norm=0.0, seed=0)
+    task, terms = copy_of(task_of(run.federation, peer.home)), run.charter.training
+    trainer = Trainer(task, data, local_steps=terms.local_steps, batch_size=terms.batch_size, clip_norm=0.0, seed=0)
     return trainer.evaluate(vector)

@@ -35,4 +35,6 @@ def consensus_curve(peers: Sequence[PeerRun]) -> dict[int, float]:
         for number in range(len(peer.history)):
             copies.setdefault(number * peer.home.config.history_every, []).append(peer.history[number])
     shared = sorted(rounds for rounds, vectors in copies.items() if len(vectors) > 1)
+    if len({peer.history.shape[1] for peer in peers}) > 1:  # members' heads have different sizes
+        return {}
     return {shared[number]: distance(copies[shared[number]]) for number in spread_out(len(shared), MAX_COPIES)}

@@ -12,8 +12,8 @@ from p2pfl.learning.baselines import alone_models
 from p2pfl.learning.task import make_model, read_data
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.store import privately
-from p2pfl.report.baselines import measure, training_of
-from p2pfl.report.run_folder import PeerRun, open_run
+from p2pfl.report.baselines import initial_model, measure, training_of
+from p2pfl.report.run_folder import PeerRun, open_run, task_of
 from p2pfl.report.trained_model import TrainedModel
 
 OWN_MODEL_FILE = "alone.safetensors"
@@ -46,10 +46,9 @@ def train_own(path: Path, member: str | None, watch: Callable[[int, int], None])
     peer = next((peer for peer in run.peers if member in (None, peer.name)), None)
     if peer is None:
         raise InvalidConfig(f"{run.path}: has no member {member}; it has {', '.join(peer.name for peer in run.peers)}")
-    task, rounds = run.federation.task.task, run.charter.rounds
+    task, rounds = task_of(run.federation, peer.home), run.charter.rounds
     data = read_data(task, peer.home.data)
-    model = make_model(task)
-    load_model(run.federation.model_path, model)
+    model = initial_model(run, peer)
     initial = vector = flatten(model)
     for number, vector in enumerate(alone_models(task, data, initial, rounds, training_of(run, peer))):  # noqa: B007
         watch(number + 1, rounds)
@@ -58,7 +57,7 @@ def train_own(path: Path, member: str | None, watch: Callable[[int, int], None])
     with privately():
         peer.home.run_path.mkdir(parents=True, exist_ok=True)
         save_model(output, model, {"charter": run.charter.hash().hex(), "member": peer.name, "rounds": str(rounds)})
-    return OwnModel(peer.name, output, measure(run, data, vector), rounds)
+    return OwnModel(peer.name, output, measure(run, peer, data, vector), rounds)
 
 
 def load_own_model(trained: TrainedModel) -> nn.Module | None:

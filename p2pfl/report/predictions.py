@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +12,8 @@ from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import are_classes, forward, predict
-from p2pfl.learning.task import Task, blame
+from p2pfl.learning.nested import as_tensors, on_tensors, tensors
+from p2pfl.learning.task import LoopTask, Task, blame
 from p2pfl.report.cutoffs import Cutoff
 from p2pfl.report.reasons import Reasons
 from p2pfl.report.table_files import Table
@@ -65,12 +67,15 @@ def predict_file(
         InvalidConfig: the file cannot be read, lacks a column, or does not fit the task.
     """
     inputs, problems, kept, notes = _read(trained, data, keep)
-    sound = np.array([row not in problems for row in range(len(inputs))], np.bool_)
-    answers = _spread(_answers(trained, inputs[torch.from_numpy(sound)], cutoff, reasons), sound)
+    count = len(next(tensors(inputs)))
+    sound = np.array([row not in problems for row in range(count)], np.bool_)
+    answers = _spread(
+        _answers(trained, on_tensors(itemgetter(torch.from_numpy(sound)), inputs), cutoff, reasons), sound
+    )
     if problems:
-        answers["problem"] = [problems.get(row, "") for row in range(len(inputs))]
+        answers["problem"] = [problems.get(row, "") for row in range(count)]
     ids = {f"{name} (in the file)" if name in answers else name: cells for name, cells in kept.items()}
-    return Predictions({**ids, **answers}, len(inputs), len(problems), notes)
+    return Predictions({**ids, **answers}, count, len(problems), notes)
 
 
 def _read(
@@ -81,7 +86,7 @@ def _read(
         if keep:
             raise InvalidConfig("--keep: is for tables; this task reads another kind of file")
         with blame(trained.task, "read_inputs"):
-            return trained.task.read_inputs(data), {}, {}, ()
+            return as_tensors(trained.task.read_inputs(data)), {}, {}, ()
     options = options_of(trained.peer.home.data)
     table = read_table(data, trained.table.columns, options, texts=keep or None, every_row=True)
     kept = {name: cells for name, cells in table.texts.items() if keep or name != trained.table.target.column}
@@ -91,7 +96,7 @@ def _read(
 def _answers(trained: TrainedModel, inputs: Tensor, cutoff: Cutoff | None, reasons: Reasons | None) -> Answers:
     """Return the model's answers for inputs [n, ...], and the reasons for them."""
     with blame(trained.task, "model"):
-        first = forward(trained.model, inputs[:1])
+        first = forward(trained.model, on_tensors(itemgetter(slice(1)), inputs))
     if first.ndim > 1 and not _gives_classes(trained, first):
         return _numbers(trained, inputs, first[0].numel())
     if first.ndim == 1:
@@ -108,6 +113,8 @@ def _answers(trained: TrainedModel, inputs: Tensor, cutoff: Cutoff | None, reaso
 
 def _gives_classes(trained: TrainedModel, outputs: Tensor) -> bool:
     """Return whether outputs [1, ...] are scores of classes. With a loss of its own, a task's examples show it."""
+    if isinstance(trained.task, LoopTask):  # only it knows its loss
+        return bool(trained.task.classes)
     if type(trained.task).loss is Task.loss or trained.table is not None:
         return True
     try:

@@ -10,8 +10,10 @@ import torch
 from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.evaluation import Evaluation, measure, predict
-from p2pfl.learning.task import Examples
+from p2pfl.learning.evaluation import Evaluation, measure, predict, score
+from p2pfl.learning.task import Data, Examples, LoopTask
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.vector import flatten, share_the_rest
 from p2pfl.report.own_model import load_own_model
 from p2pfl.report.probabilities import Flags, Scores
 from p2pfl.report.trained_model import TrainedModel, open_model
@@ -102,10 +104,26 @@ def evaluate_run(path: Path, member: str | None, data: Path | None = None) -> Me
 
 
 def _quality(trained: TrainedModel, model: nn.Module, examples: Examples) -> Quality:
+    if isinstance(trained.task, LoopTask):
+        return Quality(figures_of(trained, model, examples))
     measured = measure(trained.task, model, examples)
     if not isinstance(measured, Evaluation) or len(measured.confusion) != 2:
         return Quality(measured)
-    return Quality(measured, predict(trained.task, model, examples.inputs)[1][:, 1])
+    return Quality(measured, predict(trained.task, model, examples)[1][:, 1])
+
+
+def figures_of(trained: TrainedModel, model: nn.Module, examples: Examples) -> dict[str, float]:
+    """Return the loss and the metrics of a model by name, and the AUC of a classifier with two classes."""
+    task, terms = trained.task, trained.run.charter.training
+    if isinstance(task, LoopTask):
+        data = Data(examples, examples)
+        meter = Trainer(task, data, local_steps=terms.local_steps, batch_size=terms.batch_size, clip_norm=0.0, seed=0)
+        share_the_rest(model, meter.model)
+        return meter.evaluate(flatten(model))
+    figures, measured = score(task, model, examples), measure(task, model, examples)
+    if isinstance(measured, Evaluation) and len(measured.confusion) == 2 and not np.isnan(measured.auc):
+        figures["auc"] = measured.auc
+    return figures
 
 
 def examples_of(trained: TrainedModel, data: Path | None) -> FileExamples:

@@ -18,7 +18,7 @@ NORMAL_95 = 1.96
 def render_quality(measured: Measured) -> Group:
     """Return the figures, and for a classifier the confusion matrix, for a terminal."""
     values = measured.evaluation
-    title = f"{measured.member}'s model on {measured.examples} {printable(measured.source)}:"
+    title = f"{measured.member}'s model on {measured.examples or 'its'} {printable(measured.source)}:"
     if not isinstance(values, Evaluation):
         return Group(Text(title), Text(_figures(values)), *_comparison(measured))
     table = _table("", *map(printable, measured.classes))

@@ -18,7 +18,10 @@ from p2pfl.core.settings import parse_toml
 from p2pfl.core.text import quoted
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, PeerStarted, RoundEnded
 from p2pfl.lab.results.runs import is_complete
-from p2pfl.learning.task import make_model
+from p2pfl.learning.loading.starting_point import start_from
+from p2pfl.learning.loading.task_loader import copy_of
+from p2pfl.learning.task import Task, make_model
+from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.vector import Vector, flatten, load_model
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.federation import Federation, open_federation
@@ -179,11 +182,13 @@ def _read_peer(home: Home, federation: Federation) -> PeerRun:
     model_path = home.run_path / MODEL_FILE
     # A peer that failed or was killed saves no model; a file there is from an earlier run.
     left_model = outcome.kind in ("done", "stopped") and model_path.exists()
+    model = _read_model(model_path, task_of(federation, home)) if left_model else None
+    size = federation.charter.model.parameters if model is None else len(model)
     return PeerRun(
         home,
         entries,
-        _read_model(model_path, federation) if left_model else None,
-        read_history(home.run_path / HISTORY_FILE, federation.charter.model.parameters),
+        model,
+        read_history(home.run_path / HISTORY_FILE, size),
         outcome,
     )
 
@@ -223,8 +228,21 @@ def outcome_of(entries: tuple[Entry, ...]) -> Outcome:
     return Outcome(end.outcome, rounds, end.agreed, end.reason)
 
 
-def _read_model(path: Path, federation: Federation) -> Vector:
-    model = make_model(federation.task.task)
+def task_of(federation: Federation, home: Home) -> Task:
+    """Return a member's task, whose personal tensors may have shapes of their own.
+
+    Raises:
+        InvalidConfig: the task fails.
+    """
+    task, path = federation.of_member(home.data).task.task, home.run_path / MODEL_FILE
+    if isinstance(task, Script) and path.exists():  # only this file knows the script's shapes
+        task = copy_of(task)
+        start_from(task, path)
+    return task
+
+
+def _read_model(path: Path, task: Task) -> Vector:
+    model = make_model(task)
     load_model(path, model)
     return flatten(model)
 

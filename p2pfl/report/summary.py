@@ -210,7 +210,7 @@ def summarize(run: Run, against: Baselines, shares: Mapping[str, Data] | None) -
             for peer, metrics in zip(run.peers, together, strict=True)
         ),
         central=last(against.central, metric),
-        consensus=distance(models) if len(models) > 1 else None,
+        consensus=distance(models) if len(models) > 1 and len(set(map(len, models))) == 1 else None,
         consensus_peers=len(models),
         tolerance=charter.averaging.tolerance,
         seconds_per_round=seconds_per_round(run.peers),
@@ -304,7 +304,7 @@ def _absences(peers: Sequence[PeerRun]) -> dict[str, dict[str, int]]:
 def _together(run: Run, peer: PeerRun, shares: Mapping[str, Data] | None) -> Mapping[str, float]:
     """Return the metrics of a peer's model from the run; empty if there are none."""
     if shares is not None and peer.model is not None:
-        return measure(run, shares[peer.name], peer.model)
+        return measure(run, peer, shares[peer.name], peer.model)
     curve = peer.evaluations()
     return curve[max(curve)] if curve else {}
 

@@ -10,7 +10,10 @@ from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.task import Data, Task, make_model, read_data
 from p2pfl.learning.vector import Vector, load_model
 from p2pfl.node.disk.run_files import MODEL_FILE
-from p2pfl.report.run_folder import PeerRun, Run, open_run
+from p2pfl.report.run_folder import PeerRun, Run, open_run, task_of
+
+FINETUNED_FILE = "finetuned.safetensors"
+"""In a member's run folder."""
 
 
 @dataclass(frozen=True)
@@ -65,17 +68,20 @@ def choose_peer(run: Run, member: str | None) -> tuple[PeerRun, Vector]:
     return max(left, key=lambda each: (each[0].outcome.agreed, each[0].outcome.kind == "done"))
 
 
-def open_model(path: Path, member: str | None) -> TrainedModel:
-    """Load a member's model from the folder of a run, or from its own folder.
+def open_model(path: Path, member: str | None, *, finetuned: bool = False) -> TrainedModel:
+    """Load a member's model, or its `finetuned` one, from the folder of a run, or from its own folder.
 
     Raises:
         InvalidConfig: there is no such run, member or model.
     """
     run = open_run(path)
     peer, _ = choose_peer(run, member)
-    task = run.federation.task.task
+    task = task_of(run.federation, peer.home)
     model = make_model(task)
-    load_model(peer.home.run_path / MODEL_FILE, model)
+    file = peer.home.run_path / (FINETUNED_FILE if finetuned else MODEL_FILE)
+    origin = load_model(file, model) if file.exists() or not finetuned else {}
+    if finetuned and origin.get("charter") != run.charter.hash().hex():
+        raise InvalidConfig(f"{run.path}: {peer.name} has no fine-tuned model under this charter; run p2pfl finetune")
     return TrainedModel(run, peer, task, model)
 
 

@@ -198,7 +198,12 @@ def test_built_in_tasks_have_the_versions_that_charters_name(released: Path) -> 
 
 @pytest.mark.parametrize(
     ("name", "version"),
-    [pytest.param(name, version, id=f"{name}-{version[:8]}") for name in BUILT_IN for version in BUILT_IN[name]],
+    [
+        pytest.param(name, version, id=f"{name}-{version[:8]}")
+        for name in BUILT_IN
+        if name != "script"
+        for version in BUILT_IN[name]
+    ],
 )
 def test_each_version_of_a_built_in_task_computes_what_it_did(name: str, version: str) -> None:
     stored = json.loads((HERE / "task_versions.json").read_text())

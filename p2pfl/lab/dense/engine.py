@@ -5,7 +5,6 @@ for a run that is resumed from a state.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Protocol
 
@@ -124,6 +123,7 @@ class Experiment:
         lr: returns the learning rate of a round.
         rounds: the number of rounds.
         seed: of the random numbers that models draw, such as for dropout, and of the choice of peers to evaluate.
+        seeds: one for each variant, in place of `seed` for the random numbers of its models. Default: none.
         evaluated: returns whether models are evaluated at the end of a round. Rounds count from 0.
         sampled: how many peers' models are evaluated in each variant. They are the same in all rounds.
         variants: how many seeds or settings run side by side. Each has an equal number of consecutive peers, which
@@ -156,6 +156,7 @@ class Experiment:
     own: OwnOptimizer | None = None
     tier: str | None = None
     device: torch.device = CPU
+    seeds: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -225,7 +226,7 @@ class Engine:
         working = None if experiment.working is None else experiment.working(number).to(space.device)
         local = RoundLocal(self._kernel, space, experiment, number, overwrite=working is None)
         before, algorithm = self.state, experiment.algorithm
-        with _seeded(derived(experiment.seed, "torch", number), space.device):
+        with seeded(derived(experiment.seed, "torch", number), space.device):
             with called(algorithm, "propose"):
                 state, request = algorithm.propose(before, local, space)
             verify_request(algorithm, request, space)
@@ -280,6 +281,8 @@ class RoundLocal:
         self._round = round
         self._overwrite = overwrite
         self._own = experiment.own
+        self._seeds = experiment.seeds
+        self._last: Tensor | None = None
         self._step = 0
         self._losses = torch.zeros(space.n, dtype=space.dtype, device=space.device)
 
@@ -297,9 +300,12 @@ class RoundLocal:
             )
         return self._lr
 
-    def gradient(self, x: Tensor) -> Tensor:
+    def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
         """See `LocalWork`."""
-        result, losses = self._kernel.gradient(self._space, x, self._draw(1)[:, 0])
+        if again and self._last is not None:
+            return self._kernel.gradient(self._space, x, self._last)[0]
+        self._last = self._draw(1)[:, 0]
+        result, losses = self._kernel.gradient(self._space, x, self._last)
         self._losses += losses
         return result
 
@@ -323,6 +329,8 @@ class RoundLocal:
 
     def _draw(self, steps: int) -> Tensor:
         chosen = self._sampler.draw(self._round, self._step, steps).to(self._space.device)
+        if self._kernel.draws:
+            self._kernel.seeds = [derived(seed, "torch", self._round, self._step) for seed in self._seeds]
         self._step += steps
         return chosen
 
@@ -356,15 +364,6 @@ def _moved(examples: Examples, device: torch.device) -> Examples:
 def _sample(peers: int, count: int, seed: int) -> Tensor:
     generator = torch.Generator().manual_seed(derived(seed, "evaluated peers"))
     return torch.randperm(peers, generator=generator)[:count].sort().values
-
-
-@contextmanager
-def _seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Seed torch's global generators on the CPU and the device, and restore them at the end."""
-    with seeded(seed), torch.random.fork_rng([device] if device.type == "cuda" else [], device_type="cuda"):
-        if device.type == "cuda":
-            torch.cuda.manual_seed(seed)
-        yield
 
 
 def _verify(experiment: Experiment, space: Space) -> None:

@@ -5,7 +5,6 @@ results are those of real peers, but the engine is slow and takes some tens of p
 counted, not estimated. Seconds are virtual.
 """
 
-import copy
 from collections.abc import Callable
 from functools import partial
 
@@ -24,7 +23,8 @@ from p2pfl.lab.results.observing import Observer
 from p2pfl.lab.settings.charter_terms import charter_of, verify_peers
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
-from p2pfl.learning.task import Data, Examples, Task, with_learning_rate
+from p2pfl.learning.loading.task_loader import copy_of
+from p2pfl.learning.task import Data, Task, with_learning_rate
 from p2pfl.learning.trainers.make_trainer import largest_step, make_trainer
 from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
 from p2pfl.learning.trainers.step_size import honest_step
@@ -86,20 +86,18 @@ def run_peers(
 
 
 def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, start: Vector) -> list[SimulatedPeer]:
-    shares = setup.shares(seed)
+    shares = setup.data_of_peers(seed)
     task = setup.task if setup.own else with_learning_rate(setup.task, setup.lr)
     roster, places = charter.roster(), setup.places(seed)
     peers = []
     # The network has the peers in the order of their numbers. If some attack, their places in the roster are random.
     for number, place in enumerate(places):
-        mine = shares.order[shares.starts[number] :][: shares.counts[number]]
-        examples = Examples(setup.pool.inputs[mine], setup.pool.targets[mine])
-        data = Data(examples, setup.data.test)
+        data = shares[number]
         trainer_seed = derived(seed, "trainer", number)
         make = partial(_trainer, charter, task, data, trainer_seed)
         peers.append(
             SimulatedPeer(
-                charter, roster[place], number, seed, start, make, len(examples), largest_step(task, charter),
+                charter, roster[place], number, seed, start, make, len(data.train), largest_step(task, charter),
                 may_return=scenario.faults.leave > 0, liar=_liar(scenario, setup, seed, number),
                 step=honest_step(task, charter),
             )
@@ -109,7 +107,7 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
 
 def _trainer(charter: Charter, task: Task, data: Data, seed: int) -> Trainer | MaskedTrainer:
     """Return a new trainer with a task of its own, because a task may keep something from step to step."""
-    return for_sums(make_trainer(copy.copy(task), data, charter.training, charter.averaging, seed), charter)
+    return for_sums(make_trainer(copy_of(task), data, charter.training, charter.averaging, seed), charter)
 
 
 def _liar(scenario: Scenario, setup: Setup, seed: int, peer: int) -> LoneLiar | None:

@@ -17,8 +17,10 @@ from p2pfl.lab.results.curves import Curve
 from p2pfl.lab.results.runs import BACKDOOR
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
+from p2pfl.learning.loading.task_loader import copy_of, is_built_in, with_learning_rate
 from p2pfl.learning.space import Block
 from p2pfl.learning.task import Examples, make_model
+from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import layout
 
 
@@ -57,6 +59,20 @@ def backdoor_of(setup: Setup, blocks: Sequence[Block], device: torch.device) -> 
     return Backdoor(setup, blocks, device) if is_there else None
 
 
+class _OneByOne:
+    """Evaluates models as a real peer does, which works for every task."""
+
+    def __init__(self, scenario: Scenario, setup: Setup) -> None:
+        steps, size = setup.steps, scenario.training.batch_size
+        task = copy_of(setup.task if setup.own else with_learning_rate(setup.task, setup.lr))
+        self._meter = Trainer(task, setup.data, local_steps=steps, batch_size=size, clip_norm=0.0, seed=0)
+
+    def rows(self, rows: Tensor) -> dict[str, Tensor]:
+        """See `Evaluator.rows`."""
+        found = [self._meter.evaluate(row.numpy()) for row in rows]
+        return {name: torch.tensor([one[name] for one in found], dtype=torch.float64) for name in found[0]}
+
+
 class ModelEvaluator:
     """Measures the models of honest peers. These are the first ones.
 
@@ -68,7 +84,8 @@ class ModelEvaluator:
         order = layout(make_model(setup.task))
         blocks = [Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)]
         self.honest = scenario.peers - setup.attackers
-        self._evaluator = Evaluator(setup.task, blocks, setup.data.test)
+        is_usual = is_built_in(setup.task)
+        self._evaluator = Evaluator(setup.task, blocks, setup.data.test) if is_usual else _OneByOne(scenario, setup)
         self._backdoor = backdoor_of(setup, blocks, torch.device("cpu"))
         self._sample = np.linspace(0, self.honest - 1, min(scenario.evaluation.peers, self.honest)).round().astype(int)
 

@@ -75,6 +75,7 @@ class Gradients:
 
     @cached_property
     def _tools(self) -> tuple[Sampler, Kernel]:
+        self._setup.verify_stackable()
         sampler, pool = self._sampler(), self._setup.pool  # in this order: the sampler may need more examples
         moved = Examples(pool.inputs.to(self._device), pool.targets.to(self._device))
         return sampler, kernel_for(self._setup.task, moved)

@@ -17,5 +17,6 @@ BUILT_IN: dict[str, dict[str, str]] = {
     "mnist": {"b2f6d6d64f2dc40bc2ffaea9127e34894292ba159f44cfc5e5ce2720832d97a3": "images:Mnist"},
     "femnist": {"772a9b4ec950943167079904e841598c72dd9195cd5f84a2128f21c408f56cd2": "leaf:Femnist"},
     "shakespeare": {"772a9b4ec950943167079904e841598c72dd9195cd5f84a2128f21c408f56cd2": "leaf:Shakespeare"},
+    "script": {"1610b1b1adc17e5c858c67f0c1a33344459f8cba3257b45538b7af17a1d45db6": "script:Script"},
 }
 """Name -> version -> `module:class` in `p2pfl.learning.tasks`. New charters get the last version."""

@@ -42,8 +42,8 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
     Raises:
         InvalidConfig: the checkpoint cannot be read, is not finite, or has less than half of the model's values.
     """
-    saved = {_bare(name): tensor for name, tensor in read_weights(path).items()}
-    own = {_bare(name): value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
+    saved = {bare(name): tensor for name, tensor in read_weights(path).items()}
+    own = {bare(name): value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
     before, after = _prefixes(saved, own)
     saved = {after + name.removeprefix(before) if name.startswith(before) else name: saved[name] for name in saved}
     fitting = {name: tensor for name, tensor in own.items() if name in saved and saved[name].shape == tensor.shape}
@@ -74,7 +74,16 @@ def some(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
-def _bare(name: str) -> str:
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Return the model inside `torch.compile`, `DataParallel` and `DistributedDataParallel`."""
+    if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        return unwrapped(model.module)
+    inner = model._modules.get("_orig_mod")
+    return model if inner is None else unwrapped(inner)
+
+
+def bare(name: str) -> str:
+    """Return a tensor's name without the parts that wrappers insert."""
     return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
 
 

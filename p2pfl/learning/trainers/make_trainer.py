@@ -10,6 +10,7 @@ from p2pfl.core.guards import guards_of
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.algorithms import Algorithm, DiLoCo, LocalSgd, PartialSharing
 from p2pfl.learning.devices import CPU
+from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.task import Data, Task, blame, make_model
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
@@ -125,7 +126,7 @@ def learning_rate(task: Task) -> float:
         InvalidConfig: the optimizer is not plain SGD.
     """
     with blame(task, "optimizer"):
-        optimizer = task.optimizer(make_model(task).parameters())
+        optimizer = copy_of(task).optimizer([p for p in make_model(task).parameters() if p.requires_grad])
     groups = optimizer.param_groups
     plain = type(optimizer) is torch.optim.SGD and len(groups) == 1
     if not plain or any(groups[0][key] for key in ("momentum", "weight_decay", "nesterov", "maximize")):

@@ -47,7 +47,7 @@ def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
 
 def _is_plain(charter: Charter) -> bool:
     """Tell whether the terms fit every built-in task: other algorithms and noise have conditions on the model."""
-    plain = charter.training.algorithm == "d-psgd" and not charter.training.options
+    plain = charter.task.source != "script" and charter.training.algorithm == "d-psgd" and not charter.training.options
     return plain and (charter.privacy is None or charter.privacy.examples is None)
 
 

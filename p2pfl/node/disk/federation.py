@@ -1,6 +1,7 @@
 """A charter checked with the files it names: the task, the initial model and the topology. Needs torch."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
@@ -9,10 +10,10 @@ from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.learning.constants import hold_constants, mark
-from p2pfl.learning.task import LoadedTask, load_agreed_task, make_model
-from p2pfl.learning.trainers.make_trainer import verify_task
+from p2pfl.learning.loading.members import task_of_member
+from p2pfl.learning.task import LoadedTask, Task, load_agreed_task, make_model
+from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.learning.trainers.private_trainer import verify_model
-from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import layout, load_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.store import sha256_of
@@ -25,6 +26,14 @@ class Federation:
     charter: Charter
     task: LoadedTask
     model_path: Path
+
+    def of_member(self, settings: Mapping[str, object]) -> "Federation":
+        """Return the federation with the task of a member with this `[data]` table; see `Task.for_member`."""
+        return self.with_task(task_of_member(self.task.task, self.charter, settings))
+
+    def with_task(self, task: Task) -> "Federation":
+        """Return the federation with another form of its task."""
+        return replace(self, task=replace(self.task, task=task))
 
 
 def open_federation(path: Path) -> Federation:
@@ -49,7 +58,7 @@ def task_faults(path: Path, charter: Charter) -> list[str]:
     faults, task = list[str](), None
     try:
         task = load_agreed_task(charter, path.parent)
-        verify_task(algorithm_of(charter.training, charter.averaging), task.task)
+        verify_terms(task.task, charter.training, charter.averaging, charter.example_budget is not None)
         if charter.privacy is not None and charter.privacy.examples is not None:
             verify_model(make_model(task.task), charter.privacy.examples, charter.task.source)
     except InvalidConfig as error:

@@ -11,11 +11,12 @@ from copy import copy
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pfl.lab.dense.kernels.optimizers import OwnOptimizer
 from p2pfl.lab.dense.threads import one_thread_each, share
 from p2pfl.learning.algorithms.engine import Steps
+from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.task import Examples
 
@@ -65,12 +66,17 @@ class Kernel(ABC):
         chunk: the largest number of peers in a chunk.
         usual: the default of `chunk` on a CPU.
         threaded: whether chunks may run in parallel. They may not if they draw from torch's global generator.
+        draws: whether the model or the loss draws random numbers, as dropout does.
+        seeds: for these numbers in the next call: one for each variant, so that it does not depend on the others.
+            Empty: all peers draw from the global generator as it is.
     """
 
     tier: str
     blocks: tuple[Block, ...]
     usual = CHUNK
     threaded = True
+    draws = False
+    seeds: Sequence[int] = ()
 
     def __init__(self, pool: Examples, chunk: int | None = None) -> None:
         self._pool = pool
@@ -165,6 +171,14 @@ class Kernel(ABC):
 
     def _share(self, space: Space, steps: int, batch: int, work: Callable[[int, slice], None]) -> None:
         """Call `work(worker, part)` for each chunk of peers, which makes this number of steps."""
+        if self.draws and self.seeds:
+            each = space.n // len(self.seeds)
+            for first, seed in zip(range(0, space.n, each), self.seeds, strict=True):
+                is_large = each * batch * work_of(self.blocks, self._pool.inputs) >= SPLIT_WORK
+                with seeded(seed, space.device), nullcontext() if is_large else one_thread_each():
+                    for start, end in space.of(each).parts(self.chunk):
+                        work(0, slice(first + start, first + end))
+            return
         in_step = space.n * batch * work_of(self.blocks, self._pool.inputs)
         threads = torch.get_num_threads() if self._on_cpu else 1
         workers = max(1, min(threads, int(steps * in_step / THREAD_WORK))) if self.threaded else 1
@@ -181,6 +195,14 @@ class Kernel(ABC):
             own = space.of(peers)
             self._scratch = own.views(own.zeros())
         return [view[:peers] for view in self._scratch]
+
+
+def has_hooks(model: nn.Module) -> bool:
+    """Return whether a module does more than its class says, so that only calling it gives its result."""
+    return any(
+        part._forward_hooks or part._forward_pre_hooks or part._backward_hooks or "forward" in vars(part)
+        for part in model.modules()
+    )
 
 
 def work_of(blocks: Sequence[Block], inputs: Tensor) -> float:

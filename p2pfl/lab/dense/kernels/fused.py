@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.dense.kernels.base import Kernel
+from p2pfl.lab.dense.kernels.base import Kernel, has_hooks
 from p2pfl.learning.space import Block
 from p2pfl.learning.task import Examples, Task, make_model
 from p2pfl.learning.vector import layout
@@ -36,7 +36,8 @@ def fits(task: Task, model: nn.Module, pool: Examples) -> bool:
         return False
     found, targets = _widths(model), pool.targets
     classes = targets.dtype == torch.int64 and targets.ndim == 1
-    return bool(found) and classes and int(targets.min()) >= 0 and int(targets.max()) < found[-1]
+    is_flat = bool(found) and (pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten)
+    return is_flat and classes and int(targets.min()) >= 0 and int(targets.max()) < found[-1]
 
 
 class FusedKernel(Kernel):
@@ -211,12 +212,12 @@ class _Layer:
 def _widths(model: nn.Module) -> list[int]:
     """Return the widths of a perceptron's layers, beginning with the inputs; empty for any other model."""
     modules = list(model) if type(model) is nn.Sequential else []
-    if modules and type(modules[0]) is nn.Flatten:
+    if modules and type(modules[0]) is nn.Flatten and (modules[0].start_dim, modules[0].end_dim) == (1, -1):
         modules = modules[1:]
     linear = [module for module in modules[::2] if type(module) is nn.Linear and module.bias is not None]
     if len(modules) != 2 * len(linear) - 1 or any(type(module) is not nn.ReLU for module in modules[1::2]):
         return []
     trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
-    if len(trainable) != 2 * len(linear):
+    if not len(trainable) == len(layout(model).names) == 2 * len(linear) or has_hooks(model):
         return []
     return [linear[0].in_features, *(module.out_features for module in linear)]

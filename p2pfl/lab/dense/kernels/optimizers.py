@@ -32,6 +32,14 @@ OWN = "optimizer/"
 """How the names of an optimizer's tensors begin in the state of an engine."""
 
 
+def is_steered(optimizer: torch.optim.Optimizer, model: nn.Module) -> bool:
+    """Return whether an optimizer's class and settings do not say all that its steps do to a model."""
+    has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+    moved = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    is_whole = all(id(parameter) in moved for parameter in model.parameters() if parameter.requires_grad)
+    return bool(has_hooks) or "step" in vars(optimizer) or not is_whole  # each schedule wraps `step`
+
+
 class OwnOptimizer:
     """The task's optimizer for all peers, with one instance for each chunk of peers.
 
@@ -53,6 +61,11 @@ class OwnOptimizer:
             raise InvalidConfig(
                 f"{type(task).__name__}.optimizer: {kind.__name__} does not treat each parameter alone, as the "
                 'engine "dense" needs; use the engine "simnet", or set training.learning_rate for plain SGD'
+            )
+        if is_steered(optimizer, model):
+            raise InvalidConfig(
+                f"{type(task).__name__}.optimizer has a schedule or a hook, or leaves out parameters, which the engine "
+                '"dense" does not support; use the engine "simnet", or training.learning_rate and training.schedule'
             )
         if len(optimizer.param_groups) != 1:
             raise InvalidConfig(

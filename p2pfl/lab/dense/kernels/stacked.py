@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.dense.kernels.base import Kernel
+from p2pfl.lab.dense.kernels.base import Kernel, has_hooks
 from p2pfl.learning.space import Block
 from p2pfl.learning.task import Examples, Task, blame, make_model
 from p2pfl.learning.vector import layout
@@ -39,7 +39,7 @@ class Layer:
 
 def layers(model: nn.Module, inputs: Tensor) -> list[Layer] | None:
     """Return a model's layers for inputs of this shape, [n, ...]; None if this tier does not support the model."""
-    if inputs.ndim not in (2, 4) or not inputs.is_floating_point():
+    if inputs.ndim not in (2, 4) or not inputs.is_floating_point() or has_hooks(model):
         return None
     planes, found = inputs.ndim == 4, []
     for module in _leaves(model):

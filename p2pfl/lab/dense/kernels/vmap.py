@@ -1,6 +1,7 @@
 """The reference tier for any module, with `torch.func`. The other tiers are tested against it."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +20,7 @@ UNMAPPED = "Batching rule not implemented"
 class VmapKernel(Kernel):
     """`vmap(grad(functional_call))` of the task's model and loss, in training mode.
 
-    Each peer gets its own dropout masks from torch's global generator. They depend on the number of peers.
+    Each peer gets its own dropout masks from torch's global generator. They depend on the number of peers in a variant.
 
     Raises:
         InvalidConfig: the model tracks running statistics, so its forward pass is not a pure function.
@@ -33,6 +34,7 @@ class VmapKernel(Kernel):
         model = make_model(task).to(pool.inputs.device).train()
         verify_pure(task, model)
         verify_mapped(task, pool)
+        self.draws = _draws(task, pool)
         if pool.inputs.is_floating_point():
             model = model.to(pool.inputs.dtype)
         order = layout(model)
@@ -75,6 +77,16 @@ def verify_pure(task: Task, model: nn.Module) -> None:
                 f'{type(task).__name__}.model: {name} tracks running statistics, which the engine "dense" does not '
                 'support; use nn.GroupNorm, or the engine "simnet"'
             )
+
+
+def _draws(task: Task, pool: Examples) -> bool:
+    """Return whether a training step takes numbers from torch's global generator."""
+    with torch.random.fork_rng([]), torch.no_grad(), suppress(Exception):  # the steps will say what is wrong
+        model, inputs = make_model(task).train(), pool.inputs[:2].cpu().clone()
+        model, state = model.to(inputs.dtype) if inputs.is_floating_point() else model, torch.get_rng_state()
+        task.loss(model(inputs), pool.targets[:2].cpu())
+        return not torch.equal(state, torch.get_rng_state())
+    return True
 
 
 def verify_mapped(task: Task, pool: Examples) -> None:

@@ -1,0 +1,117 @@
+"""Decides whether the stacked kernels compute what real peers would for a user's task, by trying both."""
+
+import math
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.lab.dense.evaluation import Evaluator
+from p2pfl.lab.dense.kernels import kernel_for
+from p2pfl.lab.dense.kernels.vmap import verify_pure
+from p2pfl.learning.constants import tensors_of
+from p2pfl.learning.loading.task_errors import reason_of
+from p2pfl.learning.loading.task_loader import copy_of, is_built_in
+from p2pfl.learning.seeding import seeded
+from p2pfl.learning.space import Space
+from p2pfl.learning.task import Data, Examples, LoopTask, Task, make_model
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.vector import flatten, layout
+
+_EXAMPLES = 8
+_TOLERANCE = 0.01
+"""Of the gradient's length. Rounding in 32 bits stays far below, and a part of the model that is left out far above."""
+
+
+def verify_suits(task: Task, data: Data, *, own_optimizer: bool) -> None:
+    """Check that stacked peers train a task as real ones do.
+
+    Args:
+        task: the task, with the optimizer that it will have.
+        data: the examples of all peers.
+        own_optimizer: whether that optimizer makes the steps, and not plain SGD.
+
+    Raises:
+        InvalidConfig: they do not. The message names the engine that does.
+    """
+    if is_built_in(task):
+        return
+    with seeded(0):
+        obstacle = next(_obstacles(copy_of(task), data, own_optimizer), None)
+    if obstacle is not None:
+        raise InvalidConfig(
+            f'{type(task).__name__}: {obstacle}, which the engine "dense" does not support; use the engine "simnet"'
+        )
+
+
+def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
+    if isinstance(task, LoopTask):
+        yield "it trains in a loop of its own"
+    if not (data.train.is_plain and data.test.is_plain):
+        yield "its examples are a dataset, dicts or tuples"
+    few = data.train.subset(torch.linspace(0, len(data.train) - 1, min(_EXAMPLES, len(data.train))).long())
+    trainer = Trainer(task, Data(few, few), local_steps=1, batch_size=len(few), clip_norm=0.0, seed=0)
+    model = trainer.model
+    verify_pure(task, model)
+    before = _state(task, model)
+    try:
+        trainer.train(trainer.train(trainer.start(), 0).vector, 1)
+    except P2pflError:
+        return  # The task fails for real peers, too, and the run will say where.
+    after = _state(task, model)
+    # What is new is a table that the model has computed once.
+    changed = [name for name, old in before.items() if not _are_same(old, after.get(name))]
+    if changed := [*changed, *task.changing_buffers]:
+        yield f"training changes {changed[0]}"
+    for name, parameter in model.named_parameters():
+        if parameter._backward_hooks or getattr(parameter, "_post_accumulate_grad_hooks", None):
+            yield f"{name} has a hook on its gradient"
+        if own_optimizer and parameter.requires_grad and parameter.grad is None:
+            yield f"its optimizer skips {name}, for lack of a gradient"
+    if not isinstance(model(few.inputs.clone()), Tensor):
+        yield "its model has several outputs"
+    try:
+        if not _gradients_agree(task, few):
+            yield "its gradient depends on more than its layers and its loss"
+    except (P2pflError, RuntimeError, ValueError, IndexError, TypeError) as error:
+        if isinstance(error, P2pflError) and "simnet" in str(error):
+            raise
+        cause = reason_of(error.__cause__ or error).split(". ")[0]
+        yield f"torch cannot compute it for many peers at once ({cause})"
+
+
+def _state(task: Task, model: nn.Module) -> dict[str, object]:
+    """Return copies of all that a step may change beside the parameters, by name."""
+    owners = {f"{type(task).__name__}.": task} | {f"{name}.".lstrip("."): part for name, part in model.named_modules()}
+    found: dict[str, object] = {name: buffer.clone() for name, buffer in model.named_buffers()}
+    for prefix, owner in owners.items():
+        numbers = {name: value for name, value in vars(owner).items() if isinstance(value, int | float)}
+        found |= {prefix + name: value for name, value in numbers.items() if name != "training"}
+        if owner is task:  # A counter may begin as an attribute of the class.
+            known = {name: getattr(task, name) for name in dir(type(task)) if name != "pretrained"}
+            found |= {prefix + name: value for name, value in known.items() if isinstance(value, int | float)}
+            found |= {f"{prefix}state_dict()[{k!r}]": repr(value) for k, value in task.state_dict().items()}
+    return found
+
+
+def _are_same(old: object, new: object) -> bool:
+    if isinstance(old, Tensor) and isinstance(new, Tensor):
+        return old.shape == new.shape and bool(((old == new) | (old.isnan() & new.isnan())).all())
+    return old == new or (isinstance(old, float) and math.isnan(old))
+
+
+def _gradients_agree(task: Task, few: Examples) -> bool:
+    """Return whether the kernel's gradient is autograd's. With dropout it is only tried."""
+    model, kernel = make_model(task).train(), kernel_for(task, few)
+    rows = torch.from_numpy(flatten(model))
+    space = Space(2, kernel.blocks, few.inputs.dtype if few.inputs.is_floating_point() else torch.float32)
+    rows = rows.to(space.dtype)
+    found = space.rows(kernel.gradient(space, space.from_rows(rows), torch.arange(len(few)).expand(2, -1))[0])[0]
+    Evaluator(task, kernel.blocks, few).outputs(rows[None])
+    if kernel.draws:
+        return True
+    task.loss(model(few.inputs.clone()), few.targets).backward()  # type: ignore[no-untyped-call]
+    tensors = [tensors_of(model)[name] for name in layout(model).names]
+    wanted = torch.cat([(torch.zeros_like(t) if t.grad is None else t.grad.to_dense()).reshape(-1) for t in tensors])
+    return not bool((found - wanted).norm() > _TOLERANCE * wanted.norm() + 1e-6)

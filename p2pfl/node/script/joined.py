@@ -1,0 +1,190 @@
+"""The script's side of `p2pfl.join`."""
+
+import fcntl
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.constants import fingerprints, frozen_parameters
+from p2pfl.learning.loading.weights import read_weights, unwrapped
+from p2pfl.learning.trainers.kept_state import load_into, state_of
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.store import make_folder
+from p2pfl.node.script.channel import Channel
+from p2pfl.node.script.matching import match, state_of_model
+from p2pfl.node.script.peer_process import PeerProcess
+
+LOCK_FILE = "script.lock"
+"""In the run folder."""
+
+Evaluate = Callable[[nn.Module], Mapping[str, Any]]
+
+
+@contextmanager
+def join(
+    folder: str | Path,
+    model: nn.Module,
+    *,
+    keep: Sequence[Any] = (),
+    evaluate: Evaluate | None = None,
+    examples: int | None = None,
+) -> Iterator["Joined"]:
+    """Take part in a federation with this model. Iterate over the result, and train in each round.
+
+        with p2pfl.join("bank-a", model) as federation:
+            for round in federation:  # the model now has the average
+                train_one_epoch(model)
+
+    After the loop the model has the last average. A script that is started again goes on where it was.
+
+    Args:
+        folder: the member's folder, with a charter that all have signed.
+        model: has the names and shapes of the charter's initial model. It may be on any device.
+        keep: optimizers, schedules and other objects with `state_dict`, whose states survive a restart.
+        evaluate: returns the metrics of a model by name, for the trace and the report.
+        examples: the number of training examples, which `averaging.weights = "samples"` needs.
+
+    Raises:
+        InvalidConfig: the folder, the charter or the model does not fit.
+        RoundFailed: the peer has ended before the last round.
+    """
+    keep = list(keep) if isinstance(keep, list | tuple) else [keep]
+    if not isinstance(model, nn.Module):
+        raise InvalidConfig(f"p2pfl.join(folder, model) got a {type(model).__name__}; give it the torch.nn.Module")
+    for kept in keep:
+        if isinstance(kept, nn.Module) and unwrapped(kept) is unwrapped(model):
+            raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
+        if not (isinstance(kept, torch.Generator) or hasattr(kept, "load_state_dict")):
+            raise InvalidConfig(f"p2pfl.join: keep has a {type(kept).__name__}; it takes objects with state_dict")
+    peer = PeerProcess(Path(folder))
+    with ExitStack() as ends:
+        joined = Joined(peer, model, keep, evaluate, examples)
+        _lock(peer.home().run_path, ends)
+        ends.callback(peer.close)
+        ends.callback(joined.disconnect)
+        yield joined
+
+
+def _lock(run: Path, ends: ExitStack) -> None:
+    make_folder(run)
+    file = ends.enter_context((run / LOCK_FILE).open("w"))
+    try:
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike `flock`, the workers of a loader do not inherit it
+    except OSError as error:
+        raise InvalidConfig(
+            f"{run}: another script trains for this member; stop it, or join from one process"
+        ) from error
+
+
+class Joined:
+    """The rounds of a federation; see `join`.
+
+    Attributes:
+        rounds, local_steps, batch_size: as in the charter. The script decides whether to follow the last two.
+    """
+
+    def __init__(
+        self, peer: PeerProcess, model: nn.Module, keep: Sequence[Any], evaluate: Evaluate | None, examples: int | None
+    ) -> None:  # fmt: skip
+        self._peer, self._model, self._keep, self._evaluate, self._examples = peer, model, keep, evaluate, examples
+        self._channel: Channel | None = None
+        self._loss: float | None = None
+        self._read_charter()
+
+    def report(self, loss: float | Tensor) -> None:
+        """Tell the mean loss of this round's training, for the trace, the status and the other members."""
+        self._loss = float(loss.detach() if isinstance(loss, Tensor) else loss)
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield the number of each round, from 0, when the model has the average to train from.
+
+        Numbers are skipped after an absence, and a round may come again after a restart.
+        """
+        self.disconnect()  # of a loop that was left: the peer then repeats its round
+        while (channel := self._peer.connect()) is not None:
+            self._channel = channel
+            self._read_charter()  # the members may have gone on to the next one
+            state = state_of_model(self._model)
+            own = {name: state[self._keys[name]] for name in self._own}
+            answer: dict[str, object] = {"own": own, "examples": self._examples, "evaluates": bool(self._evaluate)}
+            while (request := _exchange(channel, answer)) is not None:
+                self._load(request.pop("tensors"))
+                if "round" not in request:
+                    answer = {"metrics": self._metrics()}
+                    continue
+                self._restore(request.pop("kept"))
+                before, self._loss = self._fingerprints(), None
+                yield request["round"]
+                answer = self._trained(before)
+            self.disconnect()
+        self._load(read_weights(self._peer.home().run_path / MODEL_FILE))
+
+    def disconnect(self) -> None:
+        """End the connection to the peer."""
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None
+
+    def _read_charter(self) -> None:
+        path = self._peer.home().charter_path
+        charter = load_charter(path)
+        self._keys, self._own = match(self._model, charter, path.parent / charter.model.file)
+        terms = charter.training
+        self.rounds, self.local_steps, self.batch_size = terms.rounds, terms.local_steps, terms.batch_size
+
+    def _load(self, tensors: Mapping[str, Tensor]) -> None:
+        state = state_of_model(self._model)
+        with torch.no_grad():
+            for name, value in tensors.items():
+                state[self._keys[name]].copy_(value)
+
+    def _metrics(self) -> dict[str, float]:
+        modes = [(module, module.training) for module in self._model.modules()]
+        self._model.eval()
+        found = {} if self._evaluate is None else self._evaluate(self._model)
+        for module, was_training in modes:
+            module.training = was_training
+        if not isinstance(found, Mapping):
+            raise InvalidConfig(f"p2pfl.join: evaluate returned {type(found).__name__}; return a dict of numbers")
+        return {str(name): torch.as_tensor(value, dtype=torch.float64).item() for name, value in found.items()}
+
+    def _restore(self, kept: Mapping[str, Any]) -> None:
+        if not kept:
+            return
+        kinds = [type(each).__name__ for each in self._keep]
+        if kept["kinds"] != kinds:
+            raise InvalidConfig(
+                f"p2pfl.join: keep had [{', '.join(kept['kinds'])}] before the restart, and has [{', '.join(kinds)}] "
+                "now; give the same objects in the same order"
+            )
+        for each, state in zip(self._keep, kept["states"], strict=True):
+            load_into(each, state)
+
+    def _fingerprints(self) -> dict[str, int]:
+        """Return the checksums of the frozen parameters, which travel only if they change."""
+        model = unwrapped(self._model)
+        return fingerprints(model, frozen_parameters(model))
+
+    def _trained(self, before: Mapping[str, int]) -> dict[str, object]:
+        state, after = state_of_model(self._model), self._fingerprints()
+        same = {key for key, value in before.items() if after.get(key) == value}
+        states = [state_of(each) for each in self._keep]
+        return {
+            "tensors": {name: state[key] for name, key in self._keys.items() if key not in same},
+            "loss": self._loss,
+            "kept": {"kinds": [type(each).__name__ for each in self._keep], "states": states} if states else {},
+        }
+
+
+def _exchange(channel: Channel, answer: dict[str, object]) -> dict[str, Any] | None:
+    """Send an answer, and return the peer's next request; None if the peer has ended."""
+    with suppress(OSError):
+        channel.send(answer)
+        return channel.receive()
+    return None

@@ -1,0 +1,97 @@
+"""The peer that a script talks to: one that it starts itself, or one that runs already."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.home import Home, open_home
+from p2pfl.node.disk.run_files import FINISHED_FILE
+from p2pfl.node.disk.store import is_held, make_folder
+from p2pfl.node.script.channel import SCRIPT, Channel, connect
+
+OUTPUT_FILE = "peer-output.txt"
+"""In the run folder: what the peer of a script has printed."""
+POLL_SECONDS = 0.05
+STOP_SECONDS = (0.3, 30.0)
+"""How long a peer gets after the first signal, which lets it end its round, and after the second, to save its model."""
+
+
+class PeerProcess:
+    """Finds or starts the peer of a member's folder.
+
+    Raises:
+        InvalidConfig: the folder is no member's.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder.absolute()  # the script may change its working folder
+        self._child: subprocess.Popen[bytes] | None = None
+        self._output = self.home().run_path / OUTPUT_FILE
+        self._was_running = False
+
+    def home(self) -> Home:
+        """Return the folder's settings, with the charter and the run folder that hold now."""
+        return open_home(self._folder)
+
+    def connect(self) -> Channel | None:
+        """Return a connection to the peer; None if it has completed all rounds.
+
+        Raises:
+            P2pflError: the peer has ended before that.
+        """
+        while True:
+            runs = self._runs()  # first, so that all that it did before its end is seen below
+            if (channel := connect(self.home().run_path)) is not None:
+                self._was_running = True
+                return channel
+            if not runs and self._is_finished():
+                return None
+            if not runs:
+                self._begin()
+            time.sleep(POLL_SECONDS)
+
+    def close(self) -> None:
+        """Stop the peer, if this script has started it."""
+        child = self._child
+        if child is None:
+            return
+        for seconds in STOP_SECONDS:
+            child.send_signal(signal.SIGTERM)
+            with suppress(subprocess.TimeoutExpired):
+                child.wait(seconds)
+        child.kill()
+        child.wait()
+
+    def _runs(self) -> bool:
+        if self._child is not None:
+            return self._child.poll() is None
+        return self._was_running and is_held(self.home().run_path)
+
+    def _is_finished(self) -> bool:
+        home = self.home()
+        path = home.run_path / FINISHED_FILE
+        return path.exists() and path.read_text().strip() == load_charter(home.charter_path).hash().hex()
+
+    def _begin(self) -> None:
+        """Start a peer, unless there has been one."""
+        if self._child is not None:
+            lines = self._output.read_text(errors="replace").strip().splitlines()
+            last = next((line.removeprefix("error: ") for line in reversed(lines) if line.startswith("error: ")), None)
+            failure = InvalidConfig if self._child.returncode == 2 else RoundFailed
+            raise failure(last or f"the peer has ended before the last round; see {self._output}, and start again")
+        if self._was_running:
+            raise RoundFailed(f"the peer has ended before the last round; p2pfl status {self._folder} says why")
+        make_folder(self._output.parent)
+        with os.fdopen(os.open(self._output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as output:
+            self._child = subprocess.Popen(  # noqa: S603 - this program
+                # With -P, no file of the script's folder takes the place of a module.
+                [sys.executable, "-P", "-m", "p2pfl", "peer", "--quiet", "--config", str(self._folder)],
+                stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=os.environ | {SCRIPT: str(os.getpid())},
+                start_new_session=True,  # Ctrl-C is for the script
+            )  # fmt: skip

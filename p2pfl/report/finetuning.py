@@ -1,0 +1,130 @@
+"""Adapts the common model to one member's data, and compares it with the common model and with training alone."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from rich.table import Table
+from rich.text import Text
+from torch import nn
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.metrics import less_is_better
+from p2pfl.core.text import printable
+from p2pfl.learning.devices import device_of
+from p2pfl.learning.loading.task_loader import copy_of
+from p2pfl.learning.loading.weights import some
+from p2pfl.learning.task import Data, make_model
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.vector import assign, flatten, save_model, share_the_rest
+from p2pfl.node.disk.store import privately
+from p2pfl.report.own_model import load_own_model, train_own
+from p2pfl.report.quality import figures_of
+from p2pfl.report.trained_model import FINETUNED_FILE, TrainedModel, metadata_of, open_model
+
+SHARE = 10
+"""By default, fine-tuning has one round for so many of the charter. A guess: with many more, it forgets what the other
+members have taught."""
+
+
+@dataclass(frozen=True)
+class FineTuned:
+    """A member's fine-tuned model.
+
+    Attributes:
+        member: whose it is.
+        path: its file.
+        rounds: for how many rounds it was trained.
+        figures: the metrics on the member's held-out data, by name, of `common`, `fine-tuned` and `alone`.
+        lower_is_better: see `Task`.
+    """
+
+    member: str
+    path: Path
+    rounds: int
+    figures: Mapping[str, Mapping[str, float]]
+    lower_is_better: tuple[str, ...]
+
+
+def finetune(
+    path: Path, member: str | None, rounds: int | None, only: Sequence[str], watch: Callable[[int, int], None]
+) -> FineTuned:
+    """Train a run's model further on one member's data, and save it in that member's run folder.
+
+    The held-out data decides nothing, so its figures are fair to all three models. The member's own model is trained,
+    too, unless it exists.
+
+    Args:
+        path: the member's folder, or the folder of a run.
+        member: whose data; by default that of the first member that finished.
+        rounds: rounds of the charter's local steps; None for one in `SHARE` of the charter's.
+        only: the parameters to train, by name or by its beginning up to a dot; empty for all.
+        watch: is called with the number of rounds that are done, and of all.
+
+    Raises:
+        InvalidConfig: there is no such run, model or parameter, or the data cannot be read.
+        RoundFailed: training diverges.
+    """
+    trained = open_model(path, member)
+    terms, data = trained.run.charter.training, trained.data()
+    rounds = rounds or max(1, terms.rounds // SHARE)
+    figures = {"common": figures_of(trained, trained.model, data.test)}
+    model = _adapted(trained, data, rounds, only, watch)
+    figures["fine-tuned"] = figures_of(trained, model, data.test)
+    output = trained.peer.home.run_path / FINETUNED_FILE
+    with privately():
+        save_model(output, model, metadata_of(trained) | {"finetuned": str(rounds)})
+    if (own := load_own_model(trained)) is None:
+        train_own(path, trained.peer.name, watch)
+        own = load_own_model(trained)
+    if own is not None:
+        figures["alone"] = figures_of(trained, own, data.test)
+    return FineTuned(trained.peer.name, output, rounds, figures, trained.task.lower_is_better)
+
+
+def _adapted(
+    trained: TrainedModel, data: Data, rounds: int, only: Sequence[str], watch: Callable[[int, int], None]
+) -> nn.Module:
+    terms, config = trained.run.charter.training, trained.peer.home.config
+    trainer = Trainer(
+        copy_of(trained.task), data, local_steps=terms.local_steps, batch_size=terms.batch_size,
+        clip_norm=terms.clip_norm, seed=config.seed, device=device_of(config.device),
+    )  # fmt: skip
+    share_the_rest(trained.model, trainer.model)
+    if only:
+        _freeze(trainer.model, only)
+    vector = flatten(trained.model)
+    for number in range(rounds):
+        vector = trainer.train(vector, number).vector
+        watch(number + 1, rounds)
+    model = make_model(trained.task)
+    share_the_rest(trainer.model, model)
+    assign(model, vector)
+    return model
+
+
+def _freeze(model: nn.Module, only: Sequence[str]) -> None:
+    """Take the gradient from all other parameters. Optimizers skip those that have none."""
+    trainable = {name: p for name, p in model.named_parameters(remove_duplicate=False) if p.requires_grad}
+    chosen: set[int] = set()
+    for start in only:
+        found = [id(p) for name, p in trainable.items() if f"{name}.".startswith(f"{start}.")]
+        if not found:
+            layers = list(dict.fromkeys(name.rpartition(".")[0] or name for name in reversed(trainable)))
+            raise InvalidConfig(
+                f"--only {start}: the model trains nothing of this name; its last layers are {some(layers)}"
+            )
+        chosen.update(found)
+    for parameter in trainable.values():
+        parameter.requires_grad_(id(parameter) in chosen)
+
+
+def render_finetuned(found: FineTuned) -> Table:
+    """Return the figures of the three models side by side, for a terminal."""
+    table = Table("", *found.figures, "best", box=None, pad_edge=False, header_style="bold")
+    for name in found.figures["common"]:
+        values = {model: figures[name] for model, figures in found.figures.items() if name in figures}
+        best = (min if less_is_better(name, found.lower_is_better) else max)(values.values())
+        cells = (f"{values[model]:.4f}" if model in values else "" for model in found.figures)
+        table.add_row(Text(printable(name)), *cells, ", ".join(model for model in values if values[model] == best))
+    return table
