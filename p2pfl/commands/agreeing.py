@@ -1,8 +1,9 @@
 """What `invite`, `join`, `sign` and `change` have in common: meeting the other members, comparing the code, signing."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -11,8 +12,9 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.core.charter import Charter
+    from p2pfl.core.charter import BaseCharter
     from p2pfl.node.disk.draft_desk import DraftDesk
+    from p2pfl.node.disk.drafts import Change
     from p2pfl.node.disk.home import Home
 
 DAY = 86_400.0
@@ -24,6 +26,122 @@ Code = Annotated[
     typer.Option(help="The code that another member read to you by telephone. Without it, you are asked to compare."),
 ]
 NOT_SIGNED = "not signed: the code differs, so somebody has another charter or another key; compare the peer ids"
+
+
+def is_signed(path: Path) -> bool:
+    """Return whether there is a charter in this file that all its members have signed."""
+    from p2pfl.crypto.charter.signatures import charter_faults
+    from p2pfl.node.disk.charter_file import load_any_charter
+
+    return path.exists() and not charter_faults(load_any_charter(path))
+
+
+def is_in_force(home: "Home") -> bool:
+    """Return whether a member has a charter in force."""
+    return is_signed(home.charter_path)
+
+
+def under_present_charter(home: "Home") -> "Home":
+    """Return a member under the charter in force, also if its peer has not run since that was signed."""
+    from p2pfl.node.disk.port_lock import has_peer
+    from p2pfl.node.joining.switch import switch_to_next_charter
+
+    return home if has_peer(home) else switch_to_next_charter(home)
+
+
+def verify_key(home: "Home") -> None:
+    """End the command if this member has lost its key: only the others can let a new one in."""
+    from p2pfl.node.monitoring.status import lost_key
+
+    if not home.identity_path.exists():
+        raise InvalidConfig(f"{home.identity_path}: the private key is missing; {lost_key(home)}")
+
+
+def say_cautions(draft: "BaseCharter") -> None:
+    """Say what everybody must know before joining a draft."""
+    from p2pfl.node.disk.first_release import needs_new_release
+    from p2pfl.node.monitoring.status import what_others_see
+
+    if line := what_others_see(draft):
+        say(line)
+    if reason := needs_new_release(draft):
+        say(f"all members need p2pfl 0.2.0 or later for this charter: {reason}")
+
+
+def propose(
+    home: "Home",
+    changes: Sequence[str],
+    rounds: int | None = None,
+    invite: Collection[str] = (),
+    without: Collection[str] = (),
+) -> "DraftDesk":
+    """Propose a change of the charter in force, or go on with an open draft that says the same; see `draft_change`."""
+    from p2pfl.node.disk.change import begin_change, draft_change, with_settings
+    from p2pfl.node.disk.drafts import SHORT_ID, Drafts
+    from p2pfl.node.monitoring.status import rounds_left
+
+    left = rounds_left(home)
+    if left is None and rounds is not None:
+        raise InvalidConfig("--rounds: this consortium has no training of its own; propose one with p2pfl propose")
+    draft = draft_change(home, left if rounds is None else rounds, invite, without)
+    for setting in changes:
+        if setting.partition("=")[0].partition(".")[0] in ("version", "continues", "invited", "members"):
+            raise InvalidConfig(f"--set {setting}: a change sets that itself; use --remove, or p2pfl invite")
+    drafts, any_rounds = Drafts(home), rounds is None and not any(one.startswith("training.rounds=") for one in changes)
+    before = [change for change in drafts.open() if drafts.name in change.proposers]
+    begun = begin_change(home, with_settings(draft, {}, changes), home.identity(), any_rounds=any_rounds)
+    for change in before:
+        if change.id != begun.id:
+            say(f"your earlier draft {change.id[:SHORT_ID]} is withdrawn: each member has one open draft")
+    if any_rounds and left == 0:
+        say("the training has ended, so this version trains no further round; p2pfl change --rounds asks for more")
+    return begun.desk
+
+
+def close_change(
+    home: "Home", change: "Change", verb: Literal["withdraw", "refuse"], reason: str = "", wait: float = 0.0
+) -> None:
+    """Withdraw or refuse a draft, and tell the other members; try for `wait` seconds to reach them."""
+    import time
+
+    from p2pfl.node.disk.drafts import SHORT_ID, Drafts
+    from p2pfl.node.disk.home import change_settings, open_home
+    from p2pfl.node.disk.port_lock import has_peer
+    from p2pfl.node.joining.exchange import RETRY
+
+    drafts, name, short = Drafts(home), home.config.name, change.id[:SHORT_ID]
+    if change.state == "in force":
+        raise InvalidConfig(f"{short}: all its members have signed it; to undo it, propose another change")
+    if verb == "withdraw" and change.proposers and name not in change.proposers:
+        raise InvalidConfig(f"{short}: was proposed by {', '.join(change.proposers)}; you can refuse it")
+    drafts.say(change, home.identity(), verb if name in change.proposers else "refuse", reason)
+    home = open_home(home.path / home.file)
+    if home.path / home.config.next == change.desk.path:
+        change_settings(home, {"next": None})
+    say(f"{short}: version {change.charter.version} is {'withdrawn' if verb == 'withdraw' else 'refused'}")
+    if name in change.signed:
+        say("your signature of it stays valid: it comes into force if all others sign it in spite of this")
+    if name not in change.members and name not in change.proposers:
+        say(f"it needs no signature of {name}: it ends this membership if more than half of all members sign it")
+    if has_peer(home):
+        say("the running peer tells the others")
+        return
+    until, missing = time.monotonic() + wait, {*drafts.present.names()} - {name}
+    while (missing := missing - {*visit_members(home)}) and time.monotonic() < until:
+        time.sleep(RETRY)
+    if missing:
+        say(f"not reached: {', '.join(sorted(missing))}; they learn it when your peer runs, or from those who know")
+
+
+def visit_members(home: "Home") -> list[str]:
+    """Exchange drafts with the other members that are online; return their names."""
+    import trio
+
+    from p2pfl.node.joining import exchange
+
+    with exchange.unwrapped():
+        reached: list[str] = trio.run(exchange.visit_members, home, home.identity(), say)
+    return reached
 
 
 def join_draft(home: "Home", desk: "DraftDesk") -> bool:
@@ -39,13 +157,24 @@ def join_draft(home: "Home", desk: "DraftDesk") -> bool:
     return home.config.name in draft.awaited() or draft.member(home.config.name) is None
 
 
-def meet(home: "Home", desk: "DraftDesk", awaited: "Callable[[Charter], Sequence[str]]", wait: float) -> "Charter":
-    """Pass the draft on until nobody is missing; end the command if that takes longer than `wait` seconds.
+def change_at(home: "Home", path: Path) -> "Change | None":
+    """Return the draft in a file as one of the member's drafts; None for a first draft, or one passed on by hand."""
+    from p2pfl.node.disk.drafts import Drafts
+
+    changes = Drafts(home).all() if home.charter_path.exists() else []
+    return next((change for change in changes if change.desk.path.samefile(path)), None)
+
+
+def meet(
+    home: "Home", desk: "DraftDesk", awaited: "Callable[[BaseCharter], Sequence[str]]", wait: float
+) -> "BaseCharter":
+    """Pass the draft on until nobody is missing; end the command if it is closed, or after `wait` seconds.
 
     While this member's peer runs, it passes the draft on, and this only waits.
     """
     import trio
 
+    from p2pfl.commands.text.change import change_line
     from p2pfl.node.joining.exchange import attend, unwrapped
 
     until = (datetime.now() + timedelta(seconds=wait)).strftime("%Y-%m-%d %H:%M")
@@ -53,8 +182,14 @@ def meet(home: "Home", desk: "DraftDesk", awaited: "Callable[[Charter], Sequence
     def tell(line: str) -> None:
         say(f"{line} (until {until}; you can interrupt this and run it again)")
 
+    def awaited_if_open(draft: "BaseCharter") -> Sequence[str]:
+        change = change_at(home, desk.path)
+        if change is not None and change.state not in ("open", "in force"):
+            raise InvalidConfig(f"{change_line(change)}; p2pfl status {quoted(home.path)} lists the open drafts")
+        return awaited(draft)
+
     with unwrapped():
-        draft: Charter = trio.run(attend, home, desk, awaited, wait, tell)
+        draft: BaseCharter = trio.run(attend, home, desk, awaited_if_open, wait, tell)
     if missing := awaited(draft):
         say(f"still missing: {', '.join(missing)}")
         say("next: run this command again, at a time when they are online too")
@@ -67,6 +202,7 @@ def agree(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> Non
 
     Nobody who signs a first charter should do so in passing: it has a command of its own.
     """
+    from p2pfl.crypto.charter.comparison_code import is_code
     from p2pfl.node.joining.exchange import awaits_joins
 
     draft = meet(home, desk, awaits_joins, wait)
@@ -74,45 +210,79 @@ def agree(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> Non
         compare_and_sign(home, desk, code, wait)
         return
     _say_code(draft)
+    if code is not None:
+        if not is_code(code, draft):
+            raise InvalidConfig(NOT_SIGNED)
+        say("--code: is the same; a first charter is signed only by p2pfl sign, which shows it")
     say(f"next: p2pfl sign {quoted(home.path)}")
 
 
+def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
+    """Return lines on what signing a draft would change for a member; none if it has no other charter in force."""
+    from p2pfl.commands.text.change import describe_change
+    from p2pfl.node.disk.charter_file import load_any_charter
+
+    if not is_in_force(home) or (present := load_any_charter(home.charter_path)).hash() == draft.hash():
+        return []
+    change = change_at(home, path)
+    # What is shown must be what is signed, also if the file has changed meanwhile.
+    return list(describe_change(present, change if change and change.charter.hash() == draft.hash() else draft))
+
+
 def compare_and_sign(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> None:
-    """Have the member compare the code, sign the draft, and wait for the others' signatures."""
+    """Show the draft, have the member compare the code, sign, and wait for the others' signatures."""
+    from p2pfl.commands.text.charter import describe_charter
     from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
     from p2pfl.crypto.charter.signatures import member_faults
-    from p2pfl.node.disk.port_lock import has_peer
+    from p2pfl.node.disk.drafts import Drafts
     from p2pfl.node.disk.signing import sign_draft, verify_terms
     from p2pfl.node.joining.exchange import awaits_signatures
 
     draft = desk.read()
-    if home.config.name in member_faults(draft):
+    must_sign = home.config.name in member_faults(draft)
+    if must_sign:
+        for line in (*describe_charter(draft), *differences(home, desk.path, draft)):
+            say(line)
         _say_code(draft)
         if code is None:
             code = comparison_code(draft) if _is_confirmed(home) else ""
-        if not is_code(code, draft):
-            raise InvalidConfig(NOT_SIGNED)
+    if code is not None and not is_code(code, draft):
+        raise InvalidConfig(NOT_SIGNED)
+    if must_sign:
+        if desk.lacking() and desk.invitation is not None:
+            lacks = ["the trained model, which a member sends once it has signed"]
+            meet(home, desk, lambda _: lacks if desk.lacking() else [], wait)
         verify_terms(desk.path, draft)  # takes seconds, in which others must be able to change the draft
         with desk.changing():
-            draft = desk.read()
-            if not is_code(code, draft):
+            if (current := desk.read()).hash() != draft.hash():
                 raise InvalidConfig(f"not signed: the draft has changed meanwhile; run p2pfl sign {quoted(home.path)}")
-            sign_draft(home, desk.path, draft)
+            sign_draft(home, desk.path, current)
+        if (change := change_at(home, desk.path)) is not None:
+            Drafts(home).choose(change)
         say(f"{home.config.name} has signed")
     draft = meet(home, desk, awaits_signatures, wait)
     say(f"all {len(draft.members)} members have signed: the charter is in force")
+    _say_next(home, desk, draft)
+
+
+def _say_next(home: "Home", desk: "DraftDesk", draft: "BaseCharter") -> None:
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.disk.port_lock import has_peer
+
+    folder = quoted(home.path)
+    start = f"p2pfl peer --config {folder}" if isinstance(draft, Charter) else f"p2pfl serve {folder}"
     if has_peer(home):
         if desk.path.resolve() == home.charter_path.resolve():
             say("next: nothing to do: the peer runs")
         elif draft.continues is None:
-            say(f"next: p2pfl peer --config {quoted(home.path)}, once the running peer has ended")
+            say(f"next: {start}, once the running peer has ended")
         else:
             say("next: nothing to do: the running peer changes to it at the end of a round")
     elif home.config.name in draft.names():
-        say(f"next: p2pfl doctor {quoted(home.path)}, then p2pfl peer --config {quoted(home.path)}")
+        say(f"next: p2pfl doctor {folder}, then {start}")
 
 
-def _say_code(draft: "Charter") -> None:
+def _say_code(draft: "BaseCharter") -> None:
     from p2pfl.crypto.charter.comparison_code import comparison_code
 
     say(f"all {len(draft.members)} members have joined: {', '.join(draft.names())}")

@@ -9,7 +9,6 @@ import typer
 from p2pfl.commands.charter_members import members_app, named, say_removed
 from p2pfl.commands.common import (
     MASKS_HELP,
-    NOT_AGREED,
     SUITES_HELP,
     TOPOLOGIES_HELP,
     AsJson,
@@ -151,7 +150,7 @@ def charter_next(
     without: Annotated[list[str] | None, typer.Option(help="Leave this member out. Repeatable.")] = None,
     rounds: Annotated[int | None, typer.Option(help="Number of rounds. Default: as before.")] = None,
 ) -> None:
-    """Write the charter's next version, which continues with this member's trained model.
+    """Write the charter's next version, which continues with this member's last average.
 
     It has the settings and members of the current version, but no signatures. All members, old and new, join and sign.
     """
@@ -160,7 +159,7 @@ def charter_next(
     from p2pfl.node.disk.federation import open_federation
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.membership import next_version
-    from p2pfl.report.export import export_run
+    from p2pfl.node.joining.switch import write_next_initial
 
     path, home = folder / CHARTER_FILE, open_home(config)
     if path.exists():
@@ -168,11 +167,10 @@ def charter_next(
     known = open_federation(home.charter_path)
     draft = next_version(known.charter, without or (), rounds)
     folder.mkdir(parents=True, exist_ok=True)
-    _, agreed = export_run(home.path, folder / draft.model.file, None, every_name=False)
+    write_next_initial(home, known.charter, folder / draft.model.file)
     save_charter(path, complete_draft(folder, draft, known.task))
-    say(f"{path}: a draft of {draft.name}, version {draft.version}, which starts with this member's model")
-    if not agreed:
-        say(NOT_AGREED)
+    say(f"{path}: a draft of {draft.name}, version {draft.version}, which starts with this member's last average")
+    say("that is a trained model: pass the folder on to members only")
     if draft.privacy is not None:
         say("it has a new privacy budget; what earlier versions spent on the same data adds to it")
     say(EDIT_NOW)
@@ -204,10 +202,10 @@ def charter_show(charter: CharterFile = Path("charter.toml"), as_json: AsJson = 
     """Explain a charter's settings, and show who has signed it."""
     from p2pfl.commands.text.charter import describe_charter
     from p2pfl.crypto.charter.comparison_code import comparison_code
-    from p2pfl.node.disk.charter_file import load_charter
+    from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.monitoring.status import charter_status
 
-    known = load_charter(charter)
+    known = load_any_charter(charter)
     stands = charter_status(charter, known)
     where = quoted(charter)
     following = f"p2pfl charter sign {where}, if you agree; p2pfl charter check {where} says what is missing"
@@ -234,10 +232,10 @@ def charter_diff(
     """Show the differences between two charters. The exit code is 1 if settings or members differ."""
     from p2pfl.crypto.charter.diff import compare
     from p2pfl.crypto.charter.signatures import member_faults
-    from p2pfl.node.disk.charter_file import load_charter
+    from p2pfl.node.disk.charter_file import load_any_charter
 
-    known = load_charter(second)
-    found = compare(load_charter(first), known)
+    known = load_any_charter(second)
+    found = compare(load_any_charter(first), known)
     if not found.is_same:
         following = "agree on one of the two; every member joins and signs it"
     elif member_faults(known):
@@ -260,14 +258,15 @@ def charter_diff(
 @charter_app.command("check", epilog="Next, when nothing is missing: every member runs p2pfl doctor and p2pfl peer.")
 def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson = False) -> None:
     """Check a charter's signatures, task file and initial model. The exit code is 2 if anything is missing or wrong."""
-    from p2pfl.commands.common import UNMASKED
     from p2pfl.commands.text.charter import describe_defense, describe_sums, describe_weights
     from p2pfl.commands.text.privacy import describe_noise
+    from p2pfl.core.charter import Charter
     from p2pfl.crypto.charter.signatures import charter_faults
     from p2pfl.node.disk.charter_check import terms_faults
-    from p2pfl.node.disk.charter_file import load_charter
+    from p2pfl.node.disk.charter_file import load_any_charter
+    from p2pfl.node.monitoring.status import what_others_see
 
-    known = load_charter(charter)
+    known = load_any_charter(charter)
     faults = [*terms_faults(charter, known), *charter_faults(known)]
     following = "the members named above run p2pfl charter join or p2pfl charter sign" if faults else _IN_FORCE
     if as_json:
@@ -279,15 +278,12 @@ def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson =
         raise InvalidConfig(f"{charter}: not in force: {counted(len(faults), 'problem')}")
     if as_json:
         return
-    if known.averaging.masks == "off":
-        say(UNMASKED)
-    for line in describe_sums(known) if known.averaging.masks == "on" else ():
-        say(line)
-    for line in describe_weights(known):
-        say(f"weights: {line}")
-    for line in describe_defense(known):
-        say(line)
-    for line in describe_noise(known):
-        say(line)
+    if warning := what_others_see(known):
+        say(warning)
+    if isinstance(known, Charter):
+        sums = describe_sums(known) if known.averaging.masks == "on" else ()
+        weights = (f"weights: {line}" for line in describe_weights(known))
+        for line in (*sums, *weights, *describe_defense(known), *describe_noise(known)):
+            say(line)
     say(f"{charter}: in force: {known.name}, {len(known.members)} members, {known.hash().hex()[:16]}")
     say(f"next: {following}")

@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from p2pfl.commands.agreeing import differences
 from p2pfl.commands.common import AsJson, CharterFile, ConfigFile, charter_file, emit, say
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.core.charter import Charter
+    from p2pfl.core.charter import BaseCharter
     from p2pfl.node.disk.home import Home
 
 members_app = typer.Typer()
@@ -24,7 +25,7 @@ def charter_join(
     as_json: AsJson = False,
 ) -> None:
     """Add this member to a charter, or update its addresses there. A change removes all signatures."""
-    from p2pfl.node.disk.charter_file import load_charter, save_charter
+    from p2pfl.node.disk.charter_file import load_any_charter, save_charter
     from p2pfl.node.disk.home import open_home, remember_charter
     from p2pfl.node.disk.membership import join_charter, verify_is_draft
 
@@ -34,7 +35,7 @@ def charter_join(
         raise InvalidConfig(
             f"{config}: announce is empty; write the address at which others reach this peer, e.g. {example}"
         )
-    draft = load_charter(charter)
+    draft = load_any_charter(charter)
     had_key = home.sm2_key_path.exists()
     member = home.member(draft)
     joined = join_charter(draft, member)
@@ -76,12 +77,17 @@ def charter_sign(
 ) -> None:
     """Check the charter's task file and initial model, and sign the charter as this member."""
     from p2pfl.crypto.charter.signatures import charter_faults
-    from p2pfl.node.disk.charter_file import load_charter
+    from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.disk.home import open_home, remember_charter
     from p2pfl.node.disk.signing import sign_draft
+    from p2pfl.node.monitoring.status import what_others_see
 
     home = open_home(config)
-    signed = sign_draft(home, charter, load_charter(charter))
+    draft = load_any_charter(charter)
+    changed = differences(home, charter, draft)
+    for line in () if as_json else (*changed, *filter(None, [what_others_see(draft)])):
+        say(line)
+    signed = sign_draft(home, charter, draft)
     moved = remember_charter(home, charter)
     faults = charter_faults(signed)
     following = f"pass {quoted(charter.parent)} on; p2pfl charter merge puts copies together"
@@ -98,6 +104,7 @@ def charter_sign(
                 "in_force": not faults,
                 "faults": faults,
                 "remembered": moved,
+                "differences": changed,
                 "next": following,
             }
         )
@@ -129,10 +136,10 @@ def charter_merge(
     """
     from p2pfl.crypto.charter.merge import merge_charters
     from p2pfl.crypto.charter.signatures import charter_faults
-    from p2pfl.node.disk.charter_file import load_charter, save_charter
+    from p2pfl.node.disk.charter_file import load_any_charter, save_charter
 
     paths = list(dict.fromkeys([charter, *map(charter_file, copies)]))
-    merged = merge_charters({str(path): load_charter(path) for path in paths})
+    merged = merge_charters({str(path): load_any_charter(path) for path in paths})
     found, faults = merged.charter, charter_faults(merged.charter)
     save_charter(charter, found)
     if found.awaited():
@@ -178,7 +185,7 @@ def _say_remembered(home: "Home", charter: Path) -> None:
         say(f"{home.path / home.file}: set charter to {charter}")
 
 
-def named(path: Path, charter: "Charter") -> dict[str, object]:
+def named(path: Path, charter: "BaseCharter") -> dict[str, object]:
     """Return the JSON keys that all commands about a charter have."""
     digest = charter.hash().hex()
     return {"charter": str(path), "federation": charter.name, "version": charter.version, "hash": digest}

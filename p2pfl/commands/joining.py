@@ -1,107 +1,64 @@
-"""`p2pfl invite | join | sign | change`: how members who can reach each other bring a charter into force."""
+"""`p2pfl join | sign | change | fetch`: how members who can reach each other bring a charter into force."""
 
 import os
 import shutil
 import tempfile
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.agreeing import DAY, Code, Wait, agree, compare_and_sign, join_draft, meet
-from p2pfl.commands.common import Changes, MemberFolder, charter_file, counted, say
+from p2pfl.commands.agreeing import (
+    DAY,
+    Code,
+    Wait,
+    agree,
+    change_at,
+    close_change,
+    compare_and_sign,
+    differences,
+    is_in_force,
+    is_signed,
+    join_draft,
+    meet,
+    propose,
+    say_cautions,
+    under_present_charter,
+    verify_key,
+    visit_members,
+)
+from p2pfl.commands.common import Changes, MemberFolder, counted, say
+from p2pfl.commands.inviting import inviting_app
 from p2pfl.commands.new_member import (
     Announce,
     Listen,
     MemberOptions,
+    address_settings,
     answered,
     open_member,
-    verify_announced,
     verify_table,
     with_member_options,
-    with_table,
 )
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.core.charter import Charter
+    from p2pfl.core.charter import BaseCharter
     from p2pfl.core.invitation import Invitation
     from p2pfl.node.disk.draft_desk import DraftDesk
+    from p2pfl.node.disk.drafts import Change
     from p2pfl.node.disk.home import Home
 
 joining_app = typer.Typer()
-
-
-@joining_app.command(epilog="Next: the others run p2pfl join; when all have joined, every member runs p2pfl sign.")
-@with_member_options
-def invite(
-    folder: Annotated[Path, typer.Argument(help="This member's folder; it is created if it does not exist.")],
-    member: Annotated[
-        list[str], typer.Option(help="The name of a member to invite. Repeatable. One that lost its key joins again.")
-    ],
-    *,
-    charter: Annotated[
-        Path | None,
-        typer.Option(help="A draft from p2pfl charter new. Without it, one is made from --data and --target."),
-    ] = None,
-    target: Annotated[str | None, typer.Option(help="The column to predict.")] = None,
-    name: Annotated[str, typer.Option(help="The federation's name.")] = "federation",
-    changes: Changes = None,
-    given: MemberOptions,
-    code: Code = None,
-    wait: Wait = DAY,
-) -> None:
-    """Invite members: write the charter, print the invitation, and wait until all have joined.
-
-    If a charter is in force, its peers go on training, and change to the new one when all have signed it. Run the
-    command again after an interruption; it goes on where it was. Until somebody has signed the first charter, you can
-    also run it again with other members or --set.
-    """
-    from p2pfl.node.disk.change import begin_change, draft_folder, pending
-    from p2pfl.node.disk.charter_file import CHARTER_FILE
-    from p2pfl.node.disk.draft_desk import DraftDesk
-    from p2pfl.node.disk.home import CONFIG_FILE, open_home, remember_charter
-
-    if (folder / CONFIG_FILE).exists() and _is_in_force(known := open_home(folder)):
-        _verify_key(known)
-        if changes or charter:
-            raise InvalidConfig(
-                f"{known.charter_path}: is in force, so --set and --charter do not apply; leave them out, or draft "
-                "other settings with p2pfl charter next"
-            )
-    home = _under_present_charter(open_member(folder, given))
-    if _is_in_force(home):
-        desk = pending(home)
-        if desk is None or not {*member} <= _all_in(desk.read()):  # `begin_change` refuses a second change
-            desk = begin_change(home, _rounds_left(home), invite=member)
-    else:
-        desk = DraftDesk(draft_folder(home, 1) / CHARTER_FILE)
-        invited = sorted({home.config.name, *member})
-        if desk.path.exists():
-            _redraft(desk, invited, changes or ())
-        else:
-            home = home if charter else with_table(home)
-            _draft(desk.path.parent, charter, home, target, {"name": name, "invited": invited}, changes or ())
-        if "path" in home.data:
-            verify_table(home, desk.path, "widen the ranges with --set")
-        remember_charter(home, desk.path)
-    join_draft(home, desk)
-    invitation = _invitation(home, desk)
-    say("send this line to those whom you invite; whoever has it can ask to join:")
-    say("")
-    say(str(invitation))
-    say("")
-    say(f"they run: p2pfl join INVITATION; the line is also in {desk.path.parent / 'invitation'}")
-    agree(home, desk, code, wait)
+joining_app.registered_commands.extend(inviting_app.registered_commands)
 
 
 @joining_app.command(epilog="Next, when all have joined: p2pfl sign.")
 @with_member_options
 def join(
-    invitation: Annotated[str, typer.Argument(help="The line that you were sent, or a file with it.")],
+    invitation: Annotated[str, typer.Argument(help="The line that you were sent, or the saved mail with it.")],
     *,
     name: Annotated[str | None, typer.Option(help="This member's name, one of those invited.")] = None,
     folder: Annotated[Path, typer.Option(help="Where to create this member's folder.")] = Path(),
@@ -113,33 +70,40 @@ def join(
 
     On a terminal it asks for what no option gives. Run it again after an interruption; it goes on where it was.
     """
-    from p2pfl.core.invitation import read_invitation
-    from p2pfl.node.disk.change import draft_folder
+    from p2pfl.core.charter import Charter
+    from p2pfl.core.invitation import MAX_TEXT, read_invitation, text_of_mail
     from p2pfl.node.disk.draft_desk import DraftDesk
+    from p2pfl.node.disk.drafts import draft_folder
     from p2pfl.node.disk.home import remember_charter
-    from p2pfl.node.disk.store import read_text
 
     is_file = os.path.isfile(invitation)  # noqa: PTH113 - `Path` raises if the line is too long for a name
-    line = read_text(Path(invitation), "the invitation") if is_file else invitation
-    invited = read_invitation(line, invitation if is_file else "the invitation")
+    if is_file:
+        with Path(invitation).open("rb") as file:
+            invited = read_invitation(text_of_mail(file.read(MAX_TEXT)), invitation)
+    else:
+        invited = read_invitation(invitation)
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".joining-", dir=folder) as made:
         received = Path(made) / "charter.toml"
         draft = _receive(invited, received, wait)
-        say(f"{draft.name}, version {draft.version}: {draft.task.source}, {counted(draft.rounds, 'round')}")
+        what = f"{draft.task.source}, {counted(draft.rounds, 'round')}" if isinstance(draft, Charter) else "jobs only"
+        say(f"{draft.name}, version {draft.version}: {what}")
+        say_cautions(draft)
         name = answered(name, "which member are you", "--name", draft.awaited() or draft.names())
-        if name not in _all_in(draft):
+        if name not in (*draft.names(), *draft.awaited()):
             raise InvalidConfig(
                 f"--name {name}: is not invited; choose one of {', '.join(draft.awaited() or draft.names())}"
             )
+        if (known := draft.member(name)) is not None and known.peer_id == invited.peer:
+            raise InvalidConfig(f"--name {name}: is the member who invites; give your own name")
         _verify_may_join(folder / name, draft)
         home = open_member(folder / name, given)
         verify_table(home, received, "ask the member who invites for wider ranges")
         target = draft_folder(home, draft.version)
-        if not _is_signed(target / received.name):
+        if not is_signed(target / received.name):
             shutil.rmtree(target, ignore_errors=True)
             shutil.copytree(made, target)
-    desk = DraftDesk(target / "charter.toml")
+    desk = DraftDesk(target / "charter.toml", name)
     desk.keep(invited)
     if join_draft(home, desk):
         _offer(invited, desk, wait)
@@ -150,28 +114,40 @@ def join(
 
 
 @joining_app.command(epilog="Next, when all have signed: p2pfl doctor, and p2pfl peer.")
-def sign(folder: MemberFolder = Path(), code: Code = None, wait: Wait = DAY) -> None:
+def sign(
+    folder: MemberFolder = Path(),
+    code: Code = None,
+    draft: Annotated[str | None, typer.Option(metavar="ID", help="Which change, if several are open.")] = None,
+    wait: Wait = DAY,
+) -> None:
     """Sign the charter that all have joined, after you have compared its code with the others by telephone.
 
-    The code covers all keys and settings. Signatures are passed on while the members are online at the same time. Run
-    the command again after an interruption; it goes on where it was.
+    The code covers all keys and settings, and chooses among several changes. Signatures are passed on while the members
+    are online at the same time. Run the command again after an interruption; it goes on where it was.
     """
-    from p2pfl.commands.text.charter import describe_charter
+    import trio
+
     from p2pfl.node.disk.change import pending
     from p2pfl.node.disk.draft_desk import DraftDesk
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.joining.exchange import awaits_joins
+    from p2pfl.node.joining.exchange import Meeting, awaits_joins, unwrapped
 
-    home = _under_present_charter(open_home(folder))
-    _verify_key(home)
-    desk = pending(home) or (_missed_change(home) if _is_in_force(home) else None) or DraftDesk(home.charter_path)
-    draft = desk.read()
-    if home.config.name in draft.awaited():
+    home = under_present_charter(open_home(folder))
+    verify_key(home)
+    desk = pending(home)
+    if is_in_force(home) and (desk is None or draft or not desk.path.exists() or change_at(home, desk.path)):
+        desk = _chosen(home, code, draft)
+    elif draft:
+        raise InvalidConfig(f"--draft {draft}: there is only one charter to sign here; leave it out")
+    desk = desk or DraftDesk(home.charter_path, home.config.name)
+    known = desk.read()
+    if known.continues is None and not known.signatures and not known.awaited():
+        with unwrapped():  # the member who invites may have freed a name
+            trio.run(Meeting(home, home.identity(), desk, awaits_joins, say).refresh)
+    if home.config.name in desk.read().awaited():
         join_draft(home, desk)
-    if draft.awaited():
-        draft = meet(home, desk, awaits_joins, wait)
-    for line in describe_charter(draft):
-        say(line)
+    if desk.read().awaited():
+        meet(home, desk, awaits_joins, wait)
     compare_and_sign(home, desk, code, wait)
 
 
@@ -183,220 +159,220 @@ def change(
     leave: Annotated[bool, typer.Option("--leave", help="This member leaves the federation.")] = False,
     remove: Annotated[list[str] | None, typer.Option(help="Remove this member. Repeatable.")] = None,
     rounds: Annotated[int | None, typer.Option(help="Rounds of training from now on. Default: those left.")] = None,
+    changes: Changes = None,
+    withdraw: Annotated[bool, typer.Option("--withdraw", help="Take back the change that you proposed.")] = False,
+    refuse: Annotated[
+        str | None, typer.Option(metavar="ID", help="Refuse the change with this id, or of this member.")
+    ] = None,
+    reason: Annotated[str, typer.Option(help="Why you withdraw or refuse; all members read it.")] = "",
     code: Code = None,
     wait: Wait = DAY,
 ) -> None:
-    """Change the charter in force: a new address, another number of rounds, or members who leave.
+    """Change the charter in force: a new address, other rounds or settings, or members who leave.
 
-    All peers go on training. They change to the new charter at the end of a round, once all members have signed it. To
-    add a member, or to replace a lost key, use p2pfl invite.
+    All peers go on. They change to the new charter at the end of a round, once all members have signed it. Each member
+    has one open change: a new one takes the place of its earlier one. To add a member, or to replace a lost key, use
+    p2pfl invite.
     """
-    from p2pfl.node.disk.addresses import check_address
-    from p2pfl.node.disk.change import begin_change, pending
+    from p2pfl.node.disk.drafts import Drafts
     from p2pfl.node.disk.home import change_settings, open_home
     from p2pfl.node.joining.exchange import awaits_signatures
 
-    home = _under_present_charter(open_home(folder))
-    if not _is_in_force(home):
+    home = under_present_charter(open_home(folder))
+    if not is_in_force(home):
         raise InvalidConfig(f"{home.charter_path}: is not in force, so there is nothing to change; edit the draft")
-    _verify_key(home)
-    verify_announced(announce or ())
-    for address in listen or ():
-        check_address(address, "--listen")
-    gone = {*(remove or ()), *([home.config.name] if leave else ())}
-    desk = pending(home)
-    if not (desk or announce or gone or rounds is not None):
-        raise InvalidConfig("nothing to change; name --announce, --leave, --remove or --rounds")
-    draft = None if desk is None else desk.read()
-    if desk is None or draft is None or gone & _all_in(draft) or rounds not in (None, draft.training.rounds):
-        desk = begin_change(home, _rounds_left(home) if rounds is None else rounds, without=gone)
-    if addresses := {key: value for key, value in {"announce": announce, "listen": listen}.items() if value}:
-        home = change_settings(home, addresses)
-    if leave:
-        meet(home, desk, awaits_signatures, wait)
-        say(f"{home.config.name} has left {desk.read().name}")
+    verify_key(home)
+    name, addresses = home.config.name, address_settings(announce, listen, home)
+    gone = {*(remove or ()), *([name] if leave else ())}
+    has_terms = bool(gone or changes or rounds is not None)
+    own = next((each for each in Drafts(home).open() if name in each.proposers), None)
+    if withdraw or refuse:
+        if has_terms or addresses or code or (withdraw and refuse):
+            raise InvalidConfig("--withdraw and --refuse take only --reason and --wait; run one command for each")
+        _close(home, own, refuse, reason, 0.0 if wait == DAY else wait)
+        return
+    if reason:
+        raise InvalidConfig("--reason applies to --withdraw and --refuse only; leave it out")
+    if name in gone and (addresses or code):
+        raise InvalidConfig("who leaves has no address and signs nothing; leave out --announce, --listen and --code")
+    if not (own or announce or has_terms):
+        raise InvalidConfig("nothing to change; name --announce, --leave, --remove, --rounds or --set")
+    if own is not None and not has_terms and (name in own.members or not addresses):
+        desk = own.desk
+    else:
+        desk = propose(home, changes or (), rounds, without=gone)
+    home = change_settings(home, addresses) if addresses else home
+    if name not in desk.read().names():
+        for line in differences(home, desk.path, desk.read()):
+            say(line)
+        say(f"{name} has left {meet(home, desk, awaits_signatures, wait).name}")
         return
     join_draft(home, desk)
     agree(home, desk, code, wait)
 
 
-def _under_present_charter(home: "Home") -> "Home":
-    """Return a member under the charter in force, also if its peer has not run since that was signed."""
-    from p2pfl.node.disk.port_lock import has_peer
-    from p2pfl.node.joining.switch import switch_to_next_charter
+@joining_app.command(epilog="Next: p2pfl evaluate, p2pfl predict and p2pfl export, with this member's folder.")
+def fetch(
+    folder: MemberFolder = Path(),
+    offer: Annotated[bool, typer.Option("--offer", help="Stay online, so that others can fetch the model.")] = False,
+    wait: Annotated[float, typer.Option(min=0, metavar="SECONDS", help="How long to try, or to stay.")] = 600.0,
+) -> None:
+    """Fetch the model of a training whose end this member has missed.
 
-    return home if has_peer(home) else switch_to_next_charter(home)
-
-
-def _missed_change(home: "Home") -> "DraftDesk | None":
-    """Return the draft of a change that others have begun a moment ago, or while this member's peer did not run."""
+    More members than may collude must name the same model, and they must be online: with p2pfl serve, or with
+    p2pfl fetch --offer.
+    """
     import trio
 
-    from p2pfl.node.disk.change import keep_change, pending
-    from p2pfl.node.disk.charter_file import load_charter, parse_charter
+    from p2pfl.node.disk.charter_file import load_charter
     from p2pfl.node.disk.home import open_home
+    from p2pfl.node.disk.membership import own_membership
+    from p2pfl.node.disk.port_lock import RUNNING, has_peer, peers_turn
+    from p2pfl.node.disk.store import exclusive, privately
+    from p2pfl.node.joining.exchange import unwrapped
+    from p2pfl.node.joining.result import offer_result, take_result
+    from p2pfl.node.joining.switch import save_last_average
+    from p2pfl.node.monitoring.status import is_finished
+
+    home = under_present_charter(open_home(folder))
+    verify_key(home)
+    charter, identity = load_charter(home.charter_path), home.identity()
+    name = own_membership(home, charter, identity).name
+    if offer and not is_finished(home, charter):
+        raise InvalidConfig(f"{name} has not finished this training, so it has no result; leave out --offer to get it")
+    with privately(), unwrapped():
+        if offer and has_peer(home):
+            say("nothing to do: the running peer offers the model")
+        elif offer:
+            with peers_turn(home, say):
+                save_last_average(home)
+                say(f"{name} offers its model for {wait:g} s; Ctrl-C ends that")
+                trio.run(offer_result, home, charter, identity, wait, say)
+        elif is_finished(home, charter):
+            say(f"{name} has the result already; p2pfl fetch --offer lets others fetch it")
+        else:
+            with exclusive(home.run_path, RUNNING):
+                say("asking the other members; they answer while they run p2pfl serve or p2pfl fetch --offer")
+                result, names = trio.run(take_result, home, charter, identity, wait)
+            if not result.sha256:
+                say(f"too few members name the same result: {', '.join(names) or 'nobody has answered with one'}")
+                raise typer.Exit(1)
+            say(f"{home.run_path}: the model of {', '.join(names)}, after {counted(result.rounds, 'round')}")
+            say(f"next: p2pfl evaluate {quoted(home.path)}")
+
+
+def _close(home: "Home", own: "Change | None", refuse: str | None, reason: str, wait: float) -> None:
+    """Refuse the draft that an id or a proposer's name means; or else withdraw the own one."""
+    from p2pfl.node.disk.change import pending
+
+    if refuse is not None:
+        close_change(home, _named(_open_changes(home), refuse, "--refuse"), "refuse", reason, wait)
+        return
+    desk = pending(home)  # release 0.1 did not note who proposed a draft
+    if (own := own or (change_at(home, desk.path) if desk and desk.path.exists() else None)) is None:
+        raise InvalidConfig(f"{home.config.name} has no open change; to decline that of another, use --refuse")
+    close_change(home, own, "withdraw", reason, wait)
+
+
+def _open_changes(home: "Home") -> "list[Change]":
+    """Return the open drafts, also those begun a moment ago or while this member's peer did not run."""
+    from p2pfl.node.disk.drafts import Drafts
     from p2pfl.node.disk.port_lock import has_peer
-    from p2pfl.node.joining.exchange import ask_for_change, unwrapped
     from p2pfl.node.joining.next_charter import PERIOD
 
-    if has_peer(home):  # the running peer will have it soon
-        until = time.monotonic() + 2 * PERIOD
-        while (desk := pending(open_home(home.path / home.file))) is None and time.monotonic() < until:
-            time.sleep(PERIOD / 10)
-        return desk
-    with unwrapped():
-        text: str = trio.run(ask_for_change, home, load_charter(home.charter_path), home.identity())
-    return keep_change(home, parse_charter(text, "the draft")) if text else None
+    drafts = Drafts(home)
+    if not has_peer(home):
+        visit_members(home)
+    until = time.monotonic() + 2 * PERIOD
+    while not drafts.open() and has_peer(home) and time.monotonic() < until:  # the running peer will have it soon
+        time.sleep(PERIOD / 10)
+    return drafts.open()
 
 
-def _verify_key(home: "Home") -> None:
-    """End the command if this member has lost its key: only the others can let a new one in."""
-    from p2pfl.node.monitoring.status import lost_key
+def _named(changes: "Sequence[Change]", word: str, option: str) -> "Change":
+    from p2pfl.commands.text.change import change_line
 
-    if not home.identity_path.exists():
-        raise InvalidConfig(f"{home.identity_path}: the private key is missing; {lost_key(home)}")
+    found = [each for each in changes if word in each.proposers] or [
+        each for each in changes if each.id.startswith(word)
+    ]
+    if len(found) != 1:
+        listed = " | ".join(map(change_line, changes)) or "none"
+        raise InvalidConfig(f"{option} {word}: names no single open change; open: {listed}")
+    return found[0]
 
 
-def _verify_may_join(folder: Path, draft: "Charter") -> None:
+def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftDesk | None":
+    """Return the draft of the change that this member means; None if there is none."""
+    from p2pfl.commands.text.change import change_line, describe_change
+    from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
+    from p2pfl.node.disk.drafts import Drafts
+
+    drafts, name = Drafts(home), home.config.name
+    changes = _open_changes(home)
+    if word is None and (binding := drafts.settle()) is not None and name in binding.members:
+        return binding.desk
+    for each in changes:
+        if name not in each.members:
+            say(f"without {name}, so not for it to sign: {change_line(each)}")
+    changes = [each for each in changes if name in each.members]
+    if word is not None:
+        return _named(changes, word, "--draft").desk
+    matching = [each for each in changes if code is not None and is_code(code, each.charter)]
+    if len(changes := matching or changes) <= 1:
+        for each in [] if changes else drafts.all():
+            say(f"closed    {change_line(each)}")
+        return changes[0].desk if changes else None
+    for each in changes:
+        for line in describe_change(drafts.present, each):
+            say(line)
+        say(f"code      {'none, until all have joined' if each.charter.awaited() else comparison_code(each.charter)}")
+    raise InvalidConfig(
+        f"{len(changes)} changes are open; choose with --code or --draft ID, or run p2pfl change --refuse ID"
+    )
+
+
+def _verify_may_join(folder: Path, draft: "BaseCharter") -> None:
     """End the command if a draft would take the place of a charter in force in a member's folder."""
-    from p2pfl.node.disk.change import draft_folder
-    from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
+    from p2pfl.node.disk.charter_file import CHARTER_FILE, load_any_charter
+    from p2pfl.node.disk.drafts import draft_folder
     from p2pfl.node.disk.home import CONFIG_FILE, open_home
 
     if not (folder / CONFIG_FILE).exists():
         return
     path = draft_folder(open_home(folder), draft.version) / CHARTER_FILE
-    if _is_signed(path) and load_charter(path).hash() != draft.hash():
+    if is_signed(path) and load_any_charter(path).hash() != draft.hash():
         raise InvalidConfig(
             f"{path}: is another charter, which all its members have signed; join with another --folder"
         )
 
 
-def _all_in(draft: "Charter") -> set[str]:
-    """Return the names of all who are in a draft or are to join it."""
-    return {*draft.names(), *draft.awaited()}
-
-
-def _is_in_force(home: "Home") -> bool:
-    return _is_signed(home.charter_path)
-
-
-def _is_signed(path: Path) -> bool:
-    from p2pfl.crypto.charter.signatures import charter_faults
-    from p2pfl.node.disk.charter_file import load_charter
-
-    return path.exists() and not charter_faults(load_charter(path))
-
-
-def _rounds_left(home: "Home") -> int:
-    """Return how many rounds of training the present charter still has, as far as this member knows."""
-    from p2pfl.node.disk.charter_file import load_charter
-    from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
-
-    progress = read_progress(home.run_path / STATUS_FILE)
-    return max(1, load_charter(home.charter_path).rounds - (0 if progress is None else progress.rounds))
-
-
-def _draft(
-    folder: Path, given: Path | None, home: "Home", target: str | None, values: dict[str, Any], changes: Sequence[str]
-) -> None:
-    """Write the draft into `folder`: a copy of a given one, or one for this member's table."""
-    from p2pfl.node.disk.change import verify_enough
-    from p2pfl.node.disk.charter_file import load_charter, save_charter
-    from p2pfl.node.disk.draft import change_draft, draft_charter
-    from p2pfl.node.disk.draft_desk import files_of
-    from p2pfl.tables.draft import draft_table
-    from p2pfl.tables.read_options import options_of
-
-    if given is not None:
-        path = charter_file(given)
-        draft = load_charter(path)
-        folder.mkdir(parents=True, exist_ok=True)
-        for name in files_of(draft):
-            shutil.copy(path.parent / name, folder / name)
-        values = {"invited": values["invited"]}
-    else:
-        column = answered(target, "the column to predict", "--target")
-        drafted = draft_table(Path(home.data["path"]), column, options_of(home.data))
-        draft = draft_charter(folder, str(values["name"]), "tabular", {}, table=drafted.terms)
-        for line in drafted.review:
-            say(f"- {line}")
-        say("these columns come from your file, with rounded ranges; all whom you invite will see them")
-    changed = change_draft(folder, draft, values, changes)
-    verify_enough(changed)
-    _say_lost_patience(draft, changed)
-    save_charter(folder / "charter.toml", changed)
-
-
-def _redraft(desk: "DraftDesk", invited: Sequence[str], changes: Sequence[str]) -> None:
-    """Give a first draft other members or settings, if these differ. Then everybody has to join it again."""
-    from p2pfl.node.disk.change import verify_enough
-    from p2pfl.node.disk.charter_file import save_charter
-    from p2pfl.node.disk.draft import change_draft
-
-    with desk.changing(), tempfile.TemporaryDirectory(prefix=".draft-", dir=desk.path.parent) as made:
-        draft = desk.read()
-        for path in desk.files().values():  # a change that is refused must leave the initial model as it is
-            shutil.copy(path, made)
-        empty = draft.model_copy(update={"members": (), "signatures": {}, "salts": {}})
-        changed = change_draft(Path(made), empty, {"invited": invited}, changes)
-        if changed.hash() == empty.hash():
-            return
-        if draft.signatures:
-            raise InvalidConfig(
-                f"{desk.path}: {min(draft.signatures)} has signed it, so its members and settings stay; sign it too, "
-                "or begin again in new folders"
-            )
-        verify_enough(changed)
-        Path(made, changed.model.file).replace(desk.path.parent / changed.model.file)
-        save_charter(desk.path, changed)
-    _say_lost_patience(draft, changed)
-    say("the draft has changed: whoever has joined it runs p2pfl join again, with the same invitation")
-
-
-def _say_lost_patience(before: "Charter", after: "Charter") -> None:
-    if before.training.patience and not after.training.patience:
-        say("these settings do not allow training.patience: every round trains, also if the model overfits")
-
-
-def _invitation(home: "Home", desk: "DraftDesk") -> "Invitation":
-    """Return the invitation to a draft. It is made once, and kept beside the draft."""
-    from p2pfl.core.invitation import CHANNEL_BYTES, SECRET_BYTES, Invitation
-
-    if (known := desk.invitation) is not None:
-        own = desk.read().member(home.config.name)
-        if own is not None and own.peer_id == known.peer:  # its address may have been corrected
-            known = replace(known, addresses=tuple(home.config.announce))
-            desk.keep(known)
-        return known
-    draft = desk.read()
-    # Peers that run accept only connections under their charter.
-    channel = os.urandom(CHANNEL_BYTES) if draft.continues is None else bytes.fromhex(draft.continues)
-    peer, addresses = home.identity().peer_id, tuple(home.config.announce)
-    made = Invitation(draft.name, peer, addresses, draft.security.suite, channel, os.urandom(SECRET_BYTES))
-    desk.keep(made)
-    return made
-
-
-def _receive(invited: "Invitation", path: Path, wait: float) -> "Charter":
-    """Get the draft and its files from the member who invites."""
+def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
+    """Get the draft and its files from the member who invites. A trained model comes when that member has signed."""
     import trio
 
-    from p2pfl.node.disk.charter_file import parse_charter, save_charter
-    from p2pfl.node.disk.draft_desk import files_of
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.disk.charter_file import parse_any_charter, save_charter
+    from p2pfl.node.disk.draft_desk import files_of, is_plain_name
     from p2pfl.node.joining.exchange import ask_inviter, unwrapped
-    from p2pfl.node.joining.protocol import fetch_draft, fetch_file
+    from p2pfl.node.joining.protocol import NoSuchFile, fetch_draft, fetch_file
     from p2pfl.node.network.transport import DuplexStream
 
-    async def receive(stream: DuplexStream) -> "Charter":
-        draft = parse_charter(await fetch_draft(stream), "the draft")
-        hashes = (draft.model.sha256, draft.task.sha256)
-        for name, sha256 in zip(files_of(draft), hashes, strict=False):
-            await fetch_file(stream, name, path.parent / name, sha256)
+    async def receive(stream: DuplexStream) -> "BaseCharter":
+        if not (text := await fetch_draft(stream)):
+            raise InvalidConfig("the change to which you were invited is closed; ask for a new invitation")
+        draft = parse_any_charter(text, "the draft")
+        for name, sha256 in files_of(draft).items():
+            if not is_plain_name(name):
+                raise InvalidConfig(f"the draft names the file {name!r}, which does not lie beside it; do not join")
+            try:
+                await fetch_file(stream, name, path.parent / name, sha256)
+            except NoSuchFile:
+                if not isinstance(draft, Charter) or name != draft.model.file:
+                    raise
         return draft
 
     with unwrapped():
-        draft: Charter = trio.run(ask_inviter, invited, receive, wait, say)
+        draft: BaseCharter = trio.run(ask_inviter, invited, receive, wait, say)
     save_charter(path, draft)
     return draft
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from p2pfl.commands.common import counted, say
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
@@ -99,7 +100,7 @@ def create_member(path: Path, given: MemberOptions) -> "tuple[Home, Identity]":
     from p2pfl.core.settings import validate
     from p2pfl.node.disk.home import create_home, with_multiaddresses
 
-    values: dict[str, Any] = {"name": path.name, "listen": given.listen, "announce": given.announce}
+    values: dict[str, Any] = {"name": path.name, **address_settings(given.announce, given.listen, None)}
     if given.passphrase_file is not None:
         values["passphrase_file"] = str(given.passphrase_file.resolve())
     if given.data is not None:
@@ -113,6 +114,8 @@ def _secret(path: Path, given: MemberOptions) -> bytes | None:
     """Return the passphrase for a new key; None for none."""
     from p2pfl.node.disk.store import ask_passphrase
 
+    if given.passphrase and given.passphrase_file is not None:
+        raise InvalidConfig("--passphrase asks for what --passphrase-file gives; leave one of them out")
     if given.passphrase_file is not None:
         return ask_passphrase(given.passphrase_file, path)
     if not given.passphrase:
@@ -132,38 +135,61 @@ def open_member(path: Path, given: MemberOptions) -> "Home":
         InvalidConfig: a setting is wrong, or an address is missing.
     """
     from p2pfl.node.disk.home import CONFIG_FILE, change_settings, open_home
-    from p2pfl.node.disk.store import create_identity
+    from p2pfl.node.disk.store import create_identity, is_under_passphrase
 
     home = open_home(path) if (path / CONFIG_FILE).exists() else None
     if not given.announce and (home is None or not home.config.announce):
         question = "address at which the others reach this peer, e.g. /dns/peer.bank-a.example/tcp/4001"
         given = replace(given, announce=[answered(None, question, "--announce")])
-    verify_announced(given.announce or ())
     if home is not None:
+        changes = address_settings(given.announce, given.listen, home)
         if not home.identity_path.exists():  # it was lost: the member joins again with a new one
             create_identity(home.identity_path, _secret(path, given))
-        changes: dict[str, Any] = {"listen": given.listen, "announce": given.announce}
+        elif (given.passphrase or given.passphrase_file) and not is_under_passphrase(home.identity_path):
+            raise InvalidConfig(
+                f"{home.identity_path}: exists without a passphrase, and --passphrase and --passphrase-file apply to a "
+                "new key only; leave them out"
+            )
+        if given.passphrase_file is not None:
+            changes["passphrase_file"] = str(given.passphrase_file.resolve())
         if given.data is not None:
             changes["data"] = {**home.config.data, "path": data_path(path, given.data)}
-        changes = {key: value for key, value in changes.items() if value}
         return change_settings(home, changes) if changes else home
     return create_member(path, given)[0]
 
 
-def verify_announced(addresses: Sequence[str]) -> None:
-    """Check addresses before they get into an invitation or a draft.
+def address_settings(
+    announce: Sequence[str] | None, listen: Sequence[str] | None, home: "Home | None"
+) -> dict[str, Any]:
+    """Return the settings of `peer.toml` that `--announce` and `--listen` give a member, or a new one.
+
+    A peer that has the default of `listen` listens at the port that it announces.
 
     Raises:
-        InvalidConfig: nobody can dial one of them.
+        InvalidConfig: an address is wrong, or nobody can dial an announced one.
     """
+    from p2pfl.core.config import PeerConfig
     from p2pfl.node.disk.addresses import check_address, is_unspecified
+    from p2pfl.node.network.addresses import parse
 
-    for address in addresses:
-        if is_unspecified(check_address(address, "--announce")):
+    ports = set[int]()
+    for address in announce or ():
+        if is_unspecified(checked := check_address(address, "--announce")):
             raise InvalidConfig(
                 f"--announce: {address} stands for all addresses of a machine, so nobody can dial it; announce the "
                 "name or the address at which the others reach this peer"
             )
+        # A relay has a port of its own; a WebSocket or a port below 1024 is usually that of a proxy.
+        if checked.split("/")[-2] == "tcp" and parse(checked).port >= 1024:
+            ports.add(parse(checked).port)
+    for address in listen or ():
+        check_address(address, "--listen")
+    default = PeerConfig.model_fields["listen"].default
+    if ports and not listen and (home is None or home.config.listen == default):
+        listen = [f"{each.rpartition('/')[0]}/{port}" for port in sorted(ports) for each in default]
+    elif ports and not listen and home is not None and not ports & {parse(each).port for each in home.config.listen}:
+        say(f"the peer still listens at {', '.join(home.config.listen)}; --listen changes that")
+    return {key: list(value) for key, value in {"announce": announce, "listen": listen}.items() if value}
 
 
 def with_table(home: "Home") -> "Home":
@@ -193,12 +219,13 @@ def verify_table(home: "Home", charter: Path, remedy: str) -> None:
     Raises:
         InvalidConfig: the table does not fit, or none is named.
     """
-    from p2pfl.commands.common import counted, say
-    from p2pfl.node.disk.charter_file import load_charter
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.tables.check import check_table
     from p2pfl.tables.read_options import reading_of
 
-    table = load_charter(charter).task.table
+    draft = load_any_charter(charter)
+    table = draft.task.table if isinstance(draft, Charter) else None
     if table is None:
         return
     home = with_table(home)

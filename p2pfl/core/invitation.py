@@ -6,7 +6,9 @@ Whoever has the line can read the draft and ask to join it. It holds no key of a
 """
 
 import base64
+import email
 import hashlib
+import html
 import re
 from dataclasses import astuple, dataclass, field
 
@@ -17,8 +19,12 @@ from p2pfl.core.errors import InvalidConfig
 PREFIX = "p2pfl-invitation:"
 VERSION = 1
 SECRET_BYTES, CHANNEL_BYTES, CHECK_BYTES = 16, 32, 4
-MAX_TEXT = 16_384
+MAX_LINE = 16_384
 """Longest invitation, in characters: many times one with the most addresses that a member has."""
+MAX_TEXT = 4 << 20
+"""How much of a saved mail is searched, in bytes. Its attachments come last."""
+MAX_FOUND = 32
+"""How many places that begin like an invitation are tried."""
 
 
 @dataclass(frozen=True)
@@ -48,27 +54,29 @@ class Invitation:
         return PREFIX + base64.urlsafe_b64encode(body + _check(body)).decode().rstrip("=")
 
 
+def text_of_mail(content: bytes) -> str:
+    """Return the text in a file: a mail as programs save it (.eml, HTML, UTF-16), or any text."""
+    if content[:2] in (b"\xff\xfe", b"\xfe\xff"):
+        content = content.decode("utf-16", "replace").encode()
+    parts = [part.get_payload(decode=True) for part in email.message_from_bytes(content).walk()]
+    texts = [each.decode("utf-8", "replace") for each in (*parts, content) if isinstance(each, bytes)]
+    return "\n.\n".join([*texts, *(html.unescape(re.sub(r"<[^<>]*>", "", text)) for text in texts)])
+
+
 def read_invitation(text: str, where: str = "the invitation") -> Invitation:
     """Read an invitation, also if a mail program has broken or quoted its line.
 
     Args:
-        text: the line, or a text with the line at its end.
+        text: the line, or a text with it. Of several complete ones the first counts, which in a mail is the latest.
         where: what errors call it.
 
     Raises:
         InvalidConfig: the text holds no invitation, or not all of it.
     """
-    if len(text) > MAX_TEXT:
-        raise InvalidConfig(f"{where}: has more than {MAX_TEXT} characters, so it is no invitation")
-    _, found, line = re.sub(r"[\s>\"'“”]", "", text).partition(PREFIX)
-    if not found:
+    lines = re.sub(r"[\s>\"'“”\u200b\xad]", "", text).split(PREFIX, MAX_FOUND)[1:]
+    if not lines:
         raise InvalidConfig(f"{where}: there is no invitation, which begins with {PREFIX}")
-    try:
-        content = base64.b64decode(line + "=" * (-len(line) % 4), altchars=b"-_", validate=True)
-        body, check = content[:-CHECK_BYTES], content[-CHECK_BYTES:]
-        version, *fields = msgpack.unpackb(body, max_ext_len=0) if check == _check(body) else [None]
-    except Exception:  # noqa: BLE001 - msgpack raises many types
-        version, fields = None, []
+    version, *fields = next(filter(None, map(_values, lines)), [None])
     if version is None:
         raise InvalidConfig(f"{where}: is not complete; copy the whole line, or ask for it again")
     match version, fields:
@@ -79,6 +87,22 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
         ):
             return Invitation(name, peer, tuple(addresses), suite, channel, secret)
     raise InvalidConfig(f"{where}: was made by another version of p2pfl; all members need the same version")
+
+
+def _values(line: str) -> list[object]:
+    """Return the values of the invitation with which a text begins; none if it is damaged. msgpack knows its end."""
+    letters = re.split(r"[^A-Za-z0-9_-]", line[:MAX_LINE], maxsplit=1)[0]
+    content, reader = (
+        base64.urlsafe_b64decode(letters + "A" * (-len(letters) % 4)),
+        msgpack.Unpacker(max_buffer_size=MAX_LINE, max_ext_len=0),
+    )
+    reader.feed(content)
+    try:
+        values = reader.unpack()
+    except Exception:  # noqa: BLE001 - msgpack raises many types
+        return []
+    end = reader.tell()
+    return values if isinstance(values, list) and content[end : end + CHECK_BYTES] == _check(content[:end]) else []
 
 
 def _check(body: bytes) -> bytes:

@@ -7,9 +7,10 @@ import pytest
 from p2pfl import cli
 from p2pfl.commands.agreeing import join_draft
 from p2pfl.demo.launcher import free_ports
-from p2pfl.node.disk.change import begin_change, pending
+from p2pfl.node.disk.change import pending
+from p2pfl.node.disk.drafts import Drafts
 from p2pfl.node.disk.home import change_settings, open_home
-from tests.node.homes import Folders, make_folders
+from tests.node.homes import Folders, make_folders, propose
 
 NEW = "/ip4/127.0.0.1/tcp/{}"
 
@@ -42,14 +43,14 @@ def test_a_new_address_is_in_the_draft_that_all_others_sign(
     assert draft.awaited() == ("bee", "cat.example")
 
 
-def test_a_second_change_is_refused_and_the_same_one_goes_on(
-    folders: Folders, capsys: pytest.CaptureFixture[str]
-) -> None:
-    ant = folders.homes["ant"].path
-    begin_change(open_home(ant), rounds=7)
-    run("change", ant, "--rounds", "7", "--wait", "0", code=1)
-    run("change", ant, "--remove", "bee", code=2)
-    assert "another change is under way" in capsys.readouterr().err
+def test_the_same_change_goes_on_and_another_one_takes_its_place(folders: Folders, capsys) -> None:
+    ant = folders.homes["ant"]
+    propose(ant, rounds=7)
+    run("change", ant.path, "--rounds", "7", "--wait", "0", code=1)
+    assert [each.state for each in Drafts(ant).all()] == ["open"]
+    run("change", ant.path, "--remove", "bee", "--wait", "0", code=1)
+    assert "is withdrawn: each member has one open draft" in capsys.readouterr().out
+    assert [(each.charter.version, each.state) for each in Drafts(ant).all()] == [(2, "withdrawn"), (3, "open")]
 
 
 @pytest.mark.parametrize(
@@ -58,7 +59,13 @@ def test_a_second_change_is_refused_and_the_same_one_goes_on(
         ("change --announce 0.0.0.0:4001", "nobody can dial it"),
         ("change --announce 127.0.0.1:4001 --remove dog", "dog is not a member"),
         ("change --remove bee --remove cat.example", "at least two members"),
-        ("invite --member dog --set training.rounds=7", "--set and --charter do not apply"),
+        ("invite --member dog --target purpose", "to begin a second task"),
+        ("invite --member dog --name purposes", "do not apply"),
+        ("invite --member dog --passphrase", "apply to a new key only"),
+        ("change --set model.parameters=7", "a change keeps the name, the task"),
+        ("change --leave --code 1", "signs nothing"),
+        ("change --withdraw --rounds 3", "take only --reason"),
+        ("change --rounds 3 --reason why", "applies to --withdraw and --refuse only"),
     ],
 )
 def test_a_refused_change_leaves_the_settings_as_they_are(
@@ -86,7 +93,7 @@ def test_only_the_draft_whose_code_was_compared_is_signed(
     folders: Folders, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ant, bee, _ = folders.homes.values()
-    desk = begin_change(ant, rounds=7)
+    desk = propose(ant, rounds=7)
     for home in folders.homes.values():
         join_draft(home, desk)
 

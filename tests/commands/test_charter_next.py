@@ -18,6 +18,9 @@ from tests.report.conftest import ROUNDS, kill
 
 
 def draw_up(run, *options):
+    home = run.home(1)
+    if (home.run_path / "model.safetensors").exists():
+        (home.run_path / "finished").write_text(load_charter(home.charter_path).hash().hex())
     result = CliRunner().invoke(app, ["charter", "next", "next", "--config", str(run.home(1).path), *options])
     if result.exception is not None:
         raise result.exception

@@ -42,7 +42,7 @@ def test_it_is_read_however_it_arrived(received: str) -> None:
         (PREFIX, "is not complete; copy the whole line"),
         (PREFIX + "ä", "is not complete; copy the whole line"),
         ("hello", f"there is no invitation, which begins with {PREFIX}"),
-        ("x" * (MAX_TEXT + 1), "so it is no invitation"),
+        ("x" * (MAX_TEXT + 1), "there is no invitation"),
     ],
 )
 def test_what_is_none_is_told(received: str, told: str) -> None:

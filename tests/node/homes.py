@@ -7,8 +7,10 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.crypto.charter.signatures import sign_charter
+from p2pfl.node.disk.change import begin_change, draft_change
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
 from p2pfl.node.disk.draft import draft_charter
+from p2pfl.node.disk.drafts import Drafts
 from p2pfl.node.disk.home import Home, create_home
 from p2pfl.node.disk.membership import join_charter
 
@@ -77,3 +79,14 @@ def make_folders(path: Path, task: str = "digits", first_port: int = 4001) -> Fo
     folders = Folders(path, homes)
     folders.sign()
     return folders
+
+
+def propose(home, rounds=None, **more):
+    """Propose a change as this member; return its desk."""
+    return begin_change(home, draft_change(home, rounds, **more), home.identity()).desk
+
+
+def keep_change(home, draft):
+    """Keep a draft as if its first member had sent it; return its desk."""
+    drafts = Drafts(home)
+    return drafts.take(draft, next(peer for peer in draft.roster() if peer in drafts.present.roster())).desk

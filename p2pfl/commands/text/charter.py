@@ -3,8 +3,9 @@
 from collections.abc import Iterator
 
 from p2pfl.commands.common import UNMASKED, counted
+from p2pfl.commands.text.change import describe_one_liar
 from p2pfl.commands.text.privacy import describe_noise
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
 from p2pfl.core.table_terms import TableTerms
@@ -24,14 +25,35 @@ from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
 from p2pfl.gossip.theory.consensus import metropolis_hastings, spectral_gap
 from p2pfl.learning.training_terms import algorithm_of, vectors_of
+from p2pfl.node.monitoring.status import what_others_see
 
 
-def describe_charter(charter: Charter) -> Iterator[str]:
+def describe_charter(charter: BaseCharter) -> Iterator[str]:
     """Yield lines: the charter's settings, what they mean for this number of members, and who has signed."""
-    training, averaging, deadlines = charter.training, charter.averaging, charter.deadlines
-    if averaging.masks == "off":
-        yield UNMASKED
+    if warning := what_others_see(charter):
+        yield warning
     yield f"{charter.name}, version {charter.version}, {charter.hash().hex()}"
+    if isinstance(charter, Charter):
+        yield from _describe_training(charter)
+    else:
+        yield "task      none: members propose jobs, and each runs only at those who approve it"
+    sm2 = "; members sign with SM2 and with Ed25519" if SUITES[charter.security.suite].sm2_signatures else ""
+    yield f"suite     {charter.security.suite} (p2pfl suites explains it){sm2}"
+    for relay in charter.relays or ():
+        yield f"relay     {relay}"
+    for place, line in enumerate(describe_one_liar(charter)):
+        yield f"{'' if place else 'one liar':10}{line}"
+    for member in sorted(charter.members, key=lambda member: member.name):
+        signed = "signed" if member.name in charter.signatures else "not signed"
+        yield f"member    {member.name}  {member.peer_id}  {', '.join(member.addresses)}  {signed}"
+        if member.sm2_public_key is not None:
+            yield f"          {member.name}  SM2 {member.sm2_public_key}"
+    faults = charter_faults(charter)
+    yield "state     in force" if not faults else f"state     not in force: {'; '.join(faults)}"
+
+
+def _describe_training(charter: Charter) -> Iterator[str]:
+    training, averaging, deadlines = charter.training, charter.averaging, charter.deadlines
     yield f"task      {charter.task.source} ({charter.task.sha256[:16]}…)"
     if charter.task.table is not None:
         yield from _describe_table(charter.task.table)
@@ -46,8 +68,6 @@ def describe_charter(charter: Charter) -> Iterator[str]:
     if training.patience is not None:
         yield f"          training ends after {training.patience} rounds without a lower held-out loss of all members"
     yield from _describe_algorithm(charter)
-    sm2 = "; members sign with SM2 and with Ed25519" if SUITES[charter.security.suite].sm2_signatures else ""
-    yield f"suite     {charter.security.suite} (p2pfl suites explains it){sm2}"
     if averaging.masks == "on":
         yield f"masks     on: only sums are revealed; no value of an update may be above {averaging.clip:g}"
         if (limit := averaging.max_change) is not None:
@@ -57,6 +77,8 @@ def describe_charter(charter: Charter) -> Iterator[str]:
         yield f"audit     {averaging.audit}: sums {checked}"
     else:
         yield f"masks     off: {UNMASKED}"
+    level = "that of the first release" if averaging.protection is None else f"{averaging.protection} of 4"
+    yield f"lies      protection: {level}; averages are checked against {counted(averaging.colluders, 'colluder')}"
     yield from describe_noise(charter)
     yield from (f"weights   {line}" for line in describe_weights(charter))
     yield f"topology  {averaging.topology}{_facts(charter)}"
@@ -75,13 +97,6 @@ def describe_charter(charter: Charter) -> Iterator[str]:
         f"deadlines {deadlines.start:g} s for all to start, {deadlines.round:g} s for a round; a heartbeat every "
         f"{deadlines.heartbeat:g} s, and a member counts as gone after {deadlines.silence:g} s without one"
     )
-    for member in sorted(charter.members, key=lambda member: member.name):
-        signed = "signed" if member.name in charter.signatures else "not signed"
-        yield f"member    {member.name}  {member.peer_id}  {', '.join(member.addresses)}  {signed}"
-        if member.sm2_public_key is not None:
-            yield f"          {member.name}  SM2 {member.sm2_public_key}"
-    faults = charter_faults(charter)
-    yield "state     in force" if not faults else f"state     not in force: {'; '.join(faults)}"
 
 
 def _describe_parts(averaging: AveragingTerms) -> Iterator[str]:

@@ -12,7 +12,7 @@ from p2pfl.core.privacy import Budget, epsilon_of, noise_for
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.grouping import group_sizes
 from p2pfl.gossip.overlay.topology import overlay_of
-from p2pfl.node.disk.spending import Spendings
+from p2pfl.node.disk.spending import Spending, Spendings
 
 NO_NOISE = "no [privacy] in the charter: sums have no noise, and nothing limits what many sums reveal about a member"
 
@@ -104,11 +104,21 @@ def describe_spent(spent: Spendings) -> Iterator[str]:
         rounds = counted(member.steps, "round")
         yield f"spent     epsilon {member.epsilon:.4g} of {member.budget:g} (rho {spent.rho:.4g}) in {rounds}"
         yield f"          hides whether its data was used; epsilon {spent.any_member:.4g} hides what the data was"
+        yield from _describe_total(member)
         yield f"left      {counted(member.rounds_left, 'round')}"
     if (example := spent.example) is not None:
         steps = counted(example.steps, "local step")
         yield f"spent     epsilon {example.epsilon:.4g} of {example.budget:g} for one example, in {steps}"
+        yield from _describe_total(example)
         yield f"left      {counted(example.rounds_left, 'round')}"
+
+
+def _describe_total(spent: Spending) -> Iterator[str]:
+    if math.isinf(spent.total):
+        yield "in all    NO LIMIT: an earlier version of the charter trained without this noise"
+    elif spent.total != spent.epsilon:
+        beyond = ", MORE THAN THE BUDGET of this one" if spent.total > spent.budget else ""
+        yield f"in all    epsilon {spent.total:.4g} together with the earlier versions of the charter{beyond}"
 
 
 def privacy_values(charter: Charter, spent: Spendings | None) -> dict[str, Any]:

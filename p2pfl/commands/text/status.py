@@ -3,18 +3,18 @@
 from collections.abc import Iterator
 
 from p2pfl.commands.common import PHASES, counted
+from p2pfl.commands.text.change import change_line
 from p2pfl.core.text import elapsed_text, printable, size_text
 from p2pfl.node.disk.spending import Spending, Spendings
 from p2pfl.node.monitoring.status import Status
 from p2pfl.node.monitoring.status_file import LastRound, Progress
 
 PROTECTIONS = {
-    1: "one can cost rounds; the next charter can exclude them, with averaging.protection = 4",
-    2: "excluded by proof (averaging.protection = 2); with 4 in the next charter, also for false sums",
-    3: "excluded by proof (averaging.protection = 3); with 4 in the next charter, all kinds of sums are checked",
-    4: "excluded by proof (averaging.protection = 4)",
+    1: "a member that lies in a round is not found; the next charter can have averaging.protection = 4",
+    2: "a member would be excluded for a proven lie (averaging.protection = 2); with 4, also for false sums",
+    3: "a member would be excluded for a proven lie (averaging.protection = 3); with 4, all kinds of sums are checked",
 }
-"""What happens to members that lie, by `averaging.protection`."""
+"""What is missing below the highest `averaging.protection`."""
 
 
 def describe_status(status: Status, now: float) -> Iterator[str]:
@@ -27,20 +27,7 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
     peer, charter = status.peer, status.charter
     stands = "running" if status.running else "finished" if status.finished else "not running"
     yield f"member    {status.member} in {status.folder}: {stands}"
-    if charter is None:
-        yield f"charter   none: {status.charter_fault}"
-    else:
-        state = "in force" if charter.in_force else "not in force"
-        yield f"charter   {charter.federation}, version {charter.version}, {charter.hash[:16]}: {state}"
-        yield f"signed    {', '.join(charter.signed) or 'nobody yet'}"
-        if charter.unsigned:
-            yield f"unsigned  {', '.join(charter.unsigned)}"
-        if status.charter_fault:
-            yield f"problem   {status.charter_fault}"
-        yield f"liars     {PROTECTIONS[charter.protection]}"
-    if status.following is not None:
-        coming = status.following
-        yield f"next      {coming.federation}, version {coming.version}: {'; '.join(coming.faults) or 'in force'}"
+    yield from _describe_charters(status)
     for standing in dict.fromkeys(sorted(status.members.values())):
         names = [name for name, seems in status.members.items() if seems == standing]
         yield f"members   {standing}: {', '.join(names)}{'' if status.running else ' (this peer is not running)'}"
@@ -54,12 +41,38 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
     if status.model is not None:
         after = "" if status.model.rounds is None else f", after {status.model.rounds} rounds"
         yield f"model     {status.model.path}: {size_text(status.model.bytes)}{after}"
-    else:
+    elif charter is None or charter.has_task:
         yield "model     none yet; the peer writes it when it stops"
     for what, spent in () if status.privacy is None else _budgets(status.privacy):
         left = counted(spent.rounds_left, "round")
         yield f"privacy   epsilon {spent.epsilon:.4g} of {spent.budget:g} spent for {what}; {left} left"
+        if spent.total != spent.epsilon:
+            yield f"          epsilon {spent.total:.4g} together with the earlier versions of the charter"
     yield f"disk      {size_text(status.disk.free_bytes)} free, {size_text(status.disk.run_bytes)} used by this run"
+
+
+def _describe_charters(status: Status) -> Iterator[str]:
+    charter = status.charter
+    if charter is None:
+        yield f"charter   none: {status.charter_fault}"
+    else:
+        state = "in force" if charter.in_force else "not in force"
+        yield f"charter   {charter.federation}, version {charter.version}, {charter.hash[:16]}: {state}"
+        yield f"signed    {', '.join(charter.signed) or 'nobody yet'}"
+        if charter.unsigned:
+            yield f"unsigned  {', '.join(charter.unsigned)}"
+        if status.charter_fault:
+            yield f"problem   {status.charter_fault}"
+        if charter.others_see:
+            yield f"warning   {charter.others_see}"
+        if charter.has_task and charter.protection in PROTECTIONS:
+            yield f"checks    {PROTECTIONS[charter.protection]}"
+    for change in status.changes:
+        is_void = change.state == "in force" and status.member not in change.signed & {*change.record.kept}
+        yield f"change    {change_line(change)}{f', without the key of {status.member}' if is_void else ''}"
+    if status.following is not None:
+        coming = status.following
+        yield f"next      {coming.federation}, version {coming.version}: {'; '.join(coming.faults) or 'in force'}"
 
 
 def _budgets(privacy: Spendings) -> Iterator[tuple[str, Spending]]:

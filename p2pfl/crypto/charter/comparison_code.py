@@ -7,7 +7,7 @@ MiB of memory and about 0.1 s: together some thousand years of a processor core.
 
 import hashlib
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter
 
 DIGITS, GROUP = 24, 4
 _SALT = b"p2pfl/comparison-code/1"
@@ -15,13 +15,13 @@ _N, _R, _P = 1 << 15, 8, 1
 """scrypt's parameters (RFC 7914): 128 * N * R bytes of memory."""
 
 
-def comparison_code(charter: Charter) -> str:
+def comparison_code(charter: BaseCharter) -> str:
     """Return a charter's code: six groups of four digits."""
     digest = hashlib.scrypt(charter.hash(), salt=_SALT, n=_N, r=_R, p=_P, maxmem=256 * _N * _R, dklen=32)
     digits = f"{int.from_bytes(digest, 'big') % 10**DIGITS:0{DIGITS}}"
     return " ".join(digits[start : start + GROUP] for start in range(0, DIGITS, GROUP))
 
 
-def is_code(heard: str, charter: Charter) -> bool:
+def is_code(heard: str, charter: BaseCharter) -> bool:
     """Return whether somebody else's code is a charter's; spaces and hyphens do not matter."""
     return "".join(filter(str.isdecimal, heard)) == comparison_code(charter).replace(" ", "")

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter
 from p2pfl.crypto.charter.signatures import member_faults
 
 NOT_THERE = "not there"
@@ -53,7 +53,7 @@ class CharterDiff:
             yield f"{each.key}: {each.first or NOT_THERE} -> {each.second or NOT_THERE}"
 
 
-def compare(first: Charter, second: Charter) -> CharterDiff:
+def compare(first: BaseCharter, second: BaseCharter) -> CharterDiff:
     """Compare two charters or drafts."""
     return CharterDiff(
         (first.hash().hex(), second.hash().hex()),
@@ -68,7 +68,7 @@ def _differences(first: Mapping[str, Any], second: Mapping[str, Any]) -> Iterato
             yield Difference(key, first.get(key), second.get(key))
 
 
-def _flat(charter: Charter) -> dict[str, Any]:
+def _flat(charter: BaseCharter) -> dict[str, Any]:
     """Return the terms with dotted keys."""
     terms = charter.terms()
     members = terms.pop("members")
@@ -86,7 +86,7 @@ def _dotted(prefix: str, values: Mapping[str, Any]) -> dict[str, Any]:
     return flat
 
 
-def _signed(charter: Charter) -> dict[str, str]:
+def _signed(charter: BaseCharter) -> dict[str, str]:
     faults = member_faults(charter)
     given = {name: "void" if name in faults else "signed" for name in charter.signatures}
     return {f"signatures.{name}": given.get(name, "not signed") for name in charter.names()}

@@ -4,6 +4,8 @@ They are derived from the invitation's secret. So the member who invites can lis
 stranger is ever accepted. There are several, because one key cannot have two connections for the same purpose.
 """
 
+from functools import lru_cache
+
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
@@ -20,6 +22,7 @@ def seat(secret: bytes, number: int) -> Identity:
     return Identity(HKDF(hashes.SHA256(), SEED_BYTES, salt=None, info=info).derive(secret))
 
 
+@lru_cache(maxsize=16)
 def seats(secret: bytes) -> frozenset[PeerId]:
     """Return the peer ids of all keys of an invitation."""
     return frozenset(seat(secret, number).peer_id for number in range(SEATS))

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pfl.core.canonical import canonical
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.crypto.charter.diff import compare
@@ -22,12 +22,12 @@ class Merged:
         void: members who signed before others joined, and must sign again.
     """
 
-    charter: Charter
+    charter: BaseCharter
     changed: tuple[str, ...]
     void: tuple[str, ...]
 
 
-def merge_charters(copies: dict[str, Charter], owner: str = "") -> Merged:
+def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
     """Put copies of a draft together: the members, signatures and salts of all of them.
 
     Args:
@@ -55,7 +55,7 @@ def merge_charters(copies: dict[str, Charter], owner: str = "") -> Merged:
     _verify_names(copies, members)
     values = base.model_dump() | {"signatures": {}, "salts": {}}
     ordered = sorted(members.values(), key=lambda member: member.name)
-    merged = validate(Charter, values | {"members": [member.model_dump() for member in ordered]}, "merged")
+    merged = validate(type(base), values | {"members": [member.model_dump() for member in ordered]}, "merged")
     signatures, salts = dict[str, str](), dict[str, str]()
     signed = set[str]()
     for name, copy in copies.items():
@@ -70,12 +70,12 @@ def merge_charters(copies: dict[str, Charter], owner: str = "") -> Merged:
     return Merged(merged, tuple(sorted(changed)), tuple(sorted(signed - signatures.keys())))
 
 
-def state_of(charter: Charter) -> bytes:
+def state_of(charter: BaseCharter) -> bytes:
     """Return a hash of everything in a copy: terms, members, signatures and salts."""
     return hashlib.sha256(canonical([charter.hash(), charter.signatures, charter.salts])).digest()
 
 
-def _verify_same_terms(first: str, base: Charter, name: str, copy: Charter) -> None:
+def _verify_same_terms(first: str, base: BaseCharter, name: str, copy: BaseCharter) -> None:
     differing = next((each for each in compare(base, copy).terms if not each.key.startswith("members.")), None)
     if differing is not None:
         raise InvalidConfig(
@@ -84,7 +84,7 @@ def _verify_same_terms(first: str, base: Charter, name: str, copy: Charter) -> N
         )
 
 
-def _verify_names(copies: dict[str, Charter], members: dict[str, Member]) -> None:
+def _verify_names(copies: dict[str, BaseCharter], members: dict[str, Member]) -> None:
     for member in members.values():
         if any(other.name == member.name and other is not member for other in members.values()):
             where = [name for name, copy in copies.items() if copy.member(member.name) is not None]
@@ -94,7 +94,7 @@ def _verify_names(copies: dict[str, Charter], members: dict[str, Member]) -> Non
             )
 
 
-def _verify_salts(name: str, copy: Charter, merged: Charter) -> None:
+def _verify_salts(name: str, copy: BaseCharter, merged: BaseCharter) -> None:
     """Check that nobody joined who could know the salt that a member revealed in this copy; see the beacon."""
     revealed = [member.name for member in copy.members if has_revealed(copy, member)]
     late = list(_committed_later(copy, merged))
@@ -105,6 +105,6 @@ def _verify_salts(name: str, copy: Charter, merged: Charter) -> None:
         )
 
 
-def _committed_later(copy: Charter, merged: Charter) -> Iterator[str]:
+def _committed_later(copy: BaseCharter, merged: BaseCharter) -> Iterator[str]:
     known = {member.peer_id: member.salt_commitment for member in copy.members}
     return (member.name for member in merged.members if known.get(member.peer_id, "") != member.salt_commitment)

@@ -1,114 +1,179 @@
-"""A change of the charter while its peers train: they go on under the next version as soon as all have signed it."""
+"""A member drafts a change of the charter in force. Peers go on under the next version once all have signed it."""
 
-import shutil
-from collections.abc import Collection, Mapping
-from pathlib import Path
+import tomllib
+from collections.abc import Collection, Mapping, Sequence
+from itertools import count
 from typing import Any
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import AnyCharter, BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.core.text import quoted
+from p2pfl.core.terms import MAX_WITH_PATIENCE
+from p2pfl.crypto.charter.succession import continues, draft_id, kept_keys
+from p2pfl.crypto.identity import Identity
 from p2pfl.gossip.group.feasibility import averaging_faults
-from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
-from p2pfl.node.disk.draft_desk import DraftDesk, files_of
-from p2pfl.node.disk.home import Home, change_settings
+from p2pfl.node.disk.draft_desk import DraftDesk
+from p2pfl.node.disk.drafts import Change, Drafts
+from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.membership import unused_version
 
 
-def draft_folder(home: Home, version: int) -> Path:
-    """Return the folder for a version of the charter in a member's folder."""
-    return home.path / f"charter-{version}"
-
-
 def pending(home: Home) -> DraftDesk | None:
-    """Return the draft of the next charter; None if there is none."""
-    return DraftDesk(home.path / home.config.next) if home.config.next else None
+    """Return the draft that this member has last proposed, joined or signed; None if there is none."""
+    return DraftDesk(home.path / home.config.next, home.config.name) if home.config.next else None
 
 
-def begin_change(
-    home: Home, rounds: int, invite: Collection[str] = (), without: Collection[str] = (), terms: Mapping[str, Any] = {}
-) -> DraftDesk:
-    """Draft the next version of the charter under which this member's peer runs, and note it in `peer.toml`.
+def draft_change(
+    home: Home,
+    rounds: int | None = None,
+    invite: Collection[str] = (),
+    without: Collection[str] = (),
+    terms: Mapping[str, Any] = {},
+) -> BaseCharter:
+    """Return a draft of the next version of the charter in force. Nothing is written.
 
     Args:
         home: the member.
-        rounds: how many rounds of training follow.
+        rounds: how many rounds of training follow; None for a charter without a task.
         invite: who is to join. A member who is named joins with a new key.
         without: who leaves.
         terms: further settings at the top of the charter.
 
     Raises:
-        InvalidConfig: another change is under way, a name is wrong, too few stay, or a file cannot be written.
+        InvalidConfig: a name or a setting is wrong, or too few stay.
     """
-    if home.config.next:
-        raise InvalidConfig(
-            f"{home.path / home.file}: another change is under way, in {home.config.next}; sign it with p2pfl sign "
-            f"{quoted(home.path)}, or remove the line next"
-        )
-    present = load_charter(home.charter_path)
+    drafts = Drafts(home)
+    present = drafts.present
     unknown = sorted(set(without) - set(present.names()))
     if unknown:
         raise InvalidConfig(f"{unknown[0]} is not a member; the members are {', '.join(present.names())}")
-    if len({*present.names(), *invite} - set(without)) < 2:
+    staying = {*present.names(), *invite} - set(without)
+    if len(staying) < 2:
         raise InvalidConfig("a federation needs at least two members; invite another one first, or stop the peers")
     gone = {*without, *invite}
     # Nobody keeps its commitment: each version needs new salts. The keys stay, so nobody can take another's name.
     members = [member.model_dump() | {"salt_commitment": None} for member in present.members if member.name not in gone]
+    known = drafts.all()
+    own = [change.charter.version + 1 for change in known if drafts.name in change.proposers]
+    lowest = max(drafts.highest_signed(staying - gone) + 1, unused_version(home, present.name), *own)
+    taken = {change.charter.version for change in known}
     values = present.model_dump() | {
-        "version": max(present.version + 1, unused_version(home, present.name)),
+        "version": next(number for number in count(lowest) if number not in taken),
         "continues": present.hash().hex(),
-        "invited": sorted({*present.names(), *invite} - set(without)),
+        "invited": sorted(staying),
         "members": members,
         "signatures": {},
         "salts": {},
         **terms,
     }
-    values["training"] |= {"rounds": rounds}
-    draft = validate(Charter, values, "draft")
+    if rounds is not None:
+        values["training"] |= {"rounds": rounds}
+    return validate(type(present), values, "draft")
+
+
+def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_rounds: bool = False) -> Change:
+    """Propose a draft, in the place of this member's earlier one; or take an open draft that says the same.
+
+    Args:
+        home: the member.
+        draft: from `draft_change`.
+        identity: the member's key.
+        any_rounds: whether the draft's rounds are only those that are left, so that an own earlier one may have others.
+
+    Raises:
+        InvalidConfig: the draft has another task, its members cannot average as it says, or a file cannot be written.
+    """
+    drafts = Drafts(home)
+    if not continues(draft, drafts.present) or draft.security != drafts.present.security:
+        raise InvalidConfig(
+            "a change keeps the name, the task, the initial model and [security]; for another task, run p2pfl propose"
+        )
     verify_enough(draft)
-    return keep_change(home, draft)
+    found = None
+    for change in drafts.open():
+        is_own = drafts.name in change.proposers
+        can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.desk.path)
+        may_take = is_own or drafts.name in change.members  # only its own draft makes a member leave
+        if can_be_signed and may_take and _says_the_same(change, draft, drafts.present, any_rounds and is_own):
+            found = change
+    for change in drafts.open():
+        if drafts.name in change.proposers and (found is None or found.id != change.id):
+            drafts.say(change, identity, "withdraw")
+    found = found or drafts.propose(draft, identity)
+    drafts.choose(found)
+    return found
 
 
-def verify_enough(draft: Charter) -> None:
+def _says_the_same(change: Change, draft: BaseCharter, present: BaseCharter, any_rounds: bool) -> bool:
+    same: dict[str, Any] = {"version": change.charter.version}
+    if any_rounds and isinstance(draft, Charter) and isinstance(change.charter, Charter):
+        same["training"] = draft.training.model_copy(update={"rounds": change.charter.training.rounds})
+    return change.id == draft_id(draft.model_copy(update=same), kept_keys(draft, present)).hex()
+
+
+def with_settings(
+    draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str], *, may_drop_patience: bool = True
+) -> AnyCharter:
+    """Return a draft with other settings.
+
+    Args:
+        draft: the draft.
+        values: settings at the top of the charter, such as `name`.
+        changes: settings as `training.rounds=20`. One without a value is removed.
+        may_drop_patience: whether `training.patience` goes if the new settings do not allow it.
+
+    Raises:
+        InvalidConfig: there is no such setting, or a value is wrong.
+    """
+    changed = draft.model_dump() | dict(values)
+    for change in changes:
+        key, found, text = change.partition("=")
+        *tables, last = key.split(".")
+        table: Any = changed
+        for name in tables:
+            if isinstance(table, dict) and name in ("privacy", "examples") and table.get(name, ...) is None:
+                table[name] = {"examples": None} if name == "privacy" else {}
+            table = table.get(name) if isinstance(table, dict) else None
+        if not found or not isinstance(table, dict):
+            example = "training.rounds=20" if isinstance(draft, Charter) else "security.suite=sm4; it has no task"
+            raise InvalidConfig(f"--set {change}: the charter has no such setting; write KEY=VALUE, e.g. {example}")
+        table[last] = _value(text) if text else None
+    is_named = any(change.startswith("training.patience") for change in changes)
+    if may_drop_patience and "training" in changed and not is_named and not can_stop(changed):
+        changed["training"]["patience"] = None
+    return validate(type(draft), changed, "draft")
+
+
+def _value(text: str) -> Any:
+    """Return a value as TOML has it; a word without quotes is text."""
+    try:
+        return tomllib.loads(f"value = {text}")["value"]
+    except tomllib.TOMLDecodeError:
+        return text
+
+
+def can_stop(values: Mapping[str, Any]) -> bool:
+    """Return whether a charter with these settings can have `training.patience`."""
+    training, averaging = values.get("training", {}), values.get("averaging", {})
+    return (
+        training.get("algorithm", "d-psgd") == "d-psgd"
+        and (not isinstance(rounds := training.get("rounds", 0), int) or rounds <= MAX_WITH_PATIENCE)
+        and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
+        and not (averaging.get("defense") or values.get("privacy"))
+    )
+
+
+def verify_enough(draft: BaseCharter) -> None:
     """Check that those who are invited to a draft can average as it says. Otherwise none of them could sign it.
 
     Raises:
         InvalidConfig: they cannot.
     """
-    if draft.averaging.topology == "groups":  # a graph is known only when all have joined
+    if isinstance(draft, Charter) and draft.averaging.topology == "groups":  # a graph is known when all have joined
         for fault in averaging_faults(len(draft.invited or ()), draft.averaging):
-            # A change keeps the settings, so advice about them would not help.
-            kept = f"{fault.partition('; ')[0]}; invite more members first, or stop the peers"
-            raise InvalidConfig(fault if draft.continues is None else kept)
-
-
-def keep_change(home: Home, draft: Charter) -> DraftDesk:
-    """Write a draft that continues the present charter into this member's folder, and note it in `peer.toml`.
-
-    Raises:
-        InvalidConfig: it does not continue the present charter, or a file cannot be written.
-    """
-    present = load_charter(home.charter_path)
-    if not continues(draft, present):
-        raise InvalidConfig(f"version {draft.version} of {draft.name} does not continue {home.charter_path}")
-    folder = draft_folder(home, draft.version)
-    try:
-        folder.mkdir(exist_ok=True)
-        for name in files_of(present):
-            shutil.copy(home.charter_path.parent / name, folder / name)
-    except OSError as error:
-        raise InvalidConfig(f"{folder}: cannot be written: {error.strerror}") from error
-    desk = DraftDesk(folder / CHARTER_FILE)
-    save_charter(desk.path, draft)
-    change_settings(home, {"next": f"{folder.name}/{CHARTER_FILE}"})
-    return desk
-
-
-def continues(draft: Charter, present: Charter) -> bool:
-    """Return whether a draft is a later version of a charter, for the same task and initial model."""
-    return (
-        draft.continues == present.hash().hex()
-        and (draft.name, draft.task, draft.model) == (present.name, present.task, present.model)
-        and draft.version > present.version
-    )
+            if len(draft.invited or ()) == 2 and draft.averaging.masks == "on":
+                raise InvalidConfig(
+                    f"{fault.partition('; ')[0]}; invite a third member, or add --set averaging.masks=off: each of the "
+                    "two then sees the other's updates"
+                )
+            raise InvalidConfig(fault)

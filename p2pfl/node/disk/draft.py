@@ -1,6 +1,5 @@
 """Drafting a charter: its task, its initial model and its topology. Needs torch, to create the model."""
 
-import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -8,11 +7,11 @@ from typing import Any
 
 from torch import nn
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.terms import ABSENT, MAX_WITH_PATIENCE, PROTECTION, WEIGHT_CLASSES, ModelTerms, TaskTerms
+from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES, ModelTerms, TaskTerms
 from p2pfl.gossip.overlay.topology import TOPOLOGIES
 from p2pfl.gossip.theory.graphs import parse
 from p2pfl.learning.constants import float_buffers, frozen_parameters, hold_constants, huge_buffers, mark
@@ -30,6 +29,7 @@ from p2pfl.learning.trainers.ranges import is_large
 from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
+from p2pfl.node.disk.change import can_stop, with_settings
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
@@ -86,20 +86,9 @@ def _training(terms: Mapping[str, Any], table: TableTerms | None) -> dict[str, A
     if table is None:
         return given
     suited = training_for(table)
-    if not _can_stop({**terms, "training": given}):
+    if not can_stop({**terms, "training": given}):
         del suited["patience"]
     return suited | given
-
-
-def _can_stop(values: Mapping[str, Any]) -> bool:
-    """Return whether a charter with these settings can have `training.patience`."""
-    training, averaging = values.get("training", {}), values.get("averaging", {})
-    return (
-        training.get("algorithm", "d-psgd") == "d-psgd"
-        and training.get("rounds", 0) <= MAX_WITH_PATIENCE
-        and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
-        and not (averaging.get("defense") or values.get("privacy"))
-    )
 
 
 def redraw_model(path: Path, charter: Charter, seed: int = 0, data: Mapping[str, Any] | None = None) -> Charter:
@@ -121,7 +110,7 @@ def redraw_model(path: Path, charter: Charter, seed: int = 0, data: Mapping[str,
     return charter if drawn.hash() == charter.hash() else drawn.model_copy(update={"signatures": {}})
 
 
-def change_draft(folder: Path, draft: Charter, values: Mapping[str, Any], changes: Sequence[str]) -> Charter:
+def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str]) -> AnyCharter:
     """Return a draft with other settings. If its task changed, its initial model is created again.
 
     Args:
@@ -133,31 +122,11 @@ def change_draft(folder: Path, draft: Charter, values: Mapping[str, Any], change
     Raises:
         InvalidConfig: there is no such setting, or a value is wrong.
     """
-    changed = draft.model_dump() | dict(values)
-    for change in changes:
-        key, found, text = change.partition("=")
-        *tables, last = key.split(".")
-        table: Any = changed
-        for name in tables:
-            table = table.get(name) if isinstance(table, dict) else None
-        if not found or not isinstance(table, dict):
-            raise InvalidConfig(
-                f"--set {change}: the charter has no such setting; write KEY=VALUE, e.g. training.rounds=20"
-            )
-        table[last] = _value(text)
-    is_drafted = draft.task.table is not None and draft.training.patience == PATIENCE
-    if is_drafted and not _can_stop(changed) and not any(change.startswith("training.patience") for change in changes):
-        changed["training"]["patience"] = None
-    result = validate(Charter, changed, "draft")
-    return result if result.task == draft.task else redraw_model(folder / CHARTER_FILE, result)
-
-
-def _value(text: str) -> Any:
-    """Return a value as TOML has it; a word without quotes is text."""
-    try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
-        return text
+    is_drafted = isinstance(draft, Charter) and draft.task.table is not None and draft.training.patience == PATIENCE
+    result = with_settings(draft, values, changes, may_drop_patience=is_drafted)
+    if isinstance(result, Charter) and isinstance(draft, Charter) and result.task != draft.task:
+        return result.model_copy(update={"model": redraw_model(folder / CHARTER_FILE, result).model})
+    return result
 
 
 def _with_model(

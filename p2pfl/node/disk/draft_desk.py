@@ -3,21 +3,26 @@
 import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.invitation import Invitation, read_invitation
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.merge import merge_charters
+from p2pfl.crypto.charter.signatures import member_faults
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.disk.charter_file import load_charter, save_charter
+from p2pfl.node.disk.charter_file import CHARTER_FILE, load_any_charter, save_charter
+from p2pfl.node.disk.run_files import LEAVING_FILE
+from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic
 
 INVITATION_FILE = "invitation"
 """In a draft's folder: the invitation with which its members were asked to join."""
+FREED_FILE = "freed-keys"
+"""In a first draft's folder: the peer ids that had joined under a name that the member who invites has freed."""
 
 
 class DraftDesk:
@@ -25,20 +30,21 @@ class DraftDesk:
 
     Args:
         path: the draft's file. Its folder also has the initial model, the task's file and the invitation.
+        owner: this member's name; empty if it does not matter.
     """
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path, owner: str = "") -> None:
+        self.path, self.owner = path, owner
 
-    def read(self) -> Charter:
+    def read(self) -> BaseCharter:
         """Read the draft.
 
         Raises:
             InvalidConfig: it is missing or wrong.
         """
-        return load_charter(self.path)
+        return load_any_charter(self.path)
 
-    def take(self, theirs: Charter, sender: PeerId) -> Charter:
+    def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
         """Add to the draft what another member's copy has, and return the result.
 
         Args:
@@ -49,28 +55,79 @@ class DraftDesk:
             InvalidConfig: the copy does not fit this draft.
         """
         with self.changing():
-            own = self.read()
-            merged = merge_charters({str(self.path): own, f"the copy of {sender}": theirs}, sender).charter
+            own, invitation = self.read(), self.invitation
+            mine, freed = own, self.freed
+            if invitation is not None and sender == invitation.peer and own.continues is None:
+                # All join through the member who invites. So an entry that it lacks is one whose name it has freed.
+                gone = {member.peer_id for member in own.members if member.name != self.owner} - {*theirs.roster()}
+                if gone and self.owner and self.owner not in own.signatures:
+                    mine = self._forget(own, gone)
+            elif freed & {*theirs.roster()} - {*own.roster()}:
+                if sender not in own.roster():
+                    raise InvalidConfig("this key has lost its name in the draft; join with a new folder")
+                theirs = _without(theirs, freed - {*own.roster()})
+            merged = merge_charters({str(self.path): mine, f"the copy of {sender}": theirs}, sender).charter
             if merged != own:
                 save_charter(self.path, merged)
         return merged
 
-    @contextmanager
-    def changing(self) -> Iterator[None]:
+    def free(self, name: str) -> None:
+        """Remove the entry with this name, so that somebody else can join under it.
+
+        Raises:
+            InvalidConfig: there is no such entry, or somebody has signed.
+        """
+        with self.changing():
+            draft = self.read()
+            member = draft.member(name)
+            if member is None or name == self.owner:
+                raise InvalidConfig(f"--free {name}: no other member has joined under this name")
+            if draft.signatures:
+                raise InvalidConfig(f"--free {name}: {min(draft.signatures)} has signed; begin again in new folders")
+            save_charter(self.path, self._forget(draft, {member.peer_id}))
+
+    @property
+    def freed(self) -> set[str]:
+        """The peer ids in `FREED_FILE`."""
+        path = self.path.with_name(FREED_FILE)
+        return set(read_text(path, "the freed keys").split()) if path.exists() else set()
+
+    def _forget(self, draft: BaseCharter, peers: set[str]) -> BaseCharter:
+        write_atomic(self.path.with_name(FREED_FILE), "\n".join(sorted(self.freed | peers)).encode())
+        return _without(draft, peers)
+
+    def changing(self) -> AbstractContextManager[None]:
         """Keep other processes from changing the draft while the context lasts. It may take milliseconds."""
-        try:
-            descriptor = os.open(self.path.parent, os.O_RDONLY)
-        except OSError as error:
-            raise InvalidConfig(f"{self.path.parent}: cannot be used: {error.strerror}") from error
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(descriptor)
+        return locked(self.path.parent)
 
     def files(self) -> dict[str, Path]:
         """Return the files that new members need beside the draft, by name, as far as they are here."""
-        return {name: path for name in files_of(self.read()) if (path := self.path.parent / name).is_file()}
+        names = filter(is_plain_name, files_of(self.read()))
+        return {name: path for name in names if (path := self.path.parent / name).is_file()}
+
+    def lacking(self) -> dict[str, str]:
+        """Return those of them that are not here, with their SHA-256."""
+        named = files_of(self.read()).items()
+        return {
+            name: digest for name, digest in named if is_plain_name(name) and not (self.path.parent / name).exists()
+        }
+
+    def desk_for(self, peer: PeerId, known: bytes = b"") -> "DraftDesk":
+        """Return this draft, whoever asks; see `p2pfl.node.joining.protocol.Desks`."""
+        del peer, known
+        return self
+
+    def file_for(self, name: str, peer: PeerId) -> Path | None:
+        """Return one of these files, if `peer` may have it.
+
+        The initial model of `p2pfl charter next` is a trained one. The invitation is not enough for it: this member
+        must have signed the draft, with the key that asks.
+        """
+        path, draft = self.files().get(name), self.read()
+        if path is not None and "rounds" in metadata_in(path):
+            has_signed = self.owner in draft.names() and self.owner not in member_faults(draft)
+            return path if has_signed and peer in draft.roster() else None
+        return path
 
     @property
     def invitation(self) -> Invitation | None:
@@ -83,10 +140,36 @@ class DraftDesk:
         write_atomic(self.path.parent / INVITATION_FILE, f"{invitation}\n".encode(), KEY_MODE)
 
 
-def files_of(draft: Charter) -> tuple[str, ...]:
-    """Return the names of the files that a draft refers to: the initial model, and the task's own file."""
-    source = draft.task.source
-    return (draft.model.file,) if source in BUILT_IN else (draft.model.file, source.rpartition(":")[0])
+def _without(draft: BaseCharter, peers: set[str]) -> BaseCharter:
+    members = tuple(member for member in draft.members if member.peer_id not in peers)
+    return draft.model_copy(update={"members": members, "signatures": {}, "salts": {}})
+
+
+@contextmanager
+def locked(folder: Path) -> Iterator[None]:
+    """Keep other processes and threads out of this context for a folder. It may take milliseconds."""
+    try:
+        descriptor = os.open(folder, os.O_RDONLY)
+    except OSError as error:
+        raise InvalidConfig(f"{folder}: cannot be used: {error.strerror}") from error
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def is_plain_name(name: str) -> bool:
+    """Return whether a draft's file lies beside it. Attack: a draft names `../identity.pem` as its initial model."""
+    return Path(name).name == name and name not in ("", "..", CHARTER_FILE, INVITATION_FILE, FREED_FILE, LEAVING_FILE)
+
+
+def files_of(draft: BaseCharter) -> dict[str, str]:
+    """Return the files that a draft refers to, with their SHA-256: the initial model, and the task's own file."""
+    if not isinstance(draft, Charter):
+        return {}
+    own = {} if draft.task.source in BUILT_IN else {draft.task.source.rpartition(":")[0]: draft.task.sha256}
+    return {draft.model.file: draft.model.sha256, **own}
 
 
 def invited_step(draft: Path, folder: Path | str) -> str:

@@ -14,13 +14,15 @@ from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits, PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
-from p2pfl.crypto.charter.beacon import commitment_to
+from p2pfl.crypto.charter.beacon import commitment_to, drawn_from
 from p2pfl.crypto.charter.signatures import charter_faults, salt_of
+from p2pfl.crypto.charter.succession import continues, has_majority, kept_keys
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.sm2.signature import Sm2SigningKey
 from p2pfl.crypto.suite import SUITES
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.run_files import LEAVING_FILE
 from p2pfl.node.disk.run_owner import owner_of, run_folder
 from p2pfl.node.disk.store import (
     ask_passphrase,
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
     from p2pfl.crypto.keyring import Signer
 
 CONFIG_FILE = "peer.toml"
+REVEALED_FILE = "revealed-salts"
+"""The file in a member's folder with a line for each version that it has signed: federation, version, commitments."""
 
 
 @dataclass(frozen=True)
@@ -246,8 +250,8 @@ def has_run(home: Home) -> bool:
 def remember_charter(home: Home, charter: Path) -> bool:
     """Note in `peer.toml` the charter that this member joined or signed. The rest of the file stays as it is.
 
-    It becomes `next` if a peer has run under the present one, which stays in force until all have signed the new one.
-    Otherwise it becomes `charter`.
+    It becomes `next` if it continues the present one, or if a peer has run under that: the present one stays in force
+    until all have signed the new one. Otherwise it becomes `charter`.
 
     Returns:
         Whether the file had to be changed.
@@ -258,6 +262,8 @@ def remember_charter(home: Home, charter: Path) -> bool:
     if home.charter_path.resolve() == charter.resolve():
         return False
     key = "next" if has_run(home) else "charter"
+    with suppress(InvalidConfig):  # there is no present one
+        key = "next" if continues(load_any_charter(charter), load_any_charter(home.charter_path)) else key
     noted = os.path.relpath(charter.resolve(), home.path.resolve())
     if getattr(home.config, key) == noted:
         return False
@@ -284,19 +290,49 @@ def change_settings(home: Home, changes: Mapping[str, Any]) -> Home:
     return replace(home, config=config)
 
 
+def revealed(home: Home) -> dict[tuple[str, int], str]:
+    """Return under which commitments this member has signed and so revealed its salt, by federation and version.
+
+    Raises:
+        InvalidConfig: the record cannot be read.
+    """
+    path = home.path / REVEALED_FILE
+    lines = read_text(path, "the record of revealed salts").splitlines() if path.exists() else []
+    try:
+        return {(name, int(number)): digest for name, number, digest in map(str.split, lines)}
+    except ValueError as error:
+        raise InvalidConfig(f"{path}: not a record of revealed salts; restore it from your backup") from error
+
+
+def is_binding(home: Home, path: Path) -> bool:
+    """Return whether the charter in this file takes the place of the present one for this member.
+
+    All its members must have signed it, and this member with its own key. A version without that key ends the
+    membership only after `change --leave`, or if more than half of the present keys have signed. Else one member could
+    stop all peers with a version whose members are its own keys.
+    """
+    try:
+        following = load_any_charter(path)
+        if charter_faults(following):
+            return False
+        if revealed(home).get((following.name, following.version)) == drawn_from(following):
+            return True  # also with a new key, which the present charter does not have
+        present = load_any_charter(home.charter_path)
+    except InvalidConfig:
+        return False
+    if home.config.name in kept_keys(following, present):
+        return True
+    return has_majority(following, present) or path.with_name(LEAVING_FILE).exists()
+
+
 def upcoming(home: Home) -> Home:
     """Return this member under the charter that its peer will have when it starts the next time.
 
-    That is the one that `next` names, if all members have signed it; else the present one.
+    That is the one that `next` names, if it `is_binding`; else the present one.
     """
-    if not home.config.next:
+    if not home.config.next or not is_binding(home, home.path / home.config.next):
         return home
-    following = replace(home, config=home.config.model_copy(update={"charter": home.config.next, "next": ""}))
-    try:
-        is_in_force = not charter_faults(load_any_charter(following.charter_path))
-    except InvalidConfig:
-        return home
-    return following if is_in_force else home
+    return replace(home, config=home.config.model_copy(update={"charter": home.config.next, "next": ""}))
 
 
 def begin_next(home: Home) -> Home:

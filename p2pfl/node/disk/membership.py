@@ -7,21 +7,18 @@ its own, have everybody sign the same version again, and so choose the groups.
 from collections.abc import Collection
 from pathlib import Path
 
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import AnyCharter, BaseCharter, Charter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.beacon import drawn_from
 from p2pfl.crypto.charter.signatures import has_revealed
 from p2pfl.crypto.identity import Identity
-from p2pfl.node.disk.home import Home, has_run
-from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic
-
-REVEALED_FILE = "revealed-salts"
-"""The file in a member's folder with a line for each version that it has signed: federation, version, commitments."""
+from p2pfl.node.disk.home import REVEALED_FILE, Home, has_run, revealed
+from p2pfl.node.disk.store import KEY_MODE, write_atomic
 
 
-def join_charter(charter: Charter, member: Member) -> Charter:
+def join_charter(charter: AnyCharter, member: Member) -> AnyCharter:
     """Return the draft with a member added, or updated if its key is there already. A change voids all signatures.
 
     Raises:
@@ -31,19 +28,20 @@ def join_charter(charter: Charter, member: Member) -> Charter:
     others = [known for known in charter.members if known.peer_id != member.peer_id]
     if any(known.name == member.name for known in others):
         raise InvalidConfig(
-            f"{member.name} is in this draft with another key; choose another name, or remove that entry"
+            f"{member.name} is in this draft with another key; if somebody took the name by mistake, the member who "
+            f"invites runs p2pfl invite ITS-FOLDER --free {member.name}"
         )
     before = next((known for known in charter.members if known.peer_id == member.peer_id), None)
-    revealed = [known.name for known in charter.members if has_revealed(charter, known)]
-    if revealed and (before is None or before.salt_commitment != member.salt_commitment):
+    early = [known.name for known in charter.members if has_revealed(charter, known)]
+    if early and (before is None or before.salt_commitment != member.salt_commitment):
         raise InvalidConfig(
-            f"{member.name} cannot join version {charter.version}: {revealed[0]} has revealed its salt, by which "
+            f"{member.name} cannot join version {charter.version}: {early[0]} has revealed its salt, by which "
             f"another could be chosen; write version = {charter.version + 1} into the draft, and all join again"
         )
     values = charter.model_dump()
     values["members"] = [*(known.model_dump() for known in others), member.model_dump()]
     salts = {known.name: charter.salts[known.name] for known in others if has_revealed(charter, known)}
-    joined = validate(Charter, {**values, "signatures": {}, "salts": salts}, "draft")
+    joined = validate(type(charter), {**values, "signatures": {}, "salts": salts}, "draft")
     return charter if joined.hash() == charter.hash() else joined
 
 
@@ -60,26 +58,16 @@ def verify_is_draft(home: Home, path: Path) -> None:
         )
 
 
-def _revealed(home: Home) -> dict[tuple[str, int], str]:
-    """Return under which commitments this member has revealed its salt, by federation and version."""
-    path = home.path / REVEALED_FILE
-    lines = read_text(path, "the record of revealed salts").splitlines() if path.exists() else []
-    try:
-        return {(name, int(number)): digest for name, number, digest in map(str.split, lines)}
-    except ValueError as error:
-        raise InvalidConfig(f"{path}: not a record of revealed salts; restore it from your backup") from error
-
-
 def unused_version(home: Home, federation: str) -> int:
     """Return the first version of a federation's charter for which this member has not revealed its salt.
 
     Raises:
         InvalidConfig: the record cannot be read.
     """
-    return 1 + max((number for name, number in _revealed(home) if name == federation), default=0)
+    return 1 + max((number for name, number in revealed(home) if name == federation), default=0)
 
 
-def reveal_salt(home: Home, charter: Charter) -> None:
+def reveal_salt(home: Home, charter: BaseCharter) -> None:
     """Record under which commitments this member reveals its salt. Call this before a signed charter leaves the member.
 
     A folder without a record, such as one of an earlier release, gets one.
@@ -88,7 +76,7 @@ def reveal_salt(home: Home, charter: Charter) -> None:
         InvalidConfig: the member has revealed its salt for this version under other commitments; or the record cannot
             be read or written.
     """
-    known, version = _revealed(home), charter.version
+    known, version = revealed(home), charter.version
     digest = drawn_from(charter)
     before = known.get((charter.name, version))
     if before is None:
@@ -122,10 +110,11 @@ def next_version(charter: Charter, without: Collection[str] = (), rounds: int | 
     if charter.invited is not None:
         values["invited"] = [name for name in charter.invited if name not in without]
     values["training"] |= {} if rounds is None else {"rounds": rounds}
-    return validate(Charter, {**values, "version": charter.version + 1, "signatures": {}, "salts": {}}, "draft")
+    values |= {"version": charter.version + 1, "continues": None, "signatures": {}, "salts": {}}
+    return validate(Charter, values, "draft")
 
 
-def own_membership(home: Home, charter: Charter, identity: Identity) -> Member:
+def own_membership(home: Home, charter: BaseCharter, identity: Identity) -> Member:
     """Return this peer's entry in the charter.
 
     Raises:

@@ -2,16 +2,17 @@
 
 from pathlib import Path
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.signatures import sign_charter
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.charter_file import save_charter
+from p2pfl.node.disk.drafts import Drafts
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.membership import reveal_salt
 
 
-def verify_terms(path: Path, draft: Charter) -> None:
+def verify_terms(path: Path, draft: BaseCharter) -> None:
     """Check a draft, and everything that it refers to, before it is signed.
 
     Raises:
@@ -21,7 +22,7 @@ def verify_terms(path: Path, draft: Charter) -> None:
         raise InvalidConfig(f"not signed: {fault}")
 
 
-def sign_draft(home: Home, path: Path, draft: Charter) -> Charter:
+def sign_draft(home: Home, path: Path, draft: BaseCharter) -> BaseCharter:
     """Sign a draft as a member, save it, and return it.
 
     Args:
@@ -33,6 +34,14 @@ def sign_draft(home: Home, path: Path, draft: Charter) -> Charter:
         InvalidConfig: the task's file, the initial model or a key is not the draft's, or somebody has not joined yet.
     """
     verify_terms(path, draft)
+    if draft.continues is not None and home.charter_path.exists() and not home.charter_path.samefile(path):
+        # With two signed drafts of one number, one member could bring each into force at some of the others.
+        signed = Drafts(home).highest_signed([home.config.name], beside=path)
+        if draft.version <= signed:
+            raise InvalidConfig(
+                f"not signed: {home.config.name} has signed another version {signed}, and signs only higher ones; ask "
+                "the member who proposed this change to run its command again, which gives it a higher number"
+            )
     signer = home.signer(draft.security.suite)
     signed = sign_charter(draft, home.config.name, signer.identity, signer.sm2_key)
     reveal_salt(home, signed)

@@ -1,12 +1,17 @@
 """How much a member has spent of the privacy budgets in its charter, according to its ledger."""
 
-from dataclasses import dataclass
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import PeerId
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import STATE_FOLDER
-from p2pfl.node.disk.upload_log import Spent, read_spent
+from p2pfl.node.disk.upload_log import Spent, read_owner, read_spent
+from p2pfl.node.disk.versions import earlier_runs, home_of_run
 
 
 @dataclass(frozen=True)
@@ -19,6 +24,7 @@ class Spending:
         epsilon: what is spent.
         steps: the number of uploads, or of local steps, that were charged.
         rounds_left: the number of training rounds that can still be paid for.
+        total: the epsilon of this and all earlier versions; infinite if one of them trained without this noise.
     """
 
     budget: float
@@ -26,6 +32,7 @@ class Spending:
     epsilon: float
     steps: int
     rounds_left: int
+    total: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -54,7 +61,37 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
     entry = charter.member(home.config.name)
     if entry is None or charter.privacy is None:
         return None
-    return spendings_of(charter, read_spent(home.run_path / STATE_FOLDER, charter.hash(), PeerId(entry.peer_id)))
+    spent = read_spent(home.run_path / STATE_FOLDER, charter.hash(), PeerId(entry.peer_id))
+    found, versions = spendings_of(charter, spent), [(charter, spent), *earlier_spending(home, charter)]
+    if found.member is not None and (budget := charter.budget) is not None:
+        # In zCDP, costs add up (Bun and Steinke 2016, arXiv 1605.02065).
+        is_noisy = all(each.budget is not None for each, _ in versions)
+        total = budget.spent(sum(each.rho for _, each in versions)) if is_noisy else math.inf
+        found = replace(found, member=replace(found.member, total=total))
+    if found.example is not None and (examples := charter.example_budget) is not None:
+        # Steps of one kind are composed exactly. The epsilons of several kinds add up, each with a part of delta.
+        steps: dict[ExampleBudget | None, int] = {}
+        for each, cost in versions:
+            kind = each.example_budget and replace(each.example_budget, epsilon=examples.epsilon, delta=examples.delta)
+            steps[kind] = steps.get(kind, 0) + cost.steps
+        delta = examples.delta / len(steps)
+        total = sum(math.inf if kind is None else replace(kind, delta=delta).spent(n) for kind, n in steps.items())
+        found = replace(found, example=replace(found.example, total=total))
+    return found
+
+
+def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Spent]]:
+    """Yield each earlier charter under which this member's peer has trained, and what it spent under it.
+
+    Raises:
+        InvalidConfig: a ledger is damaged.
+    """
+    for run in earlier_runs(home):
+        before, owner = home_of_run(home, run), read_owner(run / STATE_FOLDER)
+        # A change of release 0.1 kept all settings of privacy, so a charter that is gone had the present ones.
+        charter = present if before is None else load_any_charter(before.charter_path)
+        if owner is not None and isinstance(charter, Charter) and charter.rounds:
+            yield charter, read_spent(run / STATE_FOLDER, bytes.fromhex(owner.charter), PeerId(owner.peer))
 
 
 def spendings_of(charter: Charter, spent: Spent) -> Spendings:
@@ -64,10 +101,11 @@ def spendings_of(charter: Charter, spent: Spent) -> Spendings:
     if budget is not None:
         uploads = round(spent.rho / budget.rho)
         left = max(0, charter.rounds - uploads)
-        member = Spending(budget.epsilon, budget.delta, budget.spent(spent.rho), uploads, left)
+        member = Spending(budget.epsilon, budget.delta, budget.spent(spent.rho), uploads, left, budget.spent(spent.rho))
         rho, of_any = spent.rho, budget.spent(spent.rho, 4.0)
     if examples is not None:
         rounds = -(-spent.steps // examples.steps)
         left = max(0, charter.rounds - rounds)
-        example = Spending(examples.epsilon, examples.delta, examples.spent(spent.steps), spent.steps, left)
+        epsilon = examples.spent(spent.steps)
+        example = Spending(examples.epsilon, examples.delta, epsilon, spent.steps, left, epsilon)
     return Spendings(member, rho, of_any, example)

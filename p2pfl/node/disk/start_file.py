@@ -1,74 +1,139 @@
 """The model with which a peer begins under a charter that continues an earlier one.
 
-At first, a peer has the model that it brings along. Once the members have agreed on one of their models, it replaces
-that. Equal models give equal files, so members can compare hashes.
+A peer brings two files along. Its own last model stays with it, for the tensors that are never averaged. What it offers
+to others is the charter's initial model with the tensors of its last average. Equal averages give equal files, so
+members can compare hashes; also with release 0.1, as long as all tensors are averaged.
 """
 
 import json
+import os
+import shutil
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
 from p2pfl.core.charter import Charter
-from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import CARRIED_FILE, MODEL_FILE, START_FILE
-from p2pfl.node.disk.store import make_folder, replace_durably, sha256_of
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.training_terms import algorithm_of
+from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, MODEL_FILE, OFFERED_FILE, START_FILE
+from p2pfl.node.disk.store import make_folder, read_bytes, replace_durably, sha256_of, store_failed
 
 
 @dataclass(frozen=True, order=True)
 class Start:
-    """The model with which a member begins, or has begun, under a charter that continues an earlier one.
+    """An average that a member has.
 
     Attributes:
-        rounds: after how many rounds of the earlier charter it had this model; -1 if it has none.
-        sha256: the hash of the model's file, in hexadecimal; empty if there is none.
+        rounds: after how many rounds it had this average; -1 if it has none.
+        sha256: the hash of its file, in hexadecimal; empty if there is none.
     """
 
     rounds: int = -1
     sha256: str = ""
 
 
-def start_path(run: Path) -> Path | None:
-    """Return the file with the model that a peer begins with: the agreed one, or else its own; None without both."""
-    return next((path for name in (START_FILE, CARRIED_FILE) if (path := run / name).exists()), None)
-
-
 def start_in(path: Path | None) -> Start:
-    """Return what such a file holds."""
-    if path is None:
-        return Start()
-    rounds = _metadata(path).get("rounds", "")
-    return Start(int(rounds), sha256_of(path, "the model to begin with")) if rounds.isdecimal() else Start()
+    """Return what a file with an average holds; `Start()` if there is no such file."""
+    rounds = "" if path is None else metadata_in(path).get("rounds", "")
+    return Start(int(rounds), sha256_of(path, "the average")) if path and rounds.isdecimal() else Start()
 
 
-def carry_over(previous: Home, following: Home, charter: Charter) -> None:
-    """Bring a peer's last model along to the run folder of the charter that continues the earlier one.
+def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
+    """Bring a peer's last model and its last average along to the run folder of the next charter.
 
     Args:
-        previous: the member under the earlier charter.
-        following: the member under the new one.
-        charter: the new one.
+        previous: the run folder under the earlier charter.
+        following: the one under the new charter. It is the same if no peer ran in between.
+        initial: the initial model of both charters; None if the new one begins with a model of its own.
 
     Raises:
-        StoreFailed: the model cannot be written.
+        P2pflError: a file cannot be read or written.
     """
-    source, run = previous.run_path / MODEL_FILE, following.run_path
-    found = _metadata(source)
-    if start_path(run) is not None or found.get("charter") != charter.continues:
-        return
-    make_folder(run)
-    content = source.read_bytes()
-    # safetensors: the length of a JSON header in 8 bytes, the header, the tensors. Its metadata names the member.
+    make_folder(following)
+    if own := next((path for name in (MODEL_FILE, CARRIED_FILE) if (path := previous / name).exists()), None):
+        link(own, following / CARRIED_FILE)
+    (following / START_FILE).unlink(missing_ok=True)
+    # Who has adopted no average under the earlier charter still has the one that it began with.
+    last = next((path for name in (AVERAGE_FILE, OFFERED_FILE) if (path := previous / name).exists()), None)
+    if last is not None and initial is not None:
+        rounds = metadata_in(last).get("rounds", "0") if last.name == AVERAGE_FILE else "0"
+        write_over(initial, last, following / OFFERED_FILE, {"rounds": rounds})
+
+
+def write_start(charter: Charter, common: Path, run: Path) -> None:
+    """Write `START_FILE`: a model that other members may have too, with the tensors that this member never averages.
+
+    Raises:
+        P2pflError: a file cannot be read or written.
+    """
+    if metadata_in(run / CARRIED_FILE) and (own := never_averaged(charter, common)):
+        write_over(common, run / CARRIED_FILE, run / START_FILE, metadata_in(common), own)
+    else:
+        link(common, run / START_FILE)
+
+
+def never_averaged(charter: Charter, model: Path) -> set[str]:
+    """Return the names of a model's personal tensors, and of those that hold no floating-point numbers."""
+    stays = getattr(algorithm_of(charter.training, charter.averaging), "stays", lambda _: False)
+    tensors = _parts(model)[0].items()
+    return {name for name, tensor in tensors if stays(name) or not tensor["dtype"].startswith(("F", "BF"))}
+
+
+def write_over(
+    model: Path, average: Path, target: Path, metadata: dict[str, str], only: set[str] | None = None
+) -> None:
+    """Write a model in which the tensors of another file, or `only` some, have taken the place of its own.
+
+    Raises:
+        P2pflError: a file cannot be read or written, or the average has other tensors than the model.
+    """
+    (header, values), (theirs, given) = _parts(model), _parts(average)
+    merged = bytearray(values)
+    for name in theirs.keys() if only is None else theirs.keys() & only:
+        tensor, own = theirs[name], header.get(name, {})
+        if (own.get("dtype"), own.get("shape")) != (tensor["dtype"], tensor["shape"]):
+            raise InvalidConfig(f"{average}: has other tensors than {model}")
+        merged[slice(*own["data_offsets"])] = given[slice(*tensor["data_offsets"])]
+    text = json.dumps(header | {"__metadata__": metadata}, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
+    padded = text.encode() + b" " * (-len(text.encode()) % 8)
+    replace_durably(target, [len(padded).to_bytes(8, "little"), padded, memoryview(merged)])
+
+
+def _parts(path: Path) -> tuple[dict[str, Any], memoryview]:
+    """Return the tensors' entries and their bytes. A safetensors file has the length of a JSON header in 8 bytes."""
+    if not metadata_in(path):  # the library has then checked all lengths
+        raise InvalidConfig(f"{path}: is missing, or no model of p2pfl; restore it from your backup")
+    content = read_bytes(path, "a model")
     end = 8 + int.from_bytes(content[:8], "little")
-    header = json.loads(content[8:end]) | {"__metadata__": {"rounds": found.get("rounds", "0")}}
-    text = json.dumps(header, ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode()
-    text += b" " * (-len(text) % 8)
-    replace_durably(run / CARRIED_FILE, [len(text).to_bytes(8, "little"), text, memoryview(content)[end:]])
+    header = json.loads(content[8:end])
+    del header["__metadata__"]
+    return header, memoryview(content)[end:]
 
 
-def _metadata(path: Path) -> dict[str, str]:
+def link(source: Path, target: Path) -> None:
+    """Give a file a second name, or copy it. Models are only ever replaced whole, so both names keep their content.
+
+    Raises:
+        StoreFailed: neither is possible.
+    """
+    temporary = target.with_name(f".{target.name}.tmp")
+    try:
+        temporary.unlink(missing_ok=True)
+        try:
+            os.link(source, temporary)
+        except OSError:
+            shutil.copy(source, temporary)
+        temporary.replace(target)
+        temporary.unlink(missing_ok=True)  # it stays if both names were of one file already
+    except OSError as error:
+        raise store_failed(target, error) from error
+
+
+def metadata_in(path: Path) -> dict[str, str]:
+    """Return what a safetensors file says about itself; nothing if it cannot be read."""
     with suppress(OSError, SafetensorError), safe_open(path, "numpy") as file:
         return dict(file.metadata() or {})
     return {}

@@ -11,12 +11,12 @@ from typing import Any
 
 import trio
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.crypto.identity import Identity
-from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home, open_home, upcoming
 from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.port_lock import commands_turn, has_peer
@@ -82,26 +82,27 @@ def examine(
     if charter is not None:
         found.append(own_checks.crypto_finding(charter, environment))
         found += own_checks.charter_findings(home, charter, identity)
+    if isinstance(charter, Charter):
         found.append(own_checks.disk_finding(home, charter, environment))
     found += [*own_checks.port_findings(home), *monitoring_findings(home)]
     found.append(own_checks.announce_finding(home, charter))
-    if charter is not None:
+    if isinstance(charter, Charter):
         found += own_checks.training_findings(home, charter, environment)
-        # After the last round the other members may be gone.
-        if identity is not None and _is_member(home, charter, identity) and not is_finished(home, charter):
-            found += _visit_members(home, charter, identity, environment, wait, tell)
+    # After the last round the other members may be gone.
+    if charter and identity is not None and _is_member(home, charter, identity) and not is_finished(home, charter):
+        found += _visit_members(home, charter, identity, environment, wait, tell)
     return Report(home.config.name, tuple(found), _next(home, charter, found))
 
 
-def _read_charter(home: Home) -> tuple[Charter | None, list[Finding]]:
+def _read_charter(home: Home) -> tuple[BaseCharter | None, list[Finding]]:
     try:
-        return load_charter(home.charter_path), []
+        return load_any_charter(home.charter_path), []
     except InvalidConfig as error:
         todo = f"p2pfl charter join CHARTER --config {quoted(home.path)}, with the draft you were sent"
         return None, [Finding("charter", Level.FAIL, str(error), todo)]
 
 
-def _is_member(home: Home, charter: Charter, identity: Identity) -> bool:
+def _is_member(home: Home, charter: BaseCharter, identity: Identity) -> bool:
     try:
         own_membership(home, charter, identity)
     except InvalidConfig:
@@ -111,7 +112,7 @@ def _is_member(home: Home, charter: Charter, identity: Identity) -> bool:
 
 def _visit_members(
     home: Home,
-    charter: Charter,
+    charter: BaseCharter,
     identity: Identity,
     environment: Environment,
     wait: float,
@@ -134,7 +135,7 @@ def _visit_members(
     return member_findings(charter, visits.results, environment, in_force, listened=runs or listens)
 
 
-def _next(home: Home, charter: Charter | None, findings: list[Finding]) -> str:
+def _next(home: Home, charter: BaseCharter | None, findings: list[Finding]) -> str:
     failures = sum(finding.level is Level.FAIL for finding in findings)
     if failures:
         return f"correct the {f'{failures} checks' if failures > 1 else 'check'} marked FAIL, and run this again"
@@ -142,4 +143,5 @@ def _next(home: Home, charter: Charter | None, findings: list[Finding]) -> str:
         return f"p2pfl status {quoted(home.path)} shows who has not signed the charter"
     if is_finished(home, charter):
         return f"p2pfl evaluate {quoted(home.path)}"
-    return "nothing to do: the peer runs" if has_peer(home) else f"p2pfl peer --config {quoted(home.path)}"
+    start = "peer --config" if isinstance(charter, Charter) else "serve"
+    return "nothing to do: the peer runs" if has_peer(home) else f"p2pfl {start} {quoted(home.path)}"

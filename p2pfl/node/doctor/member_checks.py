@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, RemoteError, WrongCharter, WrongVersion
 from p2pfl.core.text import printable, size_text
 from p2pfl.learning.training_terms import vectors_of
@@ -28,7 +28,7 @@ _SET_CLOCK = "synchronize the clock with NTP: timedatectl set-ntp true"
 
 
 def member_findings(
-    charter: Charter,
+    charter: BaseCharter,
     visits: Mapping[str, Visit],
     environment: Environment,
     in_force: bool,
@@ -120,20 +120,22 @@ def _reason(error: Exception) -> str:
     return error.reason if isinstance(error, RemoteError) else str(error)
 
 
-def link_finding(charter: Charter, name: str, answers: Answers) -> Finding:
+def link_finding(charter: BaseCharter, name: str, answers: Answers) -> Finding:
     """Return whether a round's data can be sent to a member in time."""
     speed = answers.bytes_per_second
+    what = f"round trip {answers.round_trip * 1e3:.3g} ms, {size_text(speed)}/s to it"
+    if not isinstance(charter, Charter):
+        return Finding("link", Level.OK, what, member=name)
     values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
     seconds = ROUND_BYTES * values / speed
-    what = f"round trip {answers.round_trip * 1e3:.3g} ms, {size_text(speed)}/s to it: sending takes {seconds:.2g} s"
-    what += " per round"
+    what += f": sending takes {seconds:.2g} s per round"
     if seconds > charter.deadlines.round:
         todo = f"deadlines.round is {charter.deadlines.round:g} s: agree on a longer deadline or a smaller model"
         return Finding("link", Level.WARN, what, todo, name)
     return Finding("link", Level.OK, what, member=name)
 
 
-def _version_findings(charter: Charter, name: str, info: MemberInfo, environment: Environment) -> list[Finding]:
+def _version_findings(charter: BaseCharter, name: str, info: MemberInfo, environment: Environment) -> list[Finding]:
     found = []
     if info.charter != charter.hash():
         what = f"runs under charter {info.charter.hex()[:16]}, but this member under {charter.hash().hex()[:16]}"

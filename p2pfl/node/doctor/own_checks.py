@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 import trio
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import quoted, size_text
@@ -42,7 +42,7 @@ from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.start_checks import folder_fault, trainer_findings
 from p2pfl.node.libp2p import guard
 from p2pfl.node.libp2p.tcp import bind, is_family_missing
-from p2pfl.node.monitoring.status import invitation_again, lost_key, shortest
+from p2pfl.node.monitoring.status import invitation_again, lost_key, shortest, what_others_see
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 from p2pfl.node.network.addresses import Address, parse
 from p2pfl.tables.check import check_table
@@ -71,13 +71,13 @@ def version_findings(environment: Environment) -> Iterator[Finding]:
         yield Finding("versions", Level.OK, what)
 
 
-def extras_findings(home: Home, charter: Charter | None, environment: Environment) -> Iterator[Finding]:
+def extras_findings(home: Home, charter: BaseCharter | None, environment: Environment) -> Iterator[Finding]:
     """Check that the optional libraries are installed that the charter or this member's data need."""
     needed: dict[str, tuple[str, str]] = {}
     if charter is not None and SUITES[charter.security.suite].sm2_signatures:
         how = "pip install 'p2pfl-mesh[gm]'"
         needed |= dict.fromkeys(("fastecdsa", "gmssl_pyx"), (f"the suite {charter.security.suite}", how))
-    if charter is not None and charter.privacy is not None and charter.privacy.examples is not None:
+    if isinstance(charter, Charter) and charter.privacy is not None and charter.privacy.examples is not None:
         needed["opacus"] = ("privacy.examples", "pip install 'p2pfl-mesh[opacus]'")
     files = [str(home.data[key]) for key in ("path", "test_path") if key in home.data]
     if any(Path(name).suffix.lower() == ".parquet" for name in files):
@@ -92,7 +92,7 @@ def extras_findings(home: Home, charter: Charter | None, environment: Environmen
         yield Finding("extras", Level.OK, what)
 
 
-def key_findings(home: Home, charter: Charter | None) -> tuple[Identity | None, list[Finding]]:
+def key_findings(home: Home, charter: BaseCharter | None) -> tuple[Identity | None, list[Finding]]:
     """Check that this member's keys can be read, and by nobody else; return the identity too."""
     try:
         # One call for all keys, so that a passphrase is asked for once.
@@ -111,7 +111,7 @@ def key_findings(home: Home, charter: Charter | None) -> tuple[Identity | None, 
     return identity, found
 
 
-def crypto_finding(charter: Charter, environment: Environment) -> Finding:
+def crypto_finding(charter: BaseCharter, environment: Environment) -> Finding:
     """Check that the charter's cipher suite is available."""
     name = charter.security.suite
     try:
@@ -124,7 +124,7 @@ def crypto_finding(charter: Charter, environment: Environment) -> Finding:
     return Finding("crypto", Level.OK, what)
 
 
-def charter_findings(home: Home, charter: Charter, identity: Identity | None) -> Iterator[Finding]:
+def charter_findings(home: Home, charter: BaseCharter, identity: Identity | None) -> Iterator[Finding]:
     """Check that this member is in the charter, that the charter's files are the right ones, and who has signed."""
     path = home.charter_path
     shown = shortest(path)
@@ -144,10 +144,12 @@ def charter_findings(home: Home, charter: Charter, identity: Identity | None) ->
     if not faults:
         what = f"{shown}: {charter.name} version {charter.version}, {charter.hash().hex()[:16]}; its files match"
         yield Finding("charter", Level.OK, what)
+    if warning := what_others_see(charter):
+        yield Finding("masks", Level.WARN, warning, "masks need three members and averaging.masks = on")
     yield from _signature_findings(home, charter)
 
 
-def _signature_findings(home: Home, charter: Charter) -> Iterator[Finding]:
+def _signature_findings(home: Home, charter: BaseCharter) -> Iterator[Finding]:
     name = home.config.name
     if charter_faults(charter) and (todo := invited_step(home.charter_path, home.path)):
         level = Level.WARN if charter.awaited() or name in charter.signatures else Level.FAIL
@@ -234,7 +236,7 @@ async def _bind_once(address: Address) -> None:
     await (await bind(address)).aclose()
 
 
-def announce_finding(home: Home, charter: Charter | None) -> Finding:
+def announce_finding(home: Home, charter: BaseCharter | None) -> Finding:
     """Check that the addresses this member announces can be dialed by others, and are those in the charter."""
     announce, file = home.config.announce, home.path / home.file
     if not announce:

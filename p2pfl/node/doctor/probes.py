@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import trio
 
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import BaseCharter, Charter, Member
 from p2pfl.core.errors import RemoteError, TransportError
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.wire import MAX_ADDRESSES
@@ -64,7 +64,7 @@ class Visits:
     def __init__(
         self,
         home: Home,
-        charter: Charter,
+        charter: BaseCharter,
         identity: Identity,
         environment: Environment,
         *,
@@ -76,14 +76,17 @@ class Visits:
         self._others = [member for member in charter.members if member.peer_id != identity.peer_id]
         own_channel = charter.security.channel == "suite"
         terms = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
-        values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
+        needs = Needs()
+        if isinstance(charter, Charter):
+            values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
+            needs = Needs(4 * values, charter.deadlines.round)
         self._transport = Libp2pTransport(
             identity.seed(),
             charter.roster(),
             terms,
             relay=home.config.relay,
             relays=relay_ids(charter.relays or ()),
-            needs=Needs(4 * values, charter.deadlines.round),
+            needs=needs,
             site=Site.of(home.config, home.path),
         )
         addresses = {PeerId(member.peer_id): member.addresses for member in self._others}

@@ -13,19 +13,22 @@ from typing import TypeVar
 
 import trio
 
-from p2pfl.core.charter import Charter, Member
+from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError, TransportError
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.invitation import Invitation
 from p2pfl.crypto.charter.guest_keys import SEATS, seat, seats
 from p2pfl.crypto.charter.merge import state_of
 from p2pfl.crypto.charter.signatures import member_faults
+from p2pfl.crypto.charter.succession import continues
 from p2pfl.crypto.identity import Identity
-from p2pfl.node.disk.charter_file import parse_charter
+from p2pfl.node.disk.charter_file import parse_any_charter
 from p2pfl.node.disk.draft_desk import DraftDesk
+from p2pfl.node.disk.drafts import Drafts
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import LOOK, commands_turn, has_peer
-from p2pfl.node.joining.protocol import NOTHING, PROTOCOL, DraftServer, exchange, fetch_draft
+from p2pfl.node.joining.changes import CHANGES, ChangeExchange
+from p2pfl.node.joining.protocol import PROTOCOL, DraftServer, NoSuchFile, exchange, fetch_draft, fetch_file
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
 from p2pfl.node.network.addresses import relay_ids
 from p2pfl.node.network.proxies import proxy_from
@@ -45,12 +48,12 @@ Result = TypeVar("Result")
 Tell = Callable[[str], None]
 
 
-def awaits_joins(draft: Charter) -> Sequence[str]:
+def awaits_joins(draft: BaseCharter) -> Sequence[str]:
     """Return who has not joined a draft."""
     return draft.awaited()
 
 
-def awaits_signatures(draft: Charter) -> Sequence[str]:
+def awaits_signatures(draft: BaseCharter) -> Sequence[str]:
     """Return who has not joined or not signed a draft."""
     return sorted({*draft.awaited(), *member_faults(draft)})
 
@@ -112,8 +115,8 @@ async def _ask_once(invitation: Invitation, use: Callable[[DuplexStream], Awaita
 
 
 async def attend(
-    home: Home, desk: DraftDesk, awaited: Callable[[Charter], Sequence[str]], wait: float, tell: Tell
-) -> Charter:
+    home: Home, desk: DraftDesk, awaited: Callable[[BaseCharter], Sequence[str]], wait: float, tell: Tell
+) -> BaseCharter:
     """Wait until nobody is awaited in a draft, or for `wait` seconds; return it.
 
     While this member's peer runs, it has the port and passes the draft on. At all other times a `Meeting` does.
@@ -141,7 +144,7 @@ async def attend(
         await trio.sleep(RETRY / 2)
 
 
-def transport_under(home: Home, charter: Charter, identity: Identity) -> Libp2pTransport:
+def transport_under(home: Home, charter: BaseCharter, identity: Identity) -> Libp2pTransport:
     """Return the connections of a member to the others under a charter in force."""
     own_channel = charter.security.channel == "suite"
     return Libp2pTransport(
@@ -154,18 +157,29 @@ def transport_under(home: Home, charter: Charter, identity: Identity) -> Libp2pT
     )
 
 
-async def ask_for_change(home: Home, charter: Charter, identity: Identity) -> str:
-    """Ask the others, whose peers run, for the draft that is to follow a charter; return it as TOML, or an empty text.
+async def visit_members(home: Home, identity: Identity, tell: Tell) -> list[str]:
+    """Exchange drafts once with all other members that run, without listening; return who has answered.
 
     Raises:
         TransportError: the network cannot be used at all.
     """
-    found = await _ask_under(home, charter, identity, charter.roster(), NOTHING)
-    return next(iter(found.values()), "")
+    drafts = Drafts(home)
+    transport, changes = transport_under(home, drafts.present, identity), ChangeExchange(lambda: drafts, tell)
+
+    async def visit(member: Member) -> None:
+        with suppress(RemoteError, TransportError):  # it does not run
+            await transport.connect(PeerId(member.peer_id), member.addresses, DIAL_SECONDS)
+            await changes.visit(transport, PeerId(member.peer_id))
+
+    async with transport.run((), ignore_lane, ignore_refusal), trio.open_nursery() as nursery:
+        for member in drafts.present.members:
+            if member.peer_id != identity.peer_id:
+                nursery.start_soon(visit, member)
+    return sorted(member.name for member in drafts.present.members if member.peer_id in changes.states)
 
 
 async def _ask_under(
-    home: Home, charter: Charter, identity: Identity, peers: Collection[PeerId], known: bytes
+    home: Home, charter: BaseCharter, identity: Identity, peers: Collection[PeerId], known: bytes
 ) -> dict[PeerId, str]:
     """Return what those of `peers` that run under a charter answer to `fetch_draft`, as far as it is not empty."""
     transport, found = transport_under(home, charter, identity), dict[PeerId, str]()
@@ -214,7 +228,7 @@ class MissedSignatures:
         is_found = False
         for peer, text in (await _ask_under(self._home, draft, self._identity, peers, draft.hash())).items():
             with suppress(InvalidConfig):  # another member may have a good copy
-                theirs = parse_charter(text, f"the copy of {peer}")
+                theirs = parse_any_charter(text, f"the copy of {peer}")
                 if theirs.hash() == draft.hash() and not awaits_signatures(theirs):
                     await trio.to_thread.run_sync(desk.take, theirs, peer)
                     is_found = True
@@ -234,9 +248,15 @@ class Meeting:
     """
 
     def __init__(
-        self, home: Home, identity: Identity, desk: DraftDesk, awaited: Callable[[Charter], Sequence[str]], tell: Tell
+        self,
+        home: Home,
+        identity: Identity,
+        desk: DraftDesk,
+        awaited: Callable[[BaseCharter], Sequence[str]],
+        tell: Tell,
     ) -> None:
-        self._home, self._me, self._desk, self._awaited, self._tell = home, identity.peer_id, desk, awaited, tell
+        self._home, self._me, self._awaited, self._tell = home, identity.peer_id, awaited, tell
+        self._desk = desk = DraftDesk(desk.path, home.config.name)
         draft, self._invitation = desk.read(), desk.invitation
         # The others' peers run under the charter that the draft continues. Who got a first draft by hand has no
         # invitation; then the draft itself shows that the members belong together.
@@ -252,11 +272,17 @@ class Meeting:
             relays=relay_ids(draft.relays or ()),
             site=Site.of(home.config, home.path),
         )
-        self._server = DraftServer(lambda: desk)
+        self._changes, self._present = None, dict[PeerId, Member]()
+        if draft.continues is not None and home.charter_path.exists():
+            drafts = Drafts(home)
+            if continues(draft, drafts.present) and self._me in drafts.present.roster():
+                self._changes = ChangeExchange(lambda: drafts, lambda line: self._news(line, line))
+                self._present = {PeerId(member.peer_id): member for member in drafts.present.members}
+        self._server = DraftServer(self._changes or desk)
         self._signatures, self._own_channel = MissedSignatures(home, identity), own_channel
         self._told: dict[str, str] = {}
 
-    async def hold(self, wait: float) -> Charter:
+    async def hold(self, wait: float) -> BaseCharter:
         """Pass the draft on until nobody is awaited, until the peer needs the port, or for `wait` seconds; return it.
 
         Raises:
@@ -266,6 +292,8 @@ class Meeting:
         failure: P2pflError | None = None
         async with self._transport.run(self._home.config.listen, ignore_lane, ignore_refusal):
             self._transport.set_stream_handler(PROTOCOL, self._server.serve)
+            if self._changes is not None:
+                self._transport.set_stream_handler(CHANGES, self._changes.serve)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 try:
@@ -278,6 +306,16 @@ class Meeting:
         if failure is not None:
             raise failure
         return self._desk.read()
+
+    async def refresh(self) -> None:
+        """Fetch the copy of the member who invites, if it is there, without listening."""
+        if self._invitation is not None and not self._is_inviter():
+            self._others(self._desk.read())
+            async with self._transport.run((), ignore_lane, ignore_refusal):
+                peer, before = PeerId(self._invitation.peer), self._desk.read()
+                await self._visit(peer, "the member who invites", self._invitation.addresses)
+                if self._desk.read() != before:  # a second visit tells it that this member has its copy
+                    await self._visit(peer, "the member who invites", self._invitation.addresses)
 
     async def _give_way(self, scope: trio.CancelScope) -> None:
         """End the meeting when this member's peer starts; but let it pass a result on, which the peer may not do."""
@@ -305,29 +343,54 @@ class Meeting:
             else:
                 done_at = done_at or trio.current_time()
                 state = state_of(draft)
-                have_it = all(self._server.states.get(peer) == state for peer in self._others(draft))
-                if have_it or trio.current_time() > done_at + LINGER:
+                # Who has joined before a name was freed has another code, until it gets the corrected draft.
+                is_freed = bool(self._desk.freed) and not draft.signatures and self._is_inviter()
+                others = self._others(draft)
+                stale = [name for peer, (name, _) in others.items() if not self._has(peer, state)]
+                if not stale or (trio.current_time() > done_at + LINGER and not is_freed):
                     return
+                if is_freed:
+                    self._news("", f"waiting for {', '.join(stale)} to fetch the corrected draft, with p2pfl sign")
             await trio.sleep(RETRY)
 
-    def _others(self, draft: Charter) -> Mapping[PeerId, tuple[str, Sequence[str]]]:
+    def _is_inviter(self) -> bool:
+        return self._invitation is not None and self._invitation.peer == self._me
+
+    def _has(self, peer: PeerId, state: bytes) -> bool:
+        """Return whether somebody has the draft in this state, or does not need it."""
+        known = set() if self._changes is None else self._changes.states.get(peer, set())
+        is_left_out = peer in self._present and peer not in self._desk.read().roster()
+        return (
+            self._server.states.get(peer) == state
+            or state in known
+            or (is_left_out and not self._transport.is_connected(peer))
+        )
+
+    def _others(self, draft: BaseCharter) -> Mapping[PeerId, tuple[str, Sequence[str]]]:
         """Return the name and the addresses of everybody to visit; and let exactly these, and the invited, connect."""
-        others = {PeerId(member.peer_id): (member.name, member.addresses) for member in draft.members}
+        members = (*self._present.values(), *draft.members)
+        others = {PeerId(member.peer_id): (member.name, member.addresses) for member in members}
         invitation = self._invitation
         if invitation is not None:
             others.setdefault(PeerId(invitation.peer), ("the member who invites", invitation.addresses))
         others.pop(self._me, None)
         self._roster.update(others)
-        if invitation is not None and draft.awaited():
+        if invitation is not None and awaits_signatures(draft):
             self._roster.update(seats(invitation.secret))
         return others
 
     async def _visit(self, peer: PeerId, name: str, addresses: Sequence[str]) -> None:
         try:
             await self._transport.connect(peer, addresses, DIAL_SECONDS)
+            if self._changes is not None and peer in self._present:
+                await self._changes.visit(self._transport, peer)
+                return
             stream = await self._transport.open_stream(peer, PROTOCOL)
             try:
                 self._server.states[peer] = await exchange(stream, self._desk)
+                for file, sha256 in self._desk.lacking().items():
+                    with suppress(NoSuchFile):  # that member has not signed yet
+                        await fetch_file(stream, file, self._desk.path.with_name(file), sha256)
             finally:
                 await stream.reset()
         except (RemoteError, TransportError):

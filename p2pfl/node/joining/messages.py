@@ -10,6 +10,8 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 
 from p2pfl.core.statements import MAX_ROUND
+from p2pfl.core.untrusted import MAX_MEMBERS
+from p2pfl.crypto.charter.succession import Stance
 from p2pfl.node.disk.start_file import Start
 from p2pfl.node.network.requests import Hash
 
@@ -20,6 +22,8 @@ MAX_DRAFT = 4 << 20
 MAX_FRAME = MAX_DRAFT + 64
 MAX_FILE = 4 << 30
 """Largest file that is passed on, in bytes: a model of a billion parameters."""
+MAX_CHANGES = 256
+"""Most drafts that members pass on."""
 LONGEST_NAME, LONGEST_REASON = 255, 500
 
 
@@ -57,7 +61,14 @@ class StartRequest:
     kind: ClassVar[int] = 3
 
 
-QUESTIONS = DraftRequest, DraftOffer, FileRequest, StartRequest
+@dataclass(frozen=True)
+class ResultRequest:
+    """Asks which average the member had at the end of the charter's training. Release 0.1 ends the stream."""
+
+    kind: ClassVar[int] = 4
+
+
+QUESTIONS = DraftRequest, DraftOffer, FileRequest, StartRequest, ResultRequest
 
 
 @dataclass(frozen=True)
@@ -86,7 +97,7 @@ class FileSize:
 
 @dataclass(frozen=True)
 class StartAnswer:
-    """The model with which the member begins."""
+    """The average with which the member begins; or, for a `ResultRequest`, with which it ended."""
 
     kind: ClassVar[int] = StartRequest.kind
     start: Start
@@ -97,3 +108,39 @@ class StartAnswer:
         return -1 <= rounds <= MAX_ROUND and bool(
             re.fullmatch("[0-9a-f]{64}" if rounds >= 0 else "", self.start.sha256)
         )
+
+
+# Between members of a charter in force; see `p2pfl.node.joining.changes`.
+
+
+@dataclass(frozen=True)
+class ChangesRequest:
+    """Asks which drafts of the next version the member has."""
+
+    kind: ClassVar[int] = 5
+
+
+@dataclass(frozen=True)
+class ChangeList:
+    """The id of each draft, and a hash of all that the member has of it."""
+
+    kind: ClassVar[int] = ChangesRequest.kind
+    changes: Annotated[tuple[tuple[Hash, Hash], ...], Field(max_length=MAX_CHANGES)]
+
+
+@dataclass(frozen=True)
+class ChangeRequest:
+    """Asks for the draft with this id."""
+
+    kind: ClassVar[int] = 6
+    id: Hash
+
+
+@dataclass(frozen=True)
+class ChangeCopy:
+    """A draft as TOML, with its `Record`; empty if there is none. Unasked, it is answered with a `Verdict`."""
+
+    kind: ClassVar[int] = 7
+    text: str
+    kept: Annotated[tuple[str, ...], Field(max_length=MAX_MEMBERS)]
+    stances: Annotated[tuple[Stance, ...], Field(max_length=3 * MAX_MEMBERS)]

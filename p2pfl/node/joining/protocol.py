@@ -6,24 +6,27 @@ and every signature reaches all members, whoever can reach whom.
 
 import hashlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Protocol
 
 import trio
 
-from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig, StreamReset, TransportError
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import InvalidConfig, StreamReset, TooLarge, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
 from p2pfl.crypto.charter.merge import state_of
-from p2pfl.node.disk.charter_file import parse_charter, render_charter
+from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.disk.draft_desk import DraftDesk
-from p2pfl.node.disk.run_files import START_FILE
+from p2pfl.node.disk.run_files import AVERAGE_FILE, START_FILE
 from p2pfl.node.disk.start_file import Start, start_in
+from p2pfl.node.joining.averages import Averages
 from p2pfl.node.joining.messages import (
     LENGTH_BYTES,
     LONGEST_REASON,
+    MAX_FILE,
     MAX_FRAME,
     QUESTIONS,
     STATE_BYTES,
@@ -32,6 +35,7 @@ from p2pfl.node.joining.messages import (
     DraftText,
     FileRequest,
     FileSize,
+    ResultRequest,
     StartAnswer,
     StartRequest,
     Verdict,
@@ -54,30 +58,43 @@ OFFER_COST, PIECE_COST = 5.0, 0.01
 PIECE_BYTES = 1 << 18
 
 
+class NoSuchFile(InvalidConfig):
+    """The member does not have a file, or does not give it out."""
+
+
+class Desks(Protocol):
+    """The drafts of a member: one `DraftDesk`, or all of a `p2pfl.node.joining.changes.ChangeExchange`."""
+
+    def desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftDesk | None:
+        """Return the draft that is meant by a peer whose copy is in the state `known`; None if it may have none."""
+
+    def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
+        """Add a copy to its draft, and return the result."""
+
+
 class DraftServer:
-    """Answers questions about the draft on this member's disk.
+    """Answers questions about a draft on this member's disk, and about its averages.
 
     Args:
-        desk: returns the draft; None if there is none at the moment.
-        start: the file with the model that this member begins with, if its charter continues an earlier one.
+        desks: the drafts; None if this member passes none on now.
+        averages: None if it has no charter with a training in force.
         in_force: the charter under which this member's peer runs, for members who lack its last signatures.
 
     Attributes:
         states: the state in which each member's draft was last known to be; see `state_of`.
         know_start: the members who were told with which model this one begins.
+        were_sent: the members who were sent an average or its proof.
     """
 
     def __init__(
-        self,
-        desk: Callable[[], DraftDesk | None],
-        start: Callable[[], Path | None] = lambda: None,
-        in_force: Charter | None = None,
+        self, desks: Desks | None, averages: Averages | None = None, in_force: BaseCharter | None = None
     ) -> None:
-        self._desk, self._start, self._in_force = desk, start, in_force
+        self._desks, self._averages, self._in_force = desks, averages, in_force
         self._hash = None if in_force is None else in_force.hash()  # Every member asks for it every few seconds.
         self._allowances: dict[PeerId, Allowance] = {}
         self.states: dict[PeerId, bytes] = {}
         self.know_start: set[PeerId] = set()
+        self.were_sent: set[PeerId] = set()
 
     async def serve(self, stream: DuplexStream) -> None:
         """Answer the questions on one stream until it ends.
@@ -88,55 +105,71 @@ class DraftServer:
         """
         allowance = self._allowances.setdefault(stream.peer, Allowance(RATE, BURST))
         with trio.move_on_after(STREAM_SECONDS):
-            while (body := await read_frame(stream, MAX_FRAME, LENGTH_BYTES)) is not None:
-                await allowance.spend(1.0)
-                await self._answer(stream, decode(body, stream.peer, *QUESTIONS), allowance)
+            while (question := await next_question(stream, allowance, *QUESTIONS)) is not None:
+                await self._answer(stream, question, allowance)
 
     async def _answer(self, stream: DuplexStream, question: Message, allowance: Allowance) -> None:
-        desk, charter = self._desk(), self._in_force
+        peer, charter = stream.peer, self._in_force
         match question:
-            case DraftRequest(known) if charter and known == self._hash and stream.peer in charter.roster():
-                await _send(stream, DraftText(render_charter(charter)))
+            case DraftRequest(known) if charter and known == self._hash and peer in charter.roster():
+                await send(stream, DraftText(render_charter(charter)))
             case DraftRequest(known):
-                self.states[stream.peer] = known
-                await _send(stream, DraftText(_unless_known(desk, known)))
+                self.states[peer] = known
+                desk = self._desks and self._desks.desk_for(peer, known)
+                draft = None if desk is None else desk.read()
+                await send(
+                    stream, DraftText("" if draft is None or state_of(draft) == known else render_charter(draft))
+                )
             case DraftOffer(text):
                 await allowance.spend(OFFER_COST)
-                reason = await trio.to_thread.run_sync(_take, desk, text, stream.peer)
-                await _send(stream, Verdict(reason[:LONGEST_REASON]))
+                reason = await trio.to_thread.run_sync(self._take, text, peer)
+                await send(stream, Verdict(reason[:LONGEST_REASON]))
             case FileRequest(name):
-                path = self._start() if name == START_FILE else None if desk is None else desk.files().get(name)
-                await _send_file(stream, path, allowance)
+                average, desk = self._average(name, peer), self._desks and self._desks.desk_for(peer)
+                await _send_file(stream, average or (None if desk is None else desk.file_for(name, peer)), allowance)
+                self.were_sent |= {peer} if average else set()
             case StartRequest():
-                await _send(stream, StartAnswer(start_in(self._start())))
-                self.know_start.add(stream.peer)
+                await send(
+                    stream, StartAnswer(await trio.to_thread.run_sync(start_in, self._average(START_FILE, peer)))
+                )
+                self.know_start.add(peer)
+            case ResultRequest():
+                await send(
+                    stream, StartAnswer(await trio.to_thread.run_sync(start_in, self._average(AVERAGE_FILE, peer)))
+                )
 
+    def _average(self, name: str, peer: PeerId) -> Path | None:
+        return None if self._averages is None else self._averages.file_for(name, peer)
 
-def _unless_known(desk: DraftDesk | None, known: bytes) -> str:
-    if desk is None:
+    def _take(self, text: str, sender: PeerId) -> str:
+        """Add a copy to its draft; return why that was refused, or an empty text."""
+        desk = self._desks and self._desks.desk_for(sender)
+        if self._desks is None:
+            return "there is no draft here"
+        try:
+            self._desks.take(parse_any_charter(text, f"the copy of {sender}"), sender)
+        except InvalidConfig as error:
+            reason = str(error).replace(f"the copy of {sender}", "ours")
+            return reason if desk is None else reason.replace(f"{desk.path}", "their copy")
         return ""
-    draft = desk.read()
-    return "" if state_of(draft) == known else render_charter(draft)
 
 
-def _take(desk: DraftDesk | None, text: str, sender: PeerId) -> str:
-    """Add a copy to the draft; return why that was refused, or an empty text."""
-    if desk is None:
-        return "there is no draft here"
-    try:
-        desk.take(parse_charter(text, f"the copy of {sender}"), sender)
-    except InvalidConfig as error:
-        return str(error).replace(f"{desk.path}", "their copy").replace(f"the copy of {sender}", "ours")
-    return ""
+async def next_question(stream: DuplexStream, allowance: Allowance, *expected: type[Message]) -> Message | None:
+    """Return the next question on a stream, once the member may cause more work; None if the stream has ended."""
+    body = await read_frame(stream, MAX_FRAME, LENGTH_BYTES)
+    if body is None:
+        return None
+    await allowance.spend(1.0)
+    return decode(body, stream.peer, *expected)
 
 
 async def _send_file(stream: DuplexStream, path: Path | None, allowance: Allowance) -> None:
     if path is None:
-        await _send(stream, FileSize(-1))
+        await send(stream, FileSize(-1))
         return
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
-        await _send(stream, FileSize(size))
+        await send(stream, FileSize(size))
         while size > 0:
             piece = file.read(min(size, PIECE_BYTES))
             if not piece:
@@ -156,7 +189,7 @@ async def fetch_draft(stream: DuplexStream, known: bytes = NOTHING) -> str:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    return (await _ask(stream, DraftRequest(known), DraftText)).text
+    return (await ask(stream, DraftRequest(known), DraftText)).text
 
 
 async def offer_draft(stream: DuplexStream, text: str) -> None:
@@ -167,7 +200,7 @@ async def offer_draft(stream: DuplexStream, text: str) -> None:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    reason = (await _ask(stream, DraftOffer(text), Verdict)).reason
+    reason = (await ask(stream, DraftOffer(text), Verdict)).reason
     if reason:
         raise InvalidConfig(printable(reason))
 
@@ -179,7 +212,12 @@ async def fetch_start(stream: DuplexStream) -> Start:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    return (await _ask(stream, StartRequest(), StartAnswer)).start
+    return (await ask(stream, StartRequest(), StartAnswer)).start
+
+
+async def fetch_result(stream: DuplexStream) -> Start:
+    """Ask a member with which average its training ended; see `fetch_start`."""
+    return (await ask(stream, ResultRequest(), StartAnswer)).start
 
 
 async def exchange(stream: DuplexStream, desk: DraftDesk) -> bytes:
@@ -193,7 +231,7 @@ async def exchange(stream: DuplexStream, desk: DraftDesk) -> bytes:
     state = state_of(desk.read())
     text = await fetch_draft(stream, state)
     if text:
-        theirs = parse_charter(text, f"the copy of {stream.peer}")
+        theirs = parse_any_charter(text, f"the copy of {stream.peer}")
         ours = await trio.to_thread.run_sync(desk.take, theirs, stream.peer)
         state = state_of(ours)
         if state != state_of(theirs):
@@ -201,23 +239,26 @@ async def exchange(stream: DuplexStream, desk: DraftDesk) -> bytes:
     return state
 
 
-async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str) -> None:
+async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | None, largest: int = MAX_FILE) -> None:
     """Copy a file beside a member's draft to `path`.
 
     Args:
         stream: to the member.
         name: the file's name.
         path: where to write it.
-        sha256: the hash that the draft gives for it, in hexadecimal.
+        sha256: the hash that it must have, in hexadecimal; None if it is checked in another way.
+        largest: the most bytes that it can have.
 
     Raises:
         InvalidConfig: the member does not have the file, or it has another hash.
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time, or the stream broke.
     """
-    size = (await _ask(stream, FileRequest(name), FileSize)).size
+    size = (await ask(stream, FileRequest(name), FileSize)).size
     if size < 0:
-        raise InvalidConfig(f"{name}: the member who invites does not have this file; ask for the draft's folder")
+        raise NoSuchFile(f"{name}: the member who invites does not have this file; ask for the draft's folder")
+    if size > largest:
+        raise TooLarge(f"announced {size} bytes of {name}; at most {largest} are possible", stream.peer)
     digest, temporary = hashlib.sha256(), path.with_name(f".{path.name}.part")
     try:
         with temporary.open("wb") as file:
@@ -229,7 +270,7 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str) -
                 file.write(piece)
                 digest.update(piece)
                 size -= len(piece)
-        if digest.hexdigest() != sha256:
+        if sha256 not in (None, digest.hexdigest()):
             raise InvalidConfig(f"{name}: arrived with another SHA-256 than the draft gives; ask for the file again")
         temporary.replace(path)
     except OSError as error:
@@ -238,13 +279,15 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str) -
         temporary.unlink(missing_ok=True)
 
 
-async def _send(stream: DuplexStream, message: Message) -> None:
+async def send(stream: DuplexStream, message: Message) -> None:
+    """Send a question or an answer."""
     await write_frame(stream, encode(message), LENGTH_BYTES)
 
 
-async def _ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:
+async def ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:
+    """Send a question, and return its answer."""
     with _in_time():
-        await _send(stream, question)
+        await send(stream, question)
         return decode(await read_answer(stream, MAX_FRAME, LENGTH_BYTES), stream.peer, answer)
 
 

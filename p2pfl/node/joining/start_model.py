@@ -1,37 +1,43 @@
-"""The members agree on the model with which they begin under a charter that continues an earlier one.
+"""A peer finds the model to begin with under a charter that continues an earlier one.
 
-Each brings the model along that it had at the end of its last round. Usually all have the same. A member that missed
-the last rounds, or that is new, takes over the others' model.
+It keeps its own last average, unless there is a later one that comes with its proof, or that more members name than may
+collude. One member's claim never decides. A new member cannot check a proof, and takes what enough members name.
 """
 
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 
 import trio
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.trace import State
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import START_FILE
-from p2pfl.node.disk.start_file import Start, start_in, start_path
+from p2pfl.node.disk.run_files import CARRIED_FILE, OFFERED_FILE, PROOF_FILE, START_FILE
+from p2pfl.node.disk.run_owner import owner_of
+from p2pfl.node.disk.start_file import Start, link, start_in, write_over, write_start
 from p2pfl.node.disk.store import write_quickly
+from p2pfl.node.disk.versions import earlier_runs, home_of_run
+from p2pfl.node.joining.averages import Averages
 from p2pfl.node.joining.exchange import DIAL_SECONDS, ignore_lane, ignore_refusal, transport_under, unwrapped
 from p2pfl.node.joining.protocol import PROTOCOL, DraftServer, fetch_file, fetch_start
 from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress
-from p2pfl.node.network.transport import DuplexStream
+from p2pfl.node.network.transport import DuplexStream, PeerTransport
 
 RETRY = 0.5
 """Seconds between two rounds of questions. A guess."""
 PATIENCE = 30.0
-"""How long to wait for members who do not answer, in seconds, once enough have the same model. A guess: the others
+"""How long to wait for members who do not answer, in seconds, once there is a model to begin with. A guess: the others
 change to the new charter at the end of the same round."""
 LINGER = 5.0
 """How long to stay for members who have answered and not yet asked, in seconds. A guess: running peers never ask."""
+PROOF_BYTES = 1 << 20
+"""What a proof may have beside twice the model's bytes."""
 
 
 def agreed_start(
@@ -42,7 +48,7 @@ def agreed_start(
     absent: Collection[str],
     tell: Callable[[str], None],
 ) -> None:
-    """Agree with the other members on the model to begin with, and write it into the run folder. Does it only once.
+    """Find the model to begin with, and write it into the run folder. Does it only once.
 
     Args:
         home: the member, under the new charter.
@@ -59,6 +65,28 @@ def agreed_start(
         return
     with unwrapped():
         trio.run(_Handover(home, charter, identity, veterans, absent, tell).agree)
+
+
+def named_by_enough(charter: Charter, own: Start, others: Mapping[PeerId, Start]) -> Start:
+    """Return the latest average that so many members name that an honest one is among them; `Start()` for none.
+
+    Where only two members train, the other one has half of every average anyway, so its word is enough for a member
+    without one.
+    """
+    votes = Counter([own, *others.values()])
+    colluders = 0 if len(charter.members) == 2 and own == Start() else max(1, charter.averaging.colluders)
+    return max([Start(), *(start for start, count in votes.items() if count > colluders)])
+
+
+@asynccontextmanager
+async def stream_to(transport: PeerTransport, member: Member) -> AsyncIterator[DuplexStream]:
+    """Connect to a member, and give a stream for questions about drafts and averages."""
+    await transport.connect(PeerId(member.peer_id), member.addresses, DIAL_SECONDS)
+    stream = await transport.open_stream(PeerId(member.peer_id), PROTOCOL)
+    try:
+        yield stream
+    finally:
+        await stream.reset()
 
 
 class _Handover:
@@ -78,17 +106,21 @@ class _Handover:
         self._awaited = {peer for peer, member in self._others.items() if not veterans or member.name in veterans}
         self._absent = {peer for peer, member in self._others.items() if member.name in absent}
         self._transport = transport_under(home, charter, identity)
+        self._offered, self._initial = home.run_path / OFFERED_FILE, home.charter_path.parent / charter.model.file
+        self._own = start_in(self._offered)
         self._starts: dict[PeerId, Start] = {}
+        self._tried: set[PeerId] = set()
 
     async def agree(self) -> None:
-        run, failure = self._home.run_path, None
+        failure = None
         async with self._transport.run(self._home.config.listen, ignore_lane, ignore_refusal):
-            server = DraftServer(lambda: None, lambda: start_path(run), self._charter)
+            server = DraftServer(None, Averages(self._home, self._charter), self._charter)
             self._transport.set_stream_handler(PROTOCOL, server.serve)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 try:
-                    await self._settle(start_in(start_path(run)))
+                    await self._settle()
+                    self._begin()
                     await self._linger(server)
                 except P2pflError as error:  # raised below, outside the nursery, which would put it into a group
                     failure = error
@@ -97,38 +129,107 @@ class _Handover:
             self._note(outcome="failed", reason=str(failure))
             raise failure
 
-    async def _settle(self, own: Start) -> None:
-        """Ask the others until all have answered, or enough have and the rest takes too long; then take the model."""
+    async def _settle(self) -> None:
+        """Ask the others until all have answered, or until there is a model and the rest takes too long."""
         began, told = trio.current_time(), False
         while True:
-            await self._ask_all()
-            chosen, votes = self._choice(own)
-            waited = trio.current_time() - began
-            # More members than may collude must have the model, unless the others cannot be asked.
-            is_enough = votes > self._charter.averaging.colluders
-            missing = self._awaited - self._starts.keys() - (self._absent if is_enough else set())
-            if not missing or (is_enough and waited > PATIENCE):
-                break
+            async with trio.open_nursery() as nursery:
+                for peer in self._others:
+                    nursery.start_soon(self._ask, peer)
+            is_latest = await self._take_named()
+            if self._own != Start():
+                await self._take_proven()
+            has_model, waited = self._own != Start(), trio.current_time() - began
+            missing = self._awaited - self._starts.keys() - (self._absent if has_model else set())
+            # Members that stopped in different rounds name the same average once they have checked its proof.
+            is_open = not has_model and len({*self._starts.values()} - {Start()}) > 1
+            if is_latest and (not (missing or is_open) or (waited > PATIENCE and (has_model or not missing))):
+                return
             if waited > self._charter.deadlines.start:
-                if chosen.rounds >= 0:
-                    break
-                raise TransportError("no member with the trained model answers; start the peer again when they run")
-            if not told:
+                if has_model:
+                    return
+                raise TransportError("too few members with the trained model answer; start the peer when they run")
+            if missing and not told:
                 told = True
                 names = sorted(self._others[peer].name for peer in missing)
-                patience = PATIENCE if is_enough else self._charter.deadlines.start
+                patience = PATIENCE if has_model else self._charter.deadlines.start
                 who = f"version {self._charter.version}: waits at most {patience:g} s for {', '.join(names)}"
                 self._tell(f"{who}, to agree on the model to begin with")
                 self._note(waiting=tuple(names), waits_until=time.time() + patience)
             await trio.sleep(RETRY)
-        await self._take(own, chosen)
+
+    async def _ask(self, peer: PeerId) -> None:
+        # Who has a model asks once. It still runs under the earlier charter, or not at all, if it does not answer.
+        if peer not in self._starts or self._own == Start():
+            with suppress(RemoteError, TransportError):
+                async with stream_to(self._transport, self._others[peer]) as stream:
+                    self._starts[peer] = await fetch_start(stream)
+
+    async def _take_named(self) -> bool:
+        """Take a later average that enough members name; return False if there is one that nobody has sent."""
+        named = named_by_enough(self._charter, self._own, self._starts)
+        if named.rounds <= self._own.rounds:
+            return True
+        largest = self._initial.stat().st_size + PROOF_BYTES
+        for peer in [peer for peer, start in self._starts.items() if start == named]:
+            try:
+                async with stream_to(self._transport, self._others[peer]) as stream:
+                    await fetch_file(stream, START_FILE, self._offered, named.sha256, largest)
+            except (RemoteError, TransportError, InvalidConfig):
+                # It may be starting its peer, which closes its connections for a moment, or have a later one by now.
+                del self._starts[peer]
+            else:
+                self._own = named
+                return True
+        return False
+
+    async def _take_proven(self) -> None:
+        """Take a later average with its proof. Each member gets one try, so a false claim costs seconds."""
+        proof = self._offered.with_name("received.proof")
+        for peer, start in sorted(self._starts.items(), key=lambda item: item[1], reverse=True):
+            if start.rounds > self._own.rounds and peer not in self._tried:
+                self._tried.add(peer)
+                try:
+                    with trio.fail_after(self._charter.deadlines.start):
+                        async with stream_to(self._transport, self._others[peer]) as stream:
+                            largest = 2 * max(self._initial.stat().st_size, 16 * self._charter.model.parameters)
+                            await fetch_file(stream, PROOF_FILE, proof, None, largest + PROOF_BYTES)
+                    await trio.to_thread.run_sync(self._verify, proof)
+                except (P2pflError, trio.TooSlowError):
+                    name = self._others[peer].name
+                    self._tell(f"{name} names a later average without a valid proof; this peer does not take it")
+                finally:
+                    proof.unlink(missing_ok=True)
+
+    def _verify(self, proof: Path) -> None:
+        from p2pfl.node.jobs.last_average import write_proven  # noqa: PLC0415 - loads torch
+        from p2pfl.node.peer import Peer  # noqa: PLC0415
+
+        runs = [run for run in earlier_runs(self._home) if owner_of(run) == self._charter.continues]
+        before = home_of_run(self._home, runs[0]) if runs else None
+        if before is None:
+            raise InvalidConfig("this member has not run under the earlier charter")
+        rounds = write_proven(Peer.prepare(before), proof.read_bytes(), proof)
+        if rounds > self._own.rounds:
+            write_over(self._initial, proof, self._offered, {"rounds": str(rounds)})
+            self._own = start_in(self._offered)
+
+    def _begin(self) -> None:
+        carried = self._offered.with_name(CARRIED_FILE)
+        if self._own != Start():
+            write_start(self._charter, self._offered, self._home.run_path)
+        elif start_in(carried).rounds > 0:  # no average is left, as when release 0.1 had begun this change
+            link(carried, carried.with_name(START_FILE))
+        elif any(start.rounds > 0 for start in self._starts.values()):
+            self._tell("no trained model is named by enough members; this peer begins with the initial model")
 
     async def _linger(self, server: DraftServer) -> None:
         """Stay until the others have asked too. Else they wait while this peer loads its data, and miss rounds."""
         with trio.move_on_after(LINGER):
             is_known = False
             while not is_known:
-                is_known = self._starts.keys() <= server.know_start
+                behind = {peer for peer, start in self._starts.items() if start.rounds < self._own.rounds}
+                is_known = self._starts.keys() <= server.know_start and behind <= server.were_sent
                 await trio.sleep(RETRY)  # also for the last answer to arrive
 
     def _note(self, **values: object) -> None:
@@ -137,52 +238,3 @@ class _Handover:
         progress = Progress(written_at=now, started_at=now, charter=charter, state=State.LINKING)
         text = progress.model_copy(update=values).model_dump_json(indent=1)
         write_quickly(self._home.run_path / STATUS_FILE, text.encode())
-
-    def _choice(self, own: Start) -> tuple[Start, int]:
-        """Return the model to begin with, and how many have it: the latest one that more members have than collude."""
-        votes = Counter([own, *self._starts.values()])
-        del votes[Start()]
-        if not votes:
-            return Start(), 0
-        return max(votes.items(), key=lambda item: (item[1] > self._charter.averaging.colluders, item[0], item[1]))
-
-    async def _ask_all(self) -> None:
-        async with trio.open_nursery() as nursery:
-            for peer in self._others.keys() - self._starts.keys():
-                nursery.start_soon(self._ask, peer)
-
-    async def _ask(self, peer: PeerId) -> None:
-        try:
-            async with self._stream_to(peer) as stream:
-                self._starts[peer] = await fetch_start(stream)
-        except (RemoteError, TransportError):
-            return  # it still runs under the earlier charter, or not at all
-
-    async def _take(self, own: Start, chosen: Start) -> None:
-        target, source = self._home.run_path / START_FILE, start_path(self._home.run_path)
-        if chosen.rounds < 0:
-            return  # nobody has trained yet: all begin with the charter's initial model
-        if chosen == own and source is not None:
-            source.replace(target)
-            return
-        until = trio.current_time() + self._charter.deadlines.start
-        while True:
-            # Those who have it may be starting their peers now, which closes their connections for a moment.
-            for peer in [peer for peer, start in self._starts.items() if start == chosen]:
-                try:
-                    async with self._stream_to(peer) as stream:
-                        await fetch_file(stream, START_FILE, target, chosen.sha256)
-                        return
-                except (RemoteError, TransportError, InvalidConfig) as error:
-                    if trio.current_time() > until:
-                        raise TransportError(f"cannot get the model to begin with: {error}") from error
-            await trio.sleep(RETRY)
-
-    @asynccontextmanager
-    async def _stream_to(self, peer: PeerId) -> AsyncIterator[DuplexStream]:
-        await self._transport.connect(peer, self._others[peer].addresses, DIAL_SECONDS)
-        stream = await self._transport.open_stream(peer, PROTOCOL)
-        try:
-            yield stream
-        finally:
-            await stream.reset()

@@ -12,15 +12,16 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import elapsed_text, quoted
 from p2pfl.core.trace import State
 from p2pfl.crypto.charter.signatures import charter_faults, member_faults
 from p2pfl.gossip.contribution import min_survivors
-from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.draft_desk import invited_step
-from p2pfl.node.disk.home import Home, upcoming
+from p2pfl.node.disk.drafts import Change, Drafts
+from p2pfl.node.disk.home import Home, is_binding, upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE, STATE_FOLDER
 from p2pfl.node.disk.spending import Spendings, spendings
@@ -43,6 +44,8 @@ class CharterStatus:
         unsigned: the members without one.
         faults: why it is not in force, one line each.
         protection: `averaging.protection`; 1 for the protections of the first release.
+        has_task: whether it has a training of its own.
+        others_see: see `what_others_see`.
     """
 
     path: str
@@ -54,6 +57,8 @@ class CharterStatus:
     unsigned: tuple[str, ...]
     faults: tuple[str, ...]
     protection: int = 1
+    has_task: bool = True
+    others_see: str = ""
 
 
 @dataclass(frozen=True)
@@ -91,6 +96,7 @@ class Status:
         privacy: what is spent of the charter's privacy budgets; None if it has none, or the ledger cannot be read.
         first_round: the first round in the peer's trace; 0 unless older parts were deleted.
         following: the draft of the next charter; None if there is none.
+        changes: all drafts of the next charter that this member keeps.
         next: the next command to run, or what to wait for.
     """
 
@@ -108,11 +114,17 @@ class Status:
     privacy: Spendings | None = None
     first_round: int = 0
     following: CharterStatus | None = None
+    changes: tuple[Change, ...] = ()
     next: str = ""
 
     def to_json(self) -> dict[str, Any]:
         """Return the status as values that JSON can hold."""
-        values = asdict(replace(self, peer=None))
+        values = asdict(replace(self, peer=None, changes=()))
+        values["changes"] = [
+            {"id": one.id, "version": one.charter.version, "state": one.state}
+            | {"proposers": one.proposers, "waits_for": one.waits_for}
+            for one in self.changes
+        ]
         return values | {"peer": None if self.peer is None else self.peer.model_dump(mode="json")}
 
 
@@ -134,10 +146,12 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
     name, run = home.config.name, home.run_path
     charter, fault = None, ""
     try:
-        charter = load_charter(home.charter_path)
+        charter = load_any_charter(home.charter_path)
     except InvalidConfig as error:
         fault = str(error)
-    running = is_held(run)
+    training = charter if isinstance(charter, Charter) else None
+    running = is_held(run) or (charter is not None and training is None and has_peer(home))
+    changes = () if charter is None else tuple(Drafts(home, charter).all())
     finished = charter is not None and is_finished(home, charter)
     peer, digest = None, "" if charter is None else charter.hash().hex()
     try:
@@ -146,13 +160,13 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         fault = fault or str(error)
     spent = None
     try:
-        spent = None if charter is None else spendings(home, charter)
+        spent = None if training is None else spendings(home, training)
     except InvalidConfig as error:
         fault = fault or str(error)
     if peer is not None and peer.charter != digest:
         peer = None  # it ran under another charter
-    elif peer is not None and charter is not None and running:
-        peer = _with_missing(peer, charter)
+    elif peer is not None and training is not None and running:
+        peer = _with_missing(peer, training)
     others = [] if charter is None else [other for other in charter.names() if other != name]
     seen = {} if peer is None or not running else peer.members
     found = Status(
@@ -163,15 +177,16 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         charter=None if charter is None else charter_status(shortest(home.charter_path), charter),
         charter_fault=fault,
         members={other: seen.get(other, "unknown") for other in others},
-        rounds=None if charter is None else charter.rounds,
+        rounds=None if training is None else training.rounds,
         peer=peer,
         model=_model_status(run / MODEL_FILE),
         disk=DiskStatus(free(run), bytes_in(run)),
         privacy=spent,
         first_round=0 if peer is None else trace_begins(run / TRACE_FILE),
-        following=_following(home),
+        following=_following(home, changes),
+        changes=changes,
     )
-    absent = None if charter is None else charter.deadlines.absent
+    absent = None if training is None else training.deadlines.absent
     step = next_step(found, absent) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
     if not running and has_peer(home):
         step = "nothing to do: the peer is starting, or changing to the next charter"
@@ -188,12 +203,43 @@ def _with_missing(peer: Progress, charter: Charter) -> Progress:
     return peer.model_copy(update={"waiting": away, "waits_until": None}) if is_short else peer
 
 
-def _following(home: Home) -> CharterStatus | None:
+def _following(home: Home, changes: tuple[Change, ...]) -> CharterStatus | None:
+    """Return the draft that `next` names, unless it is closed or void; or else an open one with this member."""
     path = home.path / home.config.next
-    if home.config.next:
+    named = next((change for change in changes if change.desk.path == path), None)
+    if home.config.next and (named is None or named.state == "open" or is_binding(home, path)):
         with suppress(InvalidConfig):  # whoever deleted the draft wants no other charter
-            return charter_status(shortest(path), load_charter(path))
+            return charter_status(shortest(path), load_any_charter(path))
+    for change in changes:
+        if change.state == "open" and home.config.name in change.members:
+            return charter_status(shortest(change.desk.path), change.charter)
     return None
+
+
+def rounds_left(home: Home) -> int | None:
+    """Return how many rounds of training the present charter still has, as far as this member knows; None without task.
+
+    Raises:
+        InvalidConfig: the charter or the status file cannot be read.
+    """
+    charter = load_any_charter(home.charter_path)
+    if not isinstance(charter, Charter):
+        return None
+    progress = read_progress(home.run_path / STATUS_FILE)
+    done = 0 if progress is None or progress.charter != charter.hash().hex() else progress.rounds
+    return 0 if is_finished(home, charter) else max(0, charter.rounds - done)
+
+
+def what_others_see(charter: BaseCharter) -> str:
+    """Return the warning for a charter under which another member can see what this one sends; empty for all others."""
+    is_pair = len({*charter.names(), *charter.awaited()}) == 2
+    if not isinstance(charter, Charter):
+        return "two members: the other one can take its own part out of any sum, and then has yours" * is_pair
+    if charter.averaging.masks == "on":
+        return ""
+    if is_pair:
+        return "UNMASKED: the other member sees each of your updates, and can learn about single rows from them"
+    return "UNMASKED: neighbors see each other's updates"
 
 
 def shortest(path: Path) -> Path:
@@ -201,15 +247,16 @@ def shortest(path: Path) -> Path:
     return Path(os.path.relpath(path.resolve())) if not path.is_absolute() else path.resolve()
 
 
-def charter_status(path: Path, charter: Charter) -> CharterStatus:
+def charter_status(path: Path, charter: BaseCharter) -> CharterStatus:
     """Return who has signed a charter, and what keeps it from being in force."""
     faults, without = tuple(charter_faults(charter)), member_faults(charter)
     signed = tuple(name for name in charter.names() if name not in without)
     unsigned = tuple(sorted(without))
     digest = charter.hash().hex()
-    protection = charter.averaging.protection or 1
-    return CharterStatus(
-        str(path), charter.name, charter.version, digest, not faults, signed, unsigned, faults, protection
+    found = CharterStatus(str(path), charter.name, charter.version, digest, not faults, signed, unsigned, faults)
+    protection = charter.averaging.protection or 1 if isinstance(charter, Charter) else 1
+    return replace(
+        found, protection=protection, has_task=isinstance(charter, Charter), others_see=what_others_see(charter)
     )
 
 
@@ -218,14 +265,15 @@ def next_step(status: Status, absent: float | None = None) -> str:
     charter, following, folder = status.charter, status.following, quoted(status.folder)
     if charter is None:
         return f"p2pfl charter join CHARTER --config {folder}, with the draft you were sent"
+    start = f"p2pfl peer --config {folder}" if charter.has_task else f"p2pfl serve {folder}"
     if following is not None and (status.finished or status.member in following.unsigned):
-        return f"p2pfl sign {folder}" if following.unsigned else f"p2pfl peer --config {folder}"
+        return f"p2pfl sign {folder}" if following.unsigned else start
     if status.running:
         return _while_running(status.peer, absent)
     if status.finished:
         return f"p2pfl evaluate {folder}"
     if (step := _towards_force(charter, status.member, status.folder)) or status.peer is None:
-        return step or f"p2pfl doctor {folder}, then p2pfl peer --config {folder}"
+        return step or f"p2pfl doctor {folder}, then {start}"
     return f"p2pfl peer --config {folder}, which goes on with round {status.peer.rounds}"
 
 
@@ -279,7 +327,7 @@ def _towards_force(charter: CharterStatus, member: str, place: str) -> str:
     return "" if charter.in_force else f"p2pfl charter check {path}"
 
 
-def is_finished(home: Home, charter: Charter) -> bool:
+def is_finished(home: Home, charter: BaseCharter) -> bool:
     """Return whether a member's peer has completed all rounds of this charter."""
     try:
         return (home.run_path / FINISHED_FILE).read_text().strip() == charter.hash().hex()

@@ -3,19 +3,16 @@
 from pathlib import Path
 
 import pytest
-import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.signatures import charter_faults, sign_charter
-from p2pfl.learning.vector import save_model
-from p2pfl.node.disk.change import begin_change, continues, keep_change, pending
+from p2pfl.crypto.charter.succession import continues
+from p2pfl.node.disk.change import pending
 from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.home import Home, begin_next, open_home, upcoming
 from p2pfl.node.disk.membership import join_charter
-from p2pfl.node.disk.run_files import MODEL_FILE
-from p2pfl.node.disk.start_file import Start, carry_over, start_in, start_path
 from p2pfl.node.disk.store import create_identity
-from tests.node.homes import Folders, make_folders
+from tests.node.homes import Folders, keep_change, make_folders, propose
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +31,7 @@ def members(folders: Folders) -> list[Home]:
 
 def test_all_members_commit_again_and_nobody_takes_anothers_name(folders: Folders) -> None:
     ant, bee, cat = members(folders)
-    draft = begin_change(ant, rounds=7, invite=["dog"]).read()
+    draft = propose(ant, rounds=7, invite=["dog"]).read()
     assert (draft.version, draft.training.rounds) == (2, 7)
     assert draft.awaited() == ("ant", "bee", "cat.example", "dog")
     assert continues(draft, folders.charter())
@@ -42,14 +39,12 @@ def test_all_members_commit_again_and_nobody_takes_anothers_name(folders: Folder
     with pytest.raises(InvalidConfig, match="ant is in this draft with another key"):
         join_charter(draft, stranger)
     assert join_charter(draft, cat.member(draft)).awaited() == ("ant", "bee", "dog")
-    with pytest.raises(InvalidConfig, match="another change is under way"):
-        begin_change(open_home(ant.path), rounds=7)
 
 
 def test_who_lost_its_key_joins_with_a_new_one(folders: Folders) -> None:
     ant, bee, _ = members(folders)
     old = bee.identity().peer_id
-    draft = begin_change(ant, rounds=7, invite=["bee"]).read()
+    draft = propose(ant, rounds=7, invite=["bee"]).read()
     assert draft.member("bee") is None
     bee.identity_path.unlink()
     create_identity(bee.identity_path)
@@ -58,10 +53,10 @@ def test_who_lost_its_key_joins_with_a_new_one(folders: Folders) -> None:
     assert joined.peer_id != old
 
 
-def test_a_signed_change_is_taken_up_and_the_last_model_goes_along(folders: Folders) -> None:
+def test_a_change_is_taken_up_once_all_have_signed(folders: Folders) -> None:
     homes = members(folders)
     ant, present = homes[0], folders.charter()
-    desk = begin_change(ant, rounds=7, without=["cat.example"])
+    desk = propose(ant, rounds=7, without=["cat.example"])
     draft = desk.read()
     keep_change(homes[1], draft)
     for home in homes[:2]:
@@ -75,22 +70,15 @@ def test_a_signed_change_is_taken_up_and_the_last_model_goes_along(folders: Fold
     assert charter_faults(draft) == []
     following = upcoming(ant)
     assert load_charter(following.charter_path) == draft
-
     ant.run_path.mkdir()
-    metadata = {"charter": present.hash().hex(), "member": "ant", "rounds": "12"}
-    save_model(ant.run_path / MODEL_FILE, torch.nn.Linear(3, 2), metadata)
     (ant.run_path / "finished").write_text(present.hash().hex())
-    carry_over(ant, following, draft)
-    found = start_in(start_path(following.run_path))
-    assert (found.rounds, len(found.sha256)) == (12, 64)
-    assert start_in(None) == Start() < found
     assert begin_next(ant).run_path == ant.path / "run-2"
     assert pending(open_home(ant.path)) is None
 
 
 def test_a_draft_of_another_task_does_not_continue_a_charter(folders: Folders) -> None:
     ant, bee, _ = members(folders)
-    draft = begin_change(ant, rounds=7).read()
+    draft = propose(ant, rounds=7).read()
     other = draft.model_copy(update={"model": draft.model.model_copy(update={"sha256": "0" * 64})})
     with pytest.raises(InvalidConfig, match="does not continue"):
         keep_change(bee, other)

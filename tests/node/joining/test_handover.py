@@ -18,16 +18,16 @@ def test_who_has_all_answers_stays_until_the_others_have_asked(tmp_path: Path, m
     ant, bee, _ = folders.homes.values()
     charter, peer, settled = folders.charter(), ant.identity().peer_id, trio.Event()
 
-    async def take(*_: object) -> None:
+    def take(*_: object) -> None:
         settled.set()
 
     monkeypatch.setattr(handover, "LINGER", 600.0)
-    monkeypatch.setattr(handover._Handover, "_take", take)
+    monkeypatch.setattr(handover._Handover, "_begin", take)
 
     async def main() -> None:
         transport = transport_under(bee, charter, bee.identity())
         async with transport.run(bee.config.listen, ignore_lane, ignore_refusal), trio.open_nursery() as nursery:
-            transport.set_stream_handler(PROTOCOL, DraftServer(lambda: None).serve)
+            transport.set_stream_handler(PROTOCOL, DraftServer(None).serve)
             nursery.start_soon(handover._Handover(ant, charter, ant.identity(), {"ant", "bee"}, (), print).agree)
             await settled.wait()
             await transport.connect(peer, ant.config.listen, DIAL_SECONDS)

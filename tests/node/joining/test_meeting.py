@@ -16,10 +16,10 @@ from p2pfl.core.errors import InvalidConfig, TransportError
 from p2pfl.core.invitation import Invitation
 from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.demo.launcher import free_ports
-from p2pfl.node.disk.change import begin_change, keep_change
 from p2pfl.node.disk.charter_file import parse_charter, save_charter
 from p2pfl.node.disk.draft import INITIAL_FILE, draft_charter
 from p2pfl.node.disk.draft_desk import DraftDesk
+from p2pfl.node.disk.drafts import Drafts
 from p2pfl.node.disk.home import Home, create_home, open_home
 from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.port_lock import peers_turn
@@ -29,7 +29,6 @@ from p2pfl.node.doctor.own_checks import bind_fault
 from p2pfl.node.joining import exchange as module
 from p2pfl.node.joining.exchange import (
     Meeting,
-    ask_for_change,
     ask_inviter,
     attend,
     awaits_joins,
@@ -37,11 +36,12 @@ from p2pfl.node.joining.exchange import (
     ignore_lane,
     ignore_refusal,
     transport_under,
+    visit_members,
 )
 from p2pfl.node.joining.next_charter import NextCharterWatcher
 from p2pfl.node.joining.protocol import PROTOCOL, DraftServer, exchange, fetch_draft, fetch_file
 from p2pfl.node.network.transport import DuplexStream
-from tests.node.homes import make_folders
+from tests.node.homes import keep_change, make_folders, propose
 
 NAMES = ("ant", "bee", "cat")
 
@@ -162,15 +162,16 @@ def test_only_a_member_itself_changes_its_entry_and_other_settings_are_refused(m
 def test_who_missed_a_change_gets_the_draft_from_those_who_run(tmp_path: Path) -> None:
     folders = make_folders(tmp_path / "f", "quadratics", free_ports(1)[0])
     ant, bee = (open_home(folders.homes[name].path) for name in ("ant", "bee"))
-    charter, desk = folders.charter(), begin_change(ant, rounds=7)
+    charter, desk = folders.charter(), propose(ant, rounds=7)
 
-    async def main() -> str:
+    async def main() -> list[str]:
         transport = transport_under(ant, charter, ant.identity())
         async with transport.run(ant.config.listen, ignore_lane, ignore_refusal):
-            transport.set_stream_handler(PROTOCOL, DraftServer(lambda: desk).serve)
-            return await ask_for_change(bee, charter, bee.identity())
+            transport.set_stream_handler(PROTOCOL, DraftServer(desk).serve)
+            return await visit_members(bee, bee.identity(), print)
 
-    assert keep_change(bee, parse_charter(trio.run(main), "the draft")).read() == desk.read()
+    assert trio.run(main) == ["ant"]
+    assert [change.charter for change in Drafts(bee).open()] == [desk.read()]
 
 
 def test_a_waiting_command_leaves_the_port_to_the_peer_and_takes_it_back(members: list[Member]) -> None:
@@ -211,7 +212,7 @@ def test_a_waiting_doctor_leaves_the_port_to_the_peer(tmp_path: Path) -> None:
 def test_who_signed_and_went_away_gets_the_last_signatures_from_those_who_run(tmp_path: Path, who: str) -> None:
     folders = make_folders(tmp_path / "f", "quadratics", free_ports(1)[0])
     ant, bee, cat = folders.homes.values()
-    present, desk = folders.charter(), begin_change(ant, rounds=7)
+    present, desk = folders.charter(), propose(ant, rounds=7)
     for home in (ant, bee, cat):
         save_charter(desk.path, join_charter(desk.read(), home.member(desk.read())))
     own = keep_change(bee, sign_draft(bee, desk.path, desk.read()))
@@ -220,7 +221,7 @@ def test_who_signed_and_went_away_gets_the_last_signatures_from_those_who_run(tm
     async def main() -> None:
         transport = transport_under(ant, signed, ant.identity())
         async with transport.run(ant.config.listen, ignore_lane, ignore_refusal):
-            transport.set_stream_handler(PROTOCOL, DraftServer(lambda: None, in_force=signed).serve)
+            transport.set_stream_handler(PROTOCOL, DraftServer(None, in_force=signed).serve)
             if who == "command":
                 await attend(bee, own, awaits_signatures, 30.0, lambda _: None)
                 return

@@ -1,0 +1,122 @@
+"""What a member reads before it signs: what differs from the charter in force, and what one member can still do."""
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.crypto.charter.diff import CharterDiff, Difference, compare
+from p2pfl.node.disk.drafts import SHORT_ID, Change
+
+
+def _lower(before: Any, after: Any) -> bool:
+    return bool((after or 0) < (before or 0))
+
+
+def _higher(before: Any, after: Any) -> bool:
+    """Compare limits, where none is the highest."""
+    return bool((after or math.inf) > (before or math.inf))
+
+
+def _has_more(before: Any, after: Any) -> bool:
+    return not {*(after or ())} <= {*(before or ())}
+
+
+def _other(before: Any, after: Any) -> bool:
+    return bool(before != after)
+
+
+WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
+    "averaging.masks": (lambda _, after: after == "off", "without masks, others see this member's updates"),
+    "averaging.colluders": (_lower, "fewer members together can learn an update, or forge an average"),
+    "averaging.protection": (_lower, "fewer lies are found by proof"),
+    "averaging.audit": (lambda _, after: after == "off", "sums are not checked"),
+    "averaging.defense": (lambda before, _: before is not None, "the present defense against false updates ends"),
+    "averaging.group_size": (_lower, "a sum has fewer members"),
+    "averaging.topology": (lambda _, after: after != "groups", "sums can have fewer members, and always the same"),
+    "averaging.edges": (_other, "sums can have fewer members"),
+    "averaging.regroup": (lambda _, after: after != "never", "sums over changing members reveal more of one"),
+    "averaging.weights": (lambda _, after: after != "equal", "others learn about this member's number of examples"),
+    "averaging.weight_classes": (_higher, "others learn more about this member's number of examples"),
+    "averaging.alpha_min": (_lower, "a sum can be closer to one member's update"),
+    "training.clip_norm": (_higher, "one update can move the model further"),
+    "training.algorithm": (lambda before, _: before == "partial-sharing", "personal layers are shared"),
+    "training.options.personal": (lambda before, after: _has_more(after, before), "personal layers are shared"),
+    "privacy.noise": (_lower, "sums have less noise, or none"),
+    "privacy.epsilon": (_higher, "the privacy budget is larger, or has no limit"),
+    "privacy.delta": (_higher, "the privacy guarantee fails more often"),
+    "privacy.examples.noise": (_lower, "local steps have less noise, or none"),
+    "privacy.examples.epsilon": (_higher, "the privacy budget of an example is larger, or has no limit"),
+    "privacy.examples.delta": (_higher, "the privacy guarantee of an example fails more often"),
+    "security.channel": (lambda _, after: after == "noise", "connections do not use the cipher suite"),
+    "relays": (_has_more, "a new relay sees who sends how much"),
+}
+"""For a setting: whether its new value protects less than the old one, and how."""
+
+
+def change_line(change: Change) -> str:
+    """Return a draft's id, version, proposer and state."""
+    by = f"proposed by {', '.join(change.proposers)}"
+    if not change.proposers:
+        by = f"proposer unknown (release 0.1); it came from {change.record.source or 'another member'}"
+    refusals = [
+        f"{one.member}: {one.reason or 'no reason given'}" for one in change.record.stances if one.verb == "refuse"
+    ]
+    state = f"waits for {', '.join(change.waits_for)}" if change.state == "open" else change.state
+    return f"{change.id[:SHORT_ID]}: version {change.charter.version}, {by}; {state}" + "".join(
+        f"; refused by {each}" for each in refusals
+    )
+
+
+def describe_change(present: BaseCharter, change: Change | BaseCharter) -> Iterator[str]:
+    """Yield lines: who proposed a draft, all that differs from the charter in force, and what gets weaker."""
+    draft = change.charter if isinstance(change, Change) else change
+    yield f"change    {change_line(change) if isinstance(change, Change) else f'version {draft.version}, from a file'}"
+    lines = [*_members(present, draft)]
+    settings = [each for each in compare(present, draft).terms if _is_setting(each)]
+    lines += CharterDiff(("", ""), tuple(settings), ()).lines()
+    yield from (f"differs   {line}" for line in lines or ["nothing but the version"])
+    weaker = [WEAKER[one.key][1] for one in settings if one.key in WEAKER and WEAKER[one.key][0](one.first, one.second)]
+    count = len({*draft.names(), *draft.awaited()})
+    if count < len(present.members):
+        weaker.append(f"{count} members instead of {len(present.members)}: a sum hides each of them less")
+    if {*draft.roster()} - {*present.roster()} or {*draft.awaited()} - {*present.names()}:
+        weaker.append("whoever has a new key gets the trained model, and all later averages")
+    if isinstance(draft, Charter) and draft.privacy is not None and draft.rounds:
+        weaker.append("this version has a privacy budget of its own, which adds to what earlier ones have spent")
+    yield from (f"WEAKER    {line}" for line in dict.fromkeys(weaker))
+
+
+def _is_setting(difference: Difference) -> bool:
+    return difference.key not in ("version", "continues", "invited") and not difference.key.startswith("members.")
+
+
+def _members(present: BaseCharter, draft: BaseCharter) -> Iterator[str]:
+    for name in sorted({*present.names(), *draft.names(), *draft.awaited()}):
+        old, new = present.member(name), draft.member(name)
+        if new is None and name not in draft.awaited():
+            yield f"{name} leaves"
+        elif old is None:
+            yield f"{name} joins" + ("" if new is None else f", with the key {new.peer_id}")
+        elif new is None or (old.peer_id, old.sm2_public_key) != (new.peer_id, new.sm2_public_key):
+            yield f"{name} gets a NEW KEY, and its present one is void"
+        elif old.addresses != new.addresses:
+            yield f"{name} moves from {', '.join(old.addresses)} to {', '.join(new.addresses)}"
+
+
+def describe_one_liar(charter: BaseCharter) -> Iterator[str]:
+    """Yield lines: what one dishonest member can still do in a small federation, and what it cannot."""
+    count = len({*charter.names(), *charter.awaited()})
+    if isinstance(charter, Charter) and count <= 8:
+        yield "can train on false data, or hide a backdoor in the model: nothing finds that, or tells who did it"
+        yield "can make the model worse; each member notices that only if its own held-out rows show it"
+        yield "can hold up rounds and refuse changes, until the others remove it"
+        noise = "; the noise limits that" if charter.privacy is not None else ""
+        yield f"sees every average, and so what the others' data teach together{noise}"
+        if charter.averaging.masks == "off":
+            yield "sees the updates of all with whom it averages, because masks are off"
+        elif not charter.averaging.colluders:
+            yield "can forge an average, because averaging.colluders is 0"
+        else:
+            yield "cannot read another member's update"
+    yield "cannot change this charter, or end the membership of another, without more than half of all"

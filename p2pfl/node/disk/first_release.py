@@ -1,0 +1,49 @@
+"""What release 0.1 can read. It refuses a charter with any other key or value."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.learning.loading.built_in import BUILT_IN
+
+_KEYS = {
+    "": "name version relays task model training averaging security privacy deadlines continues invited members",
+    "task": "source sha256 table",
+    "table": "target columns scaling=session|charter hidden",
+    "target": "column classes low high outside=clip",
+    "column": "kind=number|category low high outside=clip mean deviation values other missing=refuse|zero",
+    "model": "file sha256 parameters averaged=trained constant",
+    "training": "algorithm=d-psgd|local-sgd|fedprox|qg-dsgdm|diloco|gradient-tracking|k-gt|partial-sharing options "
+    "rounds local_steps batch_size window clip_norm learning_rate patience",
+    "averaging": "topology=groups|exponential|ring|complete|random-regular|torus|hypercube|path|edges edges regroup "
+    "group_size colluders topology_seed masks=on|off weights=equal|samples samples_max weight_classes alpha_min clip "
+    "bits=32|16|8 change_clip random_parts parts audit protection=2|3|4 defense=group-median|norm-check tolerance "
+    "settle_rounds",
+    "security": "suite=aes|sm4|gm channel",
+    "privacy": "noise epsilon delta survivors examples",
+    "examples": "noise clip epsilon delta samples_min",
+    "deadlines": "start round heartbeat silence absent",
+}
+_TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar10-resnet mnist femnist shakespeare"
+
+
+def needs_new_release(charter: BaseCharter) -> str:
+    """Return why all members of this charter need release 0.2.0; empty if 0.1 can take part."""
+    if not isinstance(charter, Charter):
+        return "it has no task"
+    source = charter.task.source
+    if source in BUILT_IN and (source not in _TASKS.split() or charter.task.sha256 != next(iter(BUILT_IN[source]))):
+        return f"it has a new version of the task {source}"
+    return next((f"it has {key}" for key in _unknown("", charter.terms(), "")), "")
+
+
+def _unknown(table: str, values: Mapping[str, Any], path: str) -> Iterator[str]:
+    known = dict(entry.partition("=")[::2] for entry in _KEYS[table].split())
+    for key, value in values.items():
+        if key not in known or (known[key] and str(value) not in known[key].split("|")):
+            yield f"{path}{key}"
+        elif key == "columns":
+            for name, column in value.items():
+                yield from _unknown("column", column, f"{path}{key}.{name}.")
+        elif key in _KEYS and isinstance(value, dict):
+            yield from _unknown(key, value, f"{path}{key}.")
