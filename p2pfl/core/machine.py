@@ -127,12 +127,15 @@ class Trained:
     Attributes:
         loss: the mean loss, to be reported to the others; None if noise protects single examples.
         steps: how many steps were made. There are fewer than planned if the time ran out.
+        ended_in: the round in which training has ended for all, if the last average says so, nobody objects, and all
+            members can pass over the remaining rounds; else None.
     """
 
     round: Round
     vector: Vector
     loss: float | None
     steps: int = 1
+    ended_in: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

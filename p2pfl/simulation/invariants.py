@@ -22,6 +22,7 @@ from p2pfl.core.machine import (
     Finish,
     Input,
     Payload,
+    Persist,
     RefuseBulk,
     Send,
     SendBulk,
@@ -30,7 +31,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.statements import Advert, SecondVote, Statement, Vote
 from p2pfl.core.trace import PeerFinished, RoundEnded
-from p2pfl.core.upload_log import Record, Uploading, Voted
+from p2pfl.core.upload_log import Checkpoint, Record, Uploading, Voted
 from p2pfl.core.wire import Chunk, Part, Proof, StatementMessage
 
 OWN_FAILURES = "local training failed", "no member answered"
@@ -258,6 +259,33 @@ class AgreementProven(Check):
                 others = [who for who, models in self._adopted.items() if self._last.get(place) not in models]
                 if others:
                     raise InvariantViolated(f"{step.peer.name} says that all agree; m{min(others)} never had its model")
+
+
+class DoneWithLastAverage(Check):
+    """A peer in groups that ends as done holds the average of the last round with training, or a later one.
+
+    Args:
+        rounds: the number of rounds with training.
+    """
+
+    def __init__(self, rounds: int) -> None:
+        self._rounds = rounds
+        self._averages: set[bytes] = set()
+        """The models that any peer has had with such an average."""
+        self._models: dict[int, bytes] = {}
+
+    watches_liars = True
+
+    def step(self, step: Step) -> None:
+        """See `Check`."""
+        for effect in step.effects:
+            match effect:
+                case Persist(_, Checkpoint(_, base, update, released)) if released >= self._rounds - 1:
+                    self._averages |= {base.tobytes(), (base if update is None else base + update).tobytes()}
+                case Adopt(_, vector):
+                    self._models[step.peer.place] = vector.tobytes()
+                case Emit(PeerFinished("done")) if self._models.get(step.peer.place) not in self._averages:
+                    raise InvariantViolated(f"{step.peer.name} ends as done without the last average")
 
 
 class HonestUnharmed(Check):

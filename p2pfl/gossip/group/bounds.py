@@ -18,7 +18,7 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.limits.measured_limit import OwnSteps
-from p2pfl.gossip.limits.step_limit import STEPS, clipped, step_toward
+from p2pfl.gossip.limits.step_limit import STEPS, StepLimit, clipped, step_toward
 from p2pfl.gossip.limits.total_limit import Reach
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -48,6 +48,9 @@ class Bounds:
         self._has_noise = masks is not None and masks.noise is not None
         self._weight, self._ranges = weight, 0 if masks is None else masks.ranges
         self._unscaled = initial if plan.step_limit is not None and plan.step_limit.has_statistics else None
+        self._statistics = None if plan.step_limit is None else plan.step_limit.statistics
+        self._own = None if self._statistics is None else self._statistics.of(initial)
+        """The statistics after this peer's last steps."""
         self._moved_in = NO_ROUND
         """The last round of which this peer adopted an average, or some chunks of it."""
         self._ages: dict[int, int] = {}
@@ -55,6 +58,7 @@ class Bounds:
 
     def note_update(self, trained: Trained, start: Vector, held: Carried) -> float:
         """Count what this peer's local steps made of the base `start`, float32 [parameters]; see `OwnSteps.note`."""
+        self._own = None if self._statistics is None else self._statistics.of(trained.vector)
         has_statistics = trained.round < self._plan.all_member_rounds or self._lacks_statistics(held)
         return self.steps.note(trained, start, has_statistics=has_statistics)
 
@@ -72,7 +76,9 @@ class Bounds:
             base, radius = part.of(before.base), limit.radius(age + plan.parts - 1)
             values = part.count_below(limit.values)
             if limit.has_statistics and clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
-                # No training mends statistics that were moved. Members that have none contribute theirs again.
+                # No training mends statistics that were moved. First ones are kept if possible: they are sent once.
+                if self._statistics is not None and part.is_whole and self._lacks_statistics(before):
+                    base = self._statistics.first(average, base)
                 return limit.without_tracker(base), math.inf
             if at_most < 0.99 * radius / STEPS:
                 distance = at_most / radius
@@ -80,11 +86,24 @@ class Bounds:
                 average, distance = step_toward(average, base, radius, values)
                 self.steps.note_average(distance)
                 average = limit.without_tracker(average) if distance > 1 else average
+            average = self._with_near_statistics(average, round, before, limit, age)
         if self._ranges and round < plan.rounds:
             common = limit if limit is plan.step_limit else None  # All members need the same ranges.
             average = within(average, self._ranges, math.inf if common is None else common.radius(plan.parts))
         self._moved_in = max(self._moved_in, round)
         return self.adopted(average, round), distance
+
+    def _with_near_statistics(
+        self, average: Vector, round: Round, before: Carried, limit: StepLimit, age: int
+    ) -> Vector:
+        """Stop a liar that adds a little to the coarse place of a statistic, which the L2 norm hardly counts."""
+        if self._statistics is None or self._own is None:
+            return average
+        part = self._plan.part(round)
+        floor = max(limit.radius(age), float(self._lacks_statistics(before)))
+        whole = part.put(before.base, average)
+        limited = self._statistics.limited(whole, before.base, self._own, age, floor, clips=not limit.has_statistics)
+        return average if limited is whole else part.of(limited)
 
     def _age(self, round: Round, before: Carried) -> int:
         """Return how many rounds old this peer's last average is, and note it.

@@ -42,7 +42,10 @@ class FallingBehind:
             now: the time.
             stage: how many seconds a stage of a round waits for an answer.
         """
-        if session.outcome is not None or (session.survivors is not None and session.is_member):
+        # A certified sum gets all its time, unless the others are rounds ahead: restarted members never finish it.
+        is_certified = session.survivors is not None and session.is_member
+        if session.outcome is not None or (is_certified and not self._is_abandoned(session, status)):
+            self.leave_at = None if is_certified else self.leave_at
             return
         if not status.is_behind:
             self.leave_at = None
@@ -50,12 +53,20 @@ class FallingBehind:
         if self.leave_at is None:
             session.pull()
         # Members that are in this round together may be finishing it without one that died.
-        until = now if status.is_forgotten else now + (LONGEST_SUM if status.is_together else 1) * stage
+        until = (
+            now
+            if status.is_forgotten and not is_certified
+            else now + (LONGEST_SUM if status.is_together else 1) * stage
+        )
         self.leave_at = until if self.leave_at is None else min(self.leave_at, until)
         # The wait for votes can last longer than the others stay with the last average.
         awaits_votes = session.spent and session.wakes_at is not None and not status.is_overtaken
-        if now >= self.leave_at and not awaits_votes:
+        if now >= self.leave_at and (is_certified or not awaits_votes):
             session.give_up()
+
+    @staticmethod
+    def _is_abandoned(session: Session, status: GroupStatus) -> bool:
+        return (status.is_forgotten or status.is_overtaken) and not session.is_receiving
 
 
 class CatchUp:

@@ -171,6 +171,29 @@ def budget_spent(plan: GroupPlan) -> Note:
     return Note(f"the privacy budget allows {rounds}, so training ends here")
 
 
+def passed_over(round: Round, plan: GroupPlan) -> Note:
+    """Return a note that the remaining rounds with training do not run."""
+    return Note(
+        f"round {round}: training has ended for all members, so they pass over the rest of the {plan.rounds} rounds"
+    )
+
+
+def unscaled(round: Round) -> Note:
+    """Return a note that this peer has no average with the statistics of the columns, and sends its own no more."""
+    return Note(
+        f"round {round}: this peer has no average of the columns' statistics, and its own could be revealed now; "
+        "unless the others have one, the model is trained without scaling, and a new training may do better"
+    )
+
+
+def left_behind(released: Round) -> str:
+    """Return why a peer ends without being done."""
+    held = "is the initial one" if released < 0 else f"is from round {released}"
+    return (
+        f"the training is over, and this peer did not get its last average: its model {held}; ask a member for the last"
+    )
+
+
 def caught_up(round: Round, name: str | None = None) -> Note:
     """Return a note that this peer adopted the average of a missed round.
 

@@ -45,6 +45,7 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.catch_up import FallingBehind
+from p2pfl.gossip.group.first_statistics import FirstStatistics
 from p2pfl.gossip.group.group_median import COMBINED, OPENED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.model_state import Carried, SumResult, read_only
@@ -64,6 +65,7 @@ from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release import Keyring
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
 
@@ -108,7 +110,9 @@ class GroupMachine:
         self._inbox, self._bounds = Inbox(state), Bounds(plan, initial, masks, weight)
         self._training, self._pace = LocalTraining(plan), StarPace(plan, state.members, state.presence)
         self._behind, self._elimination, self._left_out = FallingBehind(), Elimination(), LeftOut(plan)
+        self._statistics = FirstStatistics(plan, initial, is_masked=masks is not None)
         if resume is not None:
+            self._statistics.is_spent = resume.above >= resume.checkpoint.round or resume.checkpoint.released >= 0
             state.round, state.above = resume.checkpoint.round, resume.above
             state.carried = Carried.from_checkpoint(resume.checkpoint)
             self._bounds.steps.resume(initial, resume.checkpoint)
@@ -129,7 +133,7 @@ class GroupMachine:
         """How long this peer waits at its start for anybody to answer."""
         self._gives_up_at: float | None = None
         """When this peer ends because nothing can happen: nobody answers, or too few are there for a sum."""
-        self._is_wait_noted = self._is_budget_noted = self._is_cut_noted = False
+        self._is_wait_noted = self._is_budget_noted = self._is_cut_noted = self._has_measured = False
 
     # What others may ask about
 
@@ -339,7 +343,9 @@ class GroupMachine:
         self._round_began, self._is_wait_noted, self._cut, self._gives_up_at = now, False, 0, None
         self._training.enter_round(now)
         self._behind.leave_at = self._pace.skip_at = None
-        masks, terms, base = plan.masks_in(self.round, self._masks), plan.terms(self.round), self._state.carried.base
+        masks, terms = plan.masks_in(self.round, self._masks), plan.terms(self.round)
+        effects += self._close_statistics(terms)
+        base = self._state.carried.base
         base, self._trained, self._update_length = plan.part(self.round).of(base), None, math.inf
         for conviction in self._state.excluded.convictions:
             self._elimination.exclude(conviction.who)
@@ -366,6 +372,15 @@ class GroupMachine:
                 session.trained(self._state.carried.model, now)
         return effects + self._inbox.replay(now)
 
+    def _close_statistics(self, terms: Terms) -> list[Effect]:
+        """Keep this peer from measuring its columns in a round in which that would show them."""
+        carried = self._state.carried
+        base = self._statistics.base_for(terms, carried.base)
+        if base is carried.base:
+            return []
+        self._state.carried = replace(carried, base=base, update=None)
+        return [Emit(events.unscaled(terms.round))] if self._has_measured else []
+
     def _end_stars(self) -> list[Effect]:
         """Take part in no further star; only answer peers that are in earlier rounds."""
         self._state.session = None
@@ -374,13 +389,14 @@ class GroupMachine:
     def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         start, base = self._training.end(trained, now), self._state.carried.base
         length = self._bounds.note_update(trained, start, self._state.carried)
-        session = self.session
+        # Statistics count only in their own round: in a later sum, nobody else's might hide them.
+        is_first = self._statistics.are_due(start)
+        session, is_perishable = self.session, self._plan.stops_together or is_first
+        self._has_measured |= is_first and not trained.steps
         if session is None or session.is_trained or session.outcome is not None:
-            self._state.carried = replace(
-                self._state.carried, update=None if self._plan.stops_together else trained.vector - start
-            )
+            self._state.carried = replace(self._state.carried, update=None if is_perishable else trained.vector - start)
             return []
-        if self._plan.stops_together and trained.round != self.round:  # Training may have ended since.
+        if is_perishable and trained.round != self.round:  # Training may have ended since.
             return self._training.begin(self.round, self._state.carried, now, self._stage)
         self._state.carried = replace(self._state.carried, update=None)
         vector = self._training.move(trained.vector, start, base)
@@ -392,8 +408,7 @@ class GroupMachine:
         self._update_length = length if vector is trained.vector else math.inf
         if self._masks is not None and self._masks.ranges:
             sent = sent if sent.flags.writeable else sent.copy()
-            is_first = self.round == self._plan.all_member_rounds
-            write_ranges(sent, part.of(base), self._masks.ranges, is_first=is_first)
+            write_ranges(sent, part.of(base), self._masks.ranges, is_first=self.round == self._plan.all_member_rounds)
         session.trained(sent, now, Metrics(trained.loss, trained.steps))
         return self._state.enter(State.AVERAGING) if self._state.phase is State.TRAINING else []
 
@@ -490,7 +505,8 @@ class GroupMachine:
     def _end_session(self, session: Session, outcome: Outcome, now: Seconds) -> list[Effect]:
         """Let the outcome take effect, and write it to the disk before anything follows from it."""
         has_left, average, effects = session.spent, session.average(), list[Effect]()
-        part = self._plan.part(self.round)
+        part, is_first = self._plan.part(self.round), self._statistics.are_due(self._state.carried.base)
+        self._statistics.is_spent |= has_left
         if self._median.round is not None:
             average, outcome, effects = self._median.end(outcome, has_left=has_left)
         patched = session.patch(part.of(self._state.carried.base)) if outcome is Outcome.PARTIAL else None
@@ -515,8 +531,10 @@ class GroupMachine:
             self._trained,
         )
         self._trained = None
-        if self._plan.stops_together:
+        if self._plan.stops_together or is_first:
             self._state.carried = replace(self._state.carried, update=None)
+        if is_first:  # before the checkpoint, so that a restart does not forget it
+            effects += self._close_statistics(self._plan.terms(Round(self.round + 1)))
         effects += self._left_out.note(session, far=released if distance > FAR else None)
         effects += [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
         # Members that found the lengths right know of no mismatch, and would let nobody rest.
@@ -576,6 +594,10 @@ class GroupMachine:
         """Begin the next round, or first catch up if the others are two rounds ahead."""
         front = self._front()
         self._state.round = Round(max(self.round, self._state.above + 1))
+        if self.round < self._plan.rounds and self._training.is_over(self.round, self.released):
+            note, self._state.last_training = events.passed_over(self.round, self._plan), self.released
+            self._state.round = Round(self._plan.rounds)
+            return [Emit(note), *self._go_on(now)]
         if front < self.round + 2:
             return self._begin_round(now)
         self._state.round = front

@@ -32,8 +32,8 @@ class GroupStatus:
         is_behind: whether so many others are in later rounds that this round is over for them.
         is_forgotten: whether they are so far ahead that they no longer answer questions about this round.
         is_together: whether other members of the group are in this round, and no more than may collude in later ones.
-        is_overtaken: with `protection = 4`, whether others are two rounds ahead and past training. They will leave
-            soon, and a sum of this round would be in no later average.
+        is_overtaken: whether others are two rounds ahead and past training. They will leave soon,
+            and a sum of this round would be in no later average.
     """
 
     linked: frozenset[int]
@@ -140,7 +140,7 @@ class Presence:
             is_behind=is_behind or self._is_outrun(terms.group, round, here),
             is_forgotten=members.claiming(terms.group, Round(round + PAST_ROUNDS + 1)) > colluders,
             is_together=self._plan.graph is None and here > 0 and ahead <= colluders,
-            is_overtaken=terms.forwards and members.front(colluders) >= max(round + 2, self._plan.rounds),
+            is_overtaken=terms.center is None and members.front(colluders) >= max(round + 2, self._plan.rounds),
         )
         self._latest = looked_at, status
         return status, True

@@ -26,6 +26,7 @@ class GroupState:
     Attributes:
         round: the round this peer is in.
         above: the highest round that it may have taken part in during an earlier run.
+        last_training: the last round with training. A peer without its average or a later one is not done.
         session: the sum of `round`; None between two rounds.
     """
 
@@ -34,6 +35,7 @@ class GroupState:
         self.places = {peer: place for place, peer in enumerate(plan.roster)}
         self.phase, self.stop_asked = State.STARTING, False
         self.round, self.above = Round(0), -1
+        self.last_training = plan.rounds - 1
         self.session: Session | None = None
         self.members = members = Members(place for place in range(len(plan.roster)) if place != plan.me)
         self.presence, self.catch_up = Presence(plan, members), CatchUp(plan, members)
@@ -85,8 +87,9 @@ class GroupState:
 
     def finish(self, error: P2pflError | None) -> list[Effect]:
         """End the run."""
-        outcome = "failed" if error is not None else "stopped" if self.stop_asked else "done"
-        reason = "" if error is None else str(error)
+        is_behind = error is None and not self.stop_asked and self.carried.released < self.last_training
+        outcome = "failed" if error is not None else "stopped" if self.stop_asked or is_behind else "done"
+        reason = events.left_behind(self.carried.released) if is_behind else "" if error is None else str(error)
         return [
             *self.enter(State.FAILED if error is not None else State.DONE),
             Emit(PeerFinished(outcome, self.round, self.ending.do_all_agree(), reason)),

@@ -10,6 +10,8 @@ from p2pfl.gossip.group.plan import GroupPlan
 
 SLACK = 2.0
 """How many times as long as in the last round the others wait for a round's local steps; a guess."""
+AFTER_END = 5
+"""How many rounds run after training has ended. Vetoes are sent in the first two, and seen by all in the others."""
 
 
 class LocalTraining:
@@ -30,12 +32,22 @@ class LocalTraining:
         self._base: Vector | None = None
         self.loss: float | None = None
         self.steps = 0
+        self._ended_in: int | None = None
         self.advert_at: float | None = None
 
     @property
     def is_under_way(self) -> bool:
         """Whether local steps have begun and are not done."""
         return self._base is not None
+
+    def is_over(self, round: Round, released: Round) -> bool:
+        """Return whether the rounds with training from this one on can be passed over, given the last average's round.
+
+        It follows from the round's number, so members that have missed an average go on together with the others.
+        """
+        ended, plan = self._ended_in, self._plan
+        is_one_group = plan.graph is None and 2 * plan.group_size > len(plan.roster)
+        return ended is not None and is_one_group and round >= ended + AFTER_END and released >= ended + 2
 
     def enter_round(self, now: Seconds) -> None:
         """Begin to count anew; steps under way go on."""
@@ -72,7 +84,7 @@ class LocalTraining:
         base, self._base = self._base, None
         if self._plan.window == math.inf:
             self._usual_seconds = now - self._steps_began
-        self.loss, self.steps = trained.loss, trained.steps
+        self.loss, self.steps, self._ended_in = trained.loss, trained.steps, trained.ended_in
         return base
 
     def move(self, vector: Vector, old: Vector, new: Vector) -> Vector:

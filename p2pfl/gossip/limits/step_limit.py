@@ -19,6 +19,7 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.contribution import min_survivors, min_weight, noise_of
+from p2pfl.gossip.limits.statistic_limit import Statistics
 from p2pfl.gossip.vectors import rough_distance, squared_distance, weighted_sum
 
 STEPS = 4
@@ -43,6 +44,7 @@ class StepLimit:
         local_steps: the steps of a round, if the charter has no C, so that `p2pfl.gossip.limits.measured_limit` adds
             one; else 0.
         has_tracker: whether the second half of a vector enters the algorithm's corrections, which keep it for ever.
+        statistics: where buffers have places of their own, and so a limit of their own; None if none has.
     """
 
     step: float
@@ -50,6 +52,7 @@ class StepLimit:
     has_statistics: bool = False
     local_steps: int = 0
     has_tracker: bool = False
+    statistics: Statistics | None = None
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "StepLimit | None":

@@ -149,6 +149,11 @@ class Progress:
         return self._context.deadlines.wakes_at
 
     @property
+    def is_receiving(self) -> bool:
+        """Whether a payload is coming in."""
+        return bool(self._context.traffic.coming)
+
+    @property
     def held(self) -> int:
         """How many statements and payloads are in memory."""
         holdings = self._holdings

@@ -76,6 +76,12 @@ class Ranges:
         """How many more values are sent than a vector has."""
         return (len(self._factors) - 1) * len(self._statistics)
 
+    def places(self, length: int) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
+        """Return where the statistics' places are in a sent vector of this length, [places, s], and their factors."""
+        end = length - self._fixed
+        others = np.arange(end - self.more, end).reshape(len(self._factors) - 1, len(self._statistics))
+        return np.insert(others, self._usual, self._statistics, axis=0), self._factors
+
     def sent(self, vector: Vector) -> Vector:
         """Return what is sent of a trainer's vector, float32 [size + more]; the same object if it is the same."""
         if self._center is not None:
@@ -113,12 +119,19 @@ class MaskedTrainer:
         averaging: the charter's terms of averaging.
         own_ranges: whether statistics and large parameters get ranges of their own. False under older charters, whose
             members send the trainer's vectors as they are.
+        measures_once: whether the task may write statistics only into the initial model, as under a table's `session`
+            scaling; see `p2pfl.gossip.group.first_statistics`.
     """
 
-    def __init__(self, trainer: Trainer, averaging: AveragingTerms, own_ranges: bool) -> None:
+    def __init__(
+        self, trainer: Trainer, averaging: AveragingTerms, own_ranges: bool, measures_once: bool = False
+    ) -> None:
         self._trainer, self._averaging, self._own_ranges = trainer, averaging, own_ranges
         self._ranges: Ranges | None = None
-        self._has_noted = False
+        self._has_noted, self._measures_once = False, measures_once
+        self._initial: Vector | None = None
+        self.places: tuple[NDArray[np.int64], NDArray[np.float64]] | None = None
+        """See `Ranges.places`; known after `begin`, and None without statistics."""
         self.ranges = 0
         """How many ranges of changes are at the end of what is sent; known after `begin`."""
         self.size, self.evaluate = trainer.size, trainer.evaluate
@@ -137,16 +150,22 @@ class MaskedTrainer:
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round; see `Trainer.begin`."""
         sent = self._begin(initial)
+        self._initial = sent.copy() if self._measures_once else None
+        if self._ranges is not None and self._ranges.more:
+            self.places = self._ranges.places(len(sent))
         if self._averaging.bits != 8:
             return sent
         self.ranges = ranges_for(len(sent))
         return np.concatenate((sent, np.full(self.ranges, FIRST, np.float32)))
 
     def _begin(self, initial: Vector) -> Vector:
-        if not self._own_ranges:
+        if not self._own_ranges and not self._measures_once:
             return self._trainer.begin(initial)
         statistics = np.flatnonzero(self._trainer.begin(_marks(self.model)))
         begun = self._trainer.begin(initial)
+        if not self._own_ranges:
+            self.places = statistics[None], np.ones(1)
+            return begun
         large = np.abs(begun) > _ROOM * self._averaging.clip
         large[statistics] = False
         center = np.where(large, begun, np.float32(0)) if large.any() else None
@@ -164,6 +183,8 @@ class MaskedTrainer:
             RoundFailed: also if the steps of the first round lead a parameter out of the range. Later that can be the
                 work of a dishonest member, whose false average led the model away.
         """
+        if self._initial is not None:
+            self._trainer.may_measure = np.array_equal(vector[: len(self._initial)], self._initial)
         trained = self._trainer.train(self._received(vector), round, seconds, mixed)
         sent = trained.vector if self._ranges is None else self._ranges.sent(trained.vector)
         note = self._beyond(vector, sent, round)
@@ -204,7 +225,7 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
     """Return a trainer whose vectors suit the sums of a charter."""
     if charter.averaging.masks == "off":
         return trainer
-    return MaskedTrainer(trainer, charter.averaging, charter.has_own_ranges)
+    return MaskedTrainer(trainer, charter.averaging, charter.has_own_ranges, charter.task.all_member_rounds > 0)
 
 
 def _marks(model: nn.Module) -> Vector:

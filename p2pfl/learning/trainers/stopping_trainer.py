@@ -33,6 +33,13 @@ LEAST = 1e-4
 """The share of members from which a value counts. What rounding leaves of a zero is far below."""
 VETO = -3
 """The place of the veto in a vector: that of the last round's loss, which comes too late for any decision."""
+CAN_LEAVE = -2
+"""The place of the last round's number of losses. A member that can pass over the rounds after the end subtracts here
+what it adds to the end's mark. Release 0.1 cannot, and takes a negative number for none."""
+ALL = 0.98
+"""A share of members that leaves room for rounding, and for no member in 32."""
+OUTDATED = LARGEST_LOSS / 2
+"""What a member reports as its loss of the models that its data is not in."""
 
 OBJECTS = "this member objects to the end of training: the members' mean loss contradicts what it has seen itself"
 VETOED = (
@@ -82,6 +89,7 @@ class StoppingTrainer(Trainer):
         self._accepted = self._last.model  # so that the rounds after the end need not evaluate it again
         self._is_back = self._objects = self._is_vetoed = False
         self._sent_veto = 0.0
+        self._has_stepped = self._has_contributed = False
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
@@ -112,9 +120,13 @@ class StoppingTrainer(Trainer):
         is_own = not mixed and not was_vetoed and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
         has_veto = bool(abs(vector[VETO]) > LEAST * self._unit) and not is_own
         self._is_vetoed |= has_veto
+        self._has_contributed |= mixed and self._has_stepped
         trained = (self._after_veto if has_veto else self._before_veto)(vector, round, seconds)
+        self._has_stepped = trained.steps > 0
         if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
             trained.vector[VETO] = self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
+        elif self._is_back and -vector[CAN_LEAVE] >= ALL * vector[-1] > LEAST * self._unit:
+            trained = replace(trained, ended_in=max(self.losses(vector), default=0) + 1)
         if self._is_vetoed != was_vetoed:
             return replace(trained, note=VETOED)
         return replace(trained, note=OBJECTS) if self._objects != objected else trained
@@ -155,6 +167,8 @@ class StoppingTrainer(Trainer):
             sent, place = trained.vector, self.size + 2 * round
             sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
             sent[place + 1] += self._unit
+            if trained.steps and not self._has_contributed:  # Patience begins anew: no earlier model can be the best.
+                sent[self.size : place + 2 : 2] = OUTDATED * sent[self.size + 1 : place + 2 : 2]
         return trained
 
     def _after_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
@@ -219,6 +233,7 @@ class StoppingTrainer(Trainer):
         best, sent, note = self._best, vector.copy(), ""
         if not self._is_back or vector[-1] <= LEAST * self._unit:  # again if that sum was lost
             sent[-1] += self._unit
+            sent[CAN_LEAVE] -= self._unit
             if len(best.model):
                 sent[: self.size] = best.model
         if not self._is_back:
@@ -234,6 +249,7 @@ class StoppingTrainer(Trainer):
             "stopped": self._last.state() if self._is_back else None,
             "veto": [self._objects, self._is_vetoed],
             "own": self._own.state(),
+            "contributed": [self._has_stepped, self._has_contributed],
         }
 
     def _restore_extra(self, values: dict[str, Any]) -> None:
@@ -242,6 +258,7 @@ class StoppingTrainer(Trainer):
         if "own" in values:
             self._own.restore(values["own"], self.size)
         self._best, self._objects, self._is_vetoed = best, bool(objects), bool(is_vetoed)
+        self._has_stepped, self._has_contributed = map(bool, values.get("contributed", (True, True)))
         self._is_back = bool(len(last.model))
         if self._is_back:
             self._last = last

@@ -44,6 +44,7 @@ class Trained:
         clipped: whether the update was scaled down.
         steps: the number of optimizer steps; fewer than configured if time ran out.
         note: a message for the operator; empty for none.
+        ended_in: see `p2pfl.core.machine.Trained`.
     """
 
     vector: Vector
@@ -52,6 +53,7 @@ class Trained:
     clipped: bool
     steps: int
     note: str = ""
+    ended_in: int | None = None
 
 
 class Trainer:
@@ -99,6 +101,8 @@ class Trainer:
         if task.evaluation_batch is None and not is_built_in(task):
             vars(self._model)[EVALUATION_BATCH] = batch_size
         self._layout = layout(self._model)
+        self.may_measure = True
+        """Whether `Task.measure` is called before a round's steps."""
         self._kept = HeldTensors(task, self._model)
         self._constants: dict[str, int] | None = None
         """The checksums of the task's constants before the first steps."""
@@ -244,7 +248,7 @@ class Trainer:
 
     def _writes_statistics(self, number: int) -> bool:
         """Let the task write statistics into the model; return whether it did."""
-        if type(self._task).measure is Task.measure:
+        if type(self._task).measure is Task.measure or not self.may_measure:
             return False
         model = self._model
         if self._device != CPU:  # the examples are on the CPU

@@ -47,12 +47,12 @@ class ValidationCurve:
         self._task, self._targets, self._patience = task, targets, patience
         self._checksum = zlib.crc32(targets.detach().double().numpy().tobytes())
         self._losses: dict[int, Tensor] = {}
-        """By round, as `_measure` returns them: of the recent rounds, and the lowest before these."""
+        """By round, as `measure` returns them: of the recent rounds, and the lowest before these."""
         self.best: Vector = np.empty(0, np.float32)
 
     def add(self, round: int, model: Vector, outputs: Tensor) -> None:
         """Record the model with which a round began, and its outputs for the held-out examples, [n, ...]."""
-        losses = self._losses[round] = self._measure(outputs)
+        losses = self._losses[round] = self.measure(outputs)
         if (losses[FITTED] - self._lowest()[FITTED]).mean() <= _tie(losses):
             self.best = model.copy()
         for old in self._ranked(until=round - self._patience)[1:]:
@@ -62,7 +62,7 @@ class ValidationCurve:
         """Return whether a model with these outputs is clearly worse than what this member has seen."""
         if not self._losses:
             return False
-        losses = self._measure(outputs)
+        losses = self.measure(outputs)
         if _exceeds(losses, self._lowest(), FITTED, FITTED_MARGIN):
             return True
         # The fitted loss does not show that a classifier has not even learned which classes are rare.
@@ -101,7 +101,7 @@ class ValidationCurve:
         return self._losses[self._ranked()[0]]
 
     @torch.no_grad()
-    def _measure(self, outputs: Tensor) -> Tensor:
+    def measure(self, outputs: Tensor) -> Tensor:
         """Return the fitted and the plain loss of each block, float64 [2, blocks]."""
         task, targets = self._task, self._targets
         count = max(1, min(BLOCKS, len(targets) // 2))

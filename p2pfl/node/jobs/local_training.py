@@ -72,7 +72,7 @@ class LocalTraining:
         # One assignment, because `state_before` runs in another thread.
         self._states = (*self._states[-1:], (round, self._trainer.begin_state()))
         loss = trained.loss if self._pay is None else None
-        return Trained(round, trained.vector, loss, trained.steps), events
+        return Trained(round, trained.vector, loss, trained.steps, trained.ended_in), events
 
     def state_before(self, round: int) -> bytes | None:
         """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""

@@ -8,10 +8,12 @@ import pytest
 from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.feasibility import topology_faults
+from p2pfl.gossip.group.suspension.left_out import LeftOut
 from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.upload import Upload
-from p2pfl.learning.trainers.stopping_trainer import VETO
+from p2pfl.learning.trainers.stopping_trainer import CAN_LEAVE, VETO
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_blame import LIAR, send_wrong_header
 from tests.gossip.round.test_one_liar import is_upload
@@ -167,6 +169,7 @@ class Canceling(Stopping):
             others = [self.bases[END - 1, 0] if who in self.missing else vector for who in (1, 2, 3)]
             sent[1:] = -sum(others)[1:]
             sent[-1] += 1 if self.vetoes else -2
+            sent[CAN_LEAVE] += 0 if self.vetoes else 2
         return sent
 
 
@@ -224,8 +227,7 @@ def test_a_death_uncovers_no_update(members, expected):
 
 @pytest.mark.parametrize(("members", "paused", "left"), [(4, 1, 3), (4, 3, 3), (12, 1, 0)])
 def test_a_pause_uncovers_no_update_and_costs_no_round(monkeypatch, members, paused, left):
-    pause = Session.pause
-    monkeypatch.setattr(Session, "pause", lambda session, _: pause(session, (paused,)))
+    monkeypatch.setattr(LeftOut, "suspended", lambda *_: Suspended(paused=(paused,)))
     assert TwoBases(members).first_round() == ("late" if paused == members - 1 else "full", left)
 
 

@@ -41,7 +41,7 @@ class Peers(Pump):
     """The peers of some folders. `lie` changes what a member contributes in a round."""
 
     def __init__(self, homes, lie=lambda place, round, vector: None):
-        self.prepared, self.lie, self._trained = [Peer.prepare(home) for home in homes], lie, {}
+        self.prepared, self.lie, self.trained = [Peer.prepare(home) for home in homes], lie, {}
         self.workers = [LocalTraining(peer.trainer, 10**6) for peer in self.prepared]
         super().__init__(self.prepared[0].federation.charter, tuple(range(len(homes))))
 
@@ -53,12 +53,12 @@ class Peers(Pump):
 
     def step(self, place, round, vector):
         node = self.nodes[place]
-        self._trained[place], events = self.workers[place].train(round, vector, float("inf"), node.asked[-1].mixed)
+        self.trained[place], events = self.workers[place].train(round, vector, float("inf"), node.asked[-1].mixed)
         node.events += events
-        self.lie(place, round, self._trained[place].vector)
+        self.lie(place, round, self.trained[place].vector)
 
     def train(self, name, node, trained):
-        super().train(name, node, self._trained[name])
+        super().train(name, node, self.trained[name])
 
     def model(self, place):
         return self.prepared[place].trainer.model_after(self.nodes[place].model, False)

@@ -1,0 +1,31 @@
+"""Members that stay up while the others restart catch up, and nobody is done without the last average."""
+
+import pytest
+
+from p2pfl.core.trace import PeerFinished
+from p2pfl.gossip.group.catch_up import FallingBehind
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.simulation.invariants import InvariantViolated
+from p2pfl.simulation.soak import PATIENCE
+from p2pfl.simulation.standard import Case, standard_network
+
+
+def ends(protection=4, rounds=3):
+    """Three of five members restart within four seconds, after all have voted. m0 and m4 stay up."""
+    network = standard_network(Case(700224, peers=5, group=8, rounds=rounds, masked=True, protection=protection))
+    network.run(PATIENCE)
+    return [next(each for _, each in peer.events if isinstance(each, PeerFinished)) for peer in network.peers]
+
+
+@pytest.mark.parametrize(("protection", "rounds"), [(4, 3), (1, 3), (4, 2)])
+def test_members_leave_a_certified_sum_that_the_others_have_left(protection, rounds):
+    assert {(end.outcome, end.agreed) for end in ends(protection, rounds)} == {("done", True)}
+
+
+def test_a_member_without_the_last_average_is_not_done(monkeypatch):
+    monkeypatch.setattr(FallingBehind, "_is_abandoned", lambda *_: False)
+    left, *_ = ends()
+    assert (left.outcome, "did not get its last average" in left.reason) == ("stopped", True)
+    monkeypatch.setattr(GroupState, "last_training", property(lambda _: -1, lambda *_: None), raising=False)
+    with pytest.raises(InvariantViolated, match="done without the last average"):
+        ends()
