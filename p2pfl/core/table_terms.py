@@ -3,9 +3,10 @@
 All members scale and encode their data by these terms, so all models have the same inputs.
 """
 
+from datetime import date
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from p2pfl.core.settings import Settings
 
@@ -20,7 +21,18 @@ def _check_text(text: str) -> str:
     return text
 
 
+def _as_texts(cells: object) -> object:
+    """Take -9999 for "-9999", and one cell for a list of it."""
+    listed = cells if isinstance(cells, list | tuple) else [cells]
+    return tuple(str(cell) if type(cell) in (int, float, date) else cell for cell in listed)
+
+
 _Text = Annotated[str, Field(min_length=1, max_length=LONGEST_TEXT), AfterValidator(_check_text)]
+Notation = Literal["plain", "date", "fraction", "percent"]
+"""What a column of numbers means. `date`: years with their fraction, from dates in any notation. `fraction`: 12% is
+0.12. `percent`: 12% is 12. `plain`: neither dates nor percent signs."""
+Codes = Annotated[tuple[_Text, ...], Field(max_length=100, strict=False), BeforeValidator(_as_texts)]
+"""Cells as a file has them, such as -9999 or 9999-12-31."""
 _Finite = Annotated[float, Field(ge=-1e30, le=1e30, allow_inf_nan=False)]
 
 
@@ -37,6 +49,8 @@ class ColumnTerms(Settings):
         values: the values of a category.
         other: whether all other values count as one more category. Otherwise they are refused.
         missing: `refuse` refuses empty cells. `zero` reads them as 0 after scaling, and adds an input that marks them.
+        notation: what the numbers mean. Without it, the range decides about dates and percent signs.
+        missing_codes: cells that stand for a missing value.
     """
 
     kind: Literal["number", "category"]
@@ -48,11 +62,13 @@ class ColumnTerms(Settings):
     values: Annotated[tuple[_Text, ...], Field(min_length=1, max_length=MAX_VALUES, strict=False)] | None = None
     other: bool | None = None
     missing: Literal["refuse", "zero"] = "refuse"
+    notation: Notation | None = None
+    missing_codes: Codes | None = None
 
     @model_validator(mode="after")
     def _check_kind(self) -> "ColumnTerms":
         is_number = self.kind == "number"
-        for name in ("values", "other") if is_number else ("low", "high", "outside", "mean", "deviation"):
+        for name in ("values", "other") if is_number else ("low", "high", "outside", "mean", "deviation", "notation"):
             if getattr(self, name) is not None:
                 raise ValueError(f"{name} does not apply to kind = {self.kind}; remove it")
         if is_number:
@@ -74,6 +90,10 @@ class TargetTerms(Settings):
         low: the smallest plausible number, if the target is a number.
         high: the largest plausible number, if the target is a number.
         outside: as for an input.
+        notation: as for an input.
+        missing_codes: as for an input.
+        mean: of a number, if the charter gives the scaling. By default the middle of the range.
+        deviation: likewise; by default a sixth of the range.
     """
 
     column: _Text
@@ -81,12 +101,16 @@ class TargetTerms(Settings):
     low: _Finite | None = None
     high: _Finite | None = None
     outside: Literal["clip"] | None = None
+    notation: Notation | None = None
+    missing_codes: Codes | None = None
+    mean: _Finite | None = None
+    deviation: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
 
     @model_validator(mode="after")
     def _check_kind(self) -> "TargetTerms":
         if self.classes is None:
             _check_range(self.low, self.high)
-        elif (self.low, self.high, self.outside) != (None, None, None):
+        elif {self.low, self.high, self.outside, self.notation, self.mean, self.deviation} != {None}:
             raise ValueError("a target has either classes, or low and high; remove one of them")
         else:
             _check_values(self.classes, "classes")
@@ -113,6 +137,8 @@ class TableTerms(Settings):
     def _check_columns(self) -> "TableTerms":
         if self.target.column in self.columns:
             raise ValueError(f"{self.target.column!r} is both the target and an input; remove it from columns")
+        if self.scaling == "session" and (self.target.mean, self.target.deviation) != (None, None):
+            raise ValueError("the target has a mean or a deviation, but scaling is session; remove them")
         for name, column in self.columns.items():
             if column.kind != "number":
                 continue

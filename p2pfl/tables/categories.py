@@ -1,5 +1,7 @@
 """Finds each row's place among the charter's values of a category, or among the classes of the target."""
 
+from collections import Counter
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -7,9 +9,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.columns import Columns, TextColumn
 from p2pfl.tables.faults import MISSING_ADVICE, QUOTED_VALUES, Fault, listed, quoted, rows_text
-from p2pfl.tables.matching import folded, same_texts
+from p2pfl.tables.matching import exact_pattern, folded, folded_pattern, same_texts
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.numerals import NO, YES
+
+MISSING_CODE, UNKNOWN_CODE = -1, -2
+"""In place of a position: for a missing value, and for one that the terms refuse."""
 
 
 def read_codes(
@@ -26,43 +31,57 @@ def read_codes(
         column = columns.text(name)
     except InvalidConfig as error:
         return np.full(len(columns), -1), np.zeros(len(columns), np.bool_), (Fault(str(error)),), ()
-    same = same_texts(column.values, values) | _same_answers(column.values, values)
+    meant, same = _codes(column.values, terms)
     notes = [_told(same)] if same else []
-    places = {value: place for place, value in enumerate(values)}
-    other = len(values) if terms.other else -1
-    takes_none = terms.missing == "zero"
-    empty = set()
     for code, text in enumerate(column.values):
-        if text not in ALL_MISSING or text in places or text in same:
-            continue
-        # Where the charter refuses missing values but has a place for others, a mark such as "-" is one of those.
-        is_other = text in MARKS and other >= 0 and not takes_none
-        if not is_other:
-            empty.add(code)
-        if text in MARKS:
-            where = columns.where(column.codes == code)
-            notes.append(f"{text!r} {'counts as other' if is_other else 'is read as missing'} in {where}")
+        if text in (terms.missing_codes or ()) or (text in MARKS and text not in values and text not in same):
+            how = "is read as missing" if meant[code] == MISSING_CODE else "counts as other"
+            notes.append(f"{text!r} {how} in {columns.where(column.codes == code)}")
     # The code of an empty cell is -1, which selects the last entry.
-    slot_of = np.array(
-        [-1 if code in empty else places.get(same.get(value, value), other) for code, value in enumerate(column.values)]
-        + [-1],
-        np.int64,
-    )
-    is_empty = np.array([code in empty for code in range(len(column.values))] + [True])
+    slots = np.array([*meant, MISSING_CODE], np.int64)[column.codes]
+    missing, unknown = slots == MISSING_CODE, slots == UNKNOWN_CODE
+    is_mark = np.array([text in MARKS for text in column.values] + [True])[column.codes]
+    if (others := (slots == len(values)) & ~is_mark).any():
+        notes.append(f"a value that the charter does not list counts as other in {columns.where(others)}")
     faults: list[Fault] = []
-    missing = is_empty[column.codes]
-    if missing.any() and not takes_none:
+    if missing.any() and terms.missing == "refuse":
         advice = MISSING_ADVICE[is_target]
         faults.append(Fault(f"{what}: missing in {columns.where(missing)}; {advice}", missing, f"{what}: missing"))
-    slots: NDArray[np.int64] = slot_of[column.codes]
-    is_other_value = (slot_of == other) & np.array([value not in MARKS for value in column.values] + [False])
-    if other >= 0 and (others := is_other_value[column.codes]).any():
-        notes.append(f"a value that the charter does not list counts as other in {columns.where(others)}")
-    unknown = (slots < 0) & ~missing
     if unknown.any():
         line = f"{what}: {_unknown(columns, column, unknown)}; the charter has {listed(values)}"
         faults.append(Fault(line, unknown, f"{what}: a value that the charter does not have"))
-    return slots, missing, tuple(faults), tuple(notes)
+    return slots.clip(min=MISSING_CODE), missing, tuple(faults), tuple(notes)
+
+
+def _codes(texts: tuple[str, ...], terms: ColumnTerms) -> tuple[list[int], dict[str, str]]:
+    """Return the position of each text, and the value that is meant by each that is written differently."""
+    values, codes = terms.values or (), frozenset(terms.missing_codes or ())
+    same = same_texts(texts, values) | _same_answers(texts, values)
+    same = {text: value for text, value in same.items() if text not in codes}
+    places = {value: place for place, value in enumerate(values)}
+    other = len(values) if terms.other else UNKNOWN_CODE
+    # Where the charter refuses missing values but has a place for others, a mark such as "-" is one of those.
+    empty = ALL_MISSING - MARKS if terms.other and terms.missing == "refuse" else ALL_MISSING
+    return [
+        MISSING_CODE if text in codes else places.get(same.get(text, text), MISSING_CODE if text in empty else other)
+        for text in texts
+    ], same
+
+
+def code_patterns(terms: ColumnTerms) -> dict[int, str]:
+    """Return what `read_codes` does as a regular expression of RE2 for each position; other texts match none."""
+    values, codes = terms.values or (), terms.missing_codes or ()
+    answers = _same_answers(tuple(sorted(YES | NO | {"0", "1"})), values)
+    alike = Counter(map(folded, {*values, *codes}))
+    texts = (*values, *answers, *codes, *ALL_MISSING)
+    exact: dict[int, set[str]] = {}
+    for text, code in zip(texts, _codes(texts, terms)[0], strict=True):
+        exact.setdefault(code, set()).add(text)
+    patterns = {code: exact_pattern(each) for code, each in exact.items() if code < len(values)}
+    for text, value in ({value: value for value in values} | answers).items():
+        if alike[folded(text)] <= 1 and text not in codes:
+            patterns[values.index(value)] += f"|{folded_pattern(text)}"
+    return patterns
 
 
 def _same_answers(found: tuple[str, ...], values: tuple[str, ...]) -> dict[str, str]:

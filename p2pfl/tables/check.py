@@ -48,6 +48,7 @@ def check_table(
     *,
     with_target: bool = True,
     with_inputs: bool = True,
+    clips_target: bool = True,
 ) -> CheckedTable:
     """Read a file and list everything that is wrong with it. The content of the file never raises an error.
 
@@ -59,6 +60,7 @@ def check_table(
         options: the member's answers about its files. Within `Task.data`, None stands for those in `[data]`.
         with_target: whether the file needs the target.
         with_inputs: whether to return inputs and targets, which take more memory than the check.
+        clips_target: whether a target beyond the charter's range is returned as the nearer end.
     """
     target, layout, places = terms.target.column, InputLayout.of(terms), places_of(terms)
     wanted = {name: terms.columns[name] for name in (*layout.numbers, *layout.categories)}
@@ -86,9 +88,11 @@ def check_table(
     remember_file(path.name, notes)
     if lines or inputs is None:
         return CheckedTable(len(columns), lines, unread, notes=notes, profiles=profiles)
-    targets = _targets(found[-1].column) if with_target else None
+    targets = _targets(found[-1].column, clips_target) if with_target else None
     return CheckedTable(len(columns), (), unread, np.ascontiguousarray(inputs), targets, notes, profiles)
 
 
-def _targets(column: Column) -> NDArray[np.int64] | NDArray[np.float32]:
-    return column.clipped().astype(np.float32) if column.terms.kind == "number" else column.values.astype(np.int64)
+def _targets(column: Column, clips: bool) -> NDArray[np.int64] | NDArray[np.float32]:
+    if column.terms.kind == "category":
+        return column.values.astype(np.int64)
+    return (column.clipped() if clips else column.values.clip(-1e30, 1e30)).astype(np.float32)

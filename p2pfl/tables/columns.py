@@ -5,6 +5,7 @@ without any content are not part of the table, and neither are repeated headers 
 """
 
 import csv
+import re
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import size_text
 from p2pfl.tables.database import QUERY, read_query
 from p2pfl.tables.delimited import read_cells, read_layout
@@ -32,8 +34,8 @@ from p2pfl.tables.numerals import (
     read_numerals,
 )
 from p2pfl.tables.numerals import MARKS as NUMBER_PATTERNS
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
-from p2pfl.tables.serial_dates import DATES_NOTE, as_years
+from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
+from p2pfl.tables.serial_dates import DATES_NOTE, are_dates, as_years
 from p2pfl.tables.spreadsheet import WORKBOOKS, read_sheet
 from p2pfl.tables.values import STORED
 
@@ -42,6 +44,7 @@ __all__ = ["MISSING", "Columns", "NumberColumn", "TextColumn", "read_columns"]
 TEXT_FILES = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".txt.gz")
 MAX_BYTES = 64 << 30
 """The largest file. A guess far above what members have: 300 million rows of 30 columns."""
+_PLAIN = re.compile(r"[-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?")
 MAX_FOOT = 10
 """Rows at the end that may have totals and remarks. A guess."""
 
@@ -62,14 +65,15 @@ class NumberColumn:
         values: float64 [rows]; nan if the cell does not hold a number.
         empty: bool [rows], whether the cell is empty. If it is not and the value is nan, it holds something else.
         notes: how cells were read, where that is not plain.
-        doubt: what is wrong if cells may be two numbers, such as 1.234, and nothing decides; the values are not to be
-            used then.
+        doubt: what is wrong if cells may be two numbers, such as 1.234, and nothing decides.
+        doubtful: bool [rows], which cells these are; their values are not to be used.
     """
 
     values: NDArray[np.float64]
     empty: NDArray[np.bool_]
     notes: tuple[str, ...] = ()
     doubt: str = ""
+    doubtful: NDArray[np.bool_] | None = None
 
 
 @dataclass(frozen=True)
@@ -120,14 +124,33 @@ class Columns:
         codes = cells.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype(np.int64)
         return TextColumn(tuple(text.removesuffix(STORED) for text in cells.dictionary.to_pylist()), codes)
 
-    def numbers(self, name: str, span: tuple[float, float] | None = None) -> NumberColumn:
-        """Return a column as numbers; `span` is the charter's range, which may decide what 1.234 is."""
-        found = self._numbers(name, span)
-        if found.doubt or (years := as_years(found.values, span)) is None:
-            return found
-        return replace(found, values=years, notes=(*found.notes, DATES_NOTE))
+    def numbers(
+        self, name: str, span: tuple[float, float] | None = None, terms: ColumnTerms | None = None
+    ) -> NumberColumn:
+        """Return a column as numbers.
 
-    def _numbers(self, name: str, span: tuple[float, float] | None) -> NumberColumn:
+        Args:
+            name: the column.
+            span: the charter's range. It may decide what 1.234 is; without a notation also about dates and percent.
+            terms: give the notation and the codes for missing values; by default the member's answers do.
+        """
+        own = self.options.of(name)
+        notation, codes = (own.notation, own.missing) if terms is None else (terms.notation, terms.missing_codes or ())
+        whole = {"decimal": own.decimal or self.options.decimal, "dates": own.dates or self.options.dates}
+        found = self._numbers(name, span, own.model_copy(update={"notation": notation, "missing": codes, **whole}))
+        if codes and (coded := np.isin(found.values, [float(code) for code in codes if _PLAIN.fullmatch(code)])).any():
+            note = f"a code is read as missing in {self.where(coded)}"
+            values = np.where(coded, np.nan, found.values)
+            found = replace(found, values=values, empty=found.empty | coded, notes=(*found.notes, note))
+        if DATES_NOTE not in found.notes and not (notation == "date" if notation else are_dates(found.values, span)):
+            return found
+        years = as_years(found.values)
+        if DATES_NOTE in found.notes:  # A date as text is a year by now, also 9999-12-31.
+            years = np.where(found.values < 10_000, found.values, years)
+        is_told = DATES_NOTE in found.notes or np.array_equal(years, found.values, equal_nan=True)
+        return replace(found, values=years, notes=found.notes if is_told else (*found.notes, DATES_NOTE))
+
+    def _numbers(self, name: str, span: tuple[float, float] | None, options: ColumnOptions) -> NumberColumn:
         import pyarrow as pa  # noqa: PLC0415
         import pyarrow.compute as pc  # noqa: PLC0415
 
@@ -140,10 +163,10 @@ class Columns:
             cells = _as_text(cells)
         except pa.ArrowException:  # lists and the like
             return NumberColumn(np.full(len(cells), np.nan), _flags(pc.is_null(cells)))
-        missing = pc.is_in(cells, value_set=pa.array([None, *sorted(ALL_MISSING)], cells.type))
+        missing = pc.is_in(cells, value_set=pa.array([None, *sorted(ALL_MISSING), *options.missing], cells.type))
         marked: tuple[str, ...] = ()
         if pc.any(missing).as_py():
-            marked = self._marked(cells, missing)
+            marked = self._marked(cells, missing, options.missing)
             cells = pc.if_else(missing, pa.scalar(None, cells.type), cells)
         try:
             values = _floats(pc.cast(cells, pa.float64()))
@@ -155,13 +178,14 @@ class Columns:
         if (commas := read_decimal_commas(cells)) is not None:
             return NumberColumn(commas, _flags(missing), (COMMAS_NOTE, *marked))
         encoded = cells.dictionary_encode().unify_dictionaries().combine_chunks()
-        found = read_numerals(encoded.dictionary, self.decimal, span, self.options)
+        found = read_numerals(encoded.dictionary, self.decimal, span, options)
         codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False)
-        doubt = ""
+        doubt, doubtful = "", None
         if found.doubtful is not None:
-            doubt = found.doubt.replace("{}", f"row {self.numbers_of_rows[np.argmax(codes == found.doubtful)]}")
+            doubtful = np.append(found.doubtful, False)[codes]
+            doubt = found.doubt.replace("{}", f"row {self.numbers_of_rows[np.argmax(doubtful)]}")
         values = np.append(found.values, np.nan)[codes]  # the code of an empty cell is -1, which selects the last entry
-        return NumberColumn(values, _flags(missing), (*found.notes, *marked), doubt)
+        return NumberColumn(values, _flags(missing), (*found.notes, *marked), doubt, doubtful)
 
     def has_codes(self, name: str) -> bool:
         """Return whether whole numbers in a column begin with a zero, as in keys and postal codes."""
@@ -183,12 +207,12 @@ class Columns:
     def _cells(self, name: str) -> Any:
         return _undictionary(self.table[str(self.names.index(name))])
 
-    def _marked(self, cells: Any, missing: Any) -> tuple[str, ...]:
+    def _marked(self, cells: Any, missing: Any, codes: Collection[str]) -> tuple[str, ...]:
         """Say which texts that may be meant as values are read as missing."""
         import pyarrow as pa  # noqa: PLC0415
         import pyarrow.compute as pc  # noqa: PLC0415
 
-        texts = sorted(set(pc.unique(cells.filter(missing)).to_pylist()) & MARKS)
+        texts = sorted(set(pc.unique(cells.filter(missing)).to_pylist()) & MARKS.union(codes))
         rows = [_flags(pc.fill_null(pc.equal(cells, pa.scalar(text)), False)) for text in texts]
         return tuple(
             f"{text!r} is read as missing in {self.where(each)}" for text, each in zip(texts, rows, strict=True)

@@ -23,10 +23,10 @@ from p2pfl.tables.table import target_column
 MAX_DIFFERENT = 50.0
 """How many times as large one member's numbers may be as another's, before they are told to compare units. A guess: a
 percent sign makes a factor of 100, and thousands one of 1000."""
-MANY_INPUTS, WIDE_RATE = 500, 10.0
-"""With more inputs, a draft has a linear model, and this by their number as its learning rate. The steps of the task
-`tabular` are made for some tens of inputs: with 2,000, the loss grows to 20. Measured on made-up tables with 2,400 rows
-and 600 or 2,000 independent, correlated or categorical inputs: within 0.011 AUC of the best logistic regression."""
+MANY_INPUTS = 500
+"""With more inputs, a draft has a linear model. A guess: hidden layers then need more rows than members have."""
+STEPS, BATCH = 4, 256
+"""Local steps in a round, and their rows. So 60 rounds suffice for the tables of `benchmarks/real_tables.py`."""
 PATIENCE = 30
 """Rounds without a lower held-out loss, after which training ends. Waiting costs little, because the best model stays.
 Measured on members' held-out rows of six tables: with 10, the noise of the steps ends training up to 0.02 AUC early."""
@@ -44,7 +44,8 @@ class TableDraft:
 def training_for(terms: TableTerms) -> dict[str, Any]:
     """Return the settings of `[training]` that suit a table."""
     width = InputLayout.of(terms).width
-    return {"patience": PATIENCE, **({"learning_rate": WIDE_RATE / width} if width > MANY_INPUTS else {})}
+    rate = {"learning_rate": 10.0 / width} if width > MANY_INPUTS else {}
+    return {"patience": PATIENCE, "local_steps": STEPS, "batch_size": BATCH, **rate}
 
 
 def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS) -> TableDraft:

@@ -3,10 +3,13 @@
 import re
 import unicodedata
 from collections.abc import Collection
+from functools import cache
 
 _ZEROS = re.compile(r"([+-]?(?:0|[1-9]\d*))[.,]0{1,2}")
 _TYPESET = str.maketrans("\u2018\u2019\u201c\u201d\u201e\u2010\u2013\u2014", '\'\'"""---')
 _INVISIBLE = str.maketrans("", "", "\0\xad\u200b\ufeff")
+_SPACE = r"[\t-\r\x1c-\x1f\x85\pZ]"
+_ODD_SPACE = r"[\t-\r\x1c-\x1f\x85\xa0\x{2000}-\x{200a}\x{2028}\x{2029}\x{202f}\x{205f}\x{3000}]"
 
 
 def plain_text(text: str) -> str:
@@ -36,3 +39,41 @@ def same_texts(found: Collection[str], known: Collection[str]) -> dict[str, str]
     for text in known:
         alike.setdefault(folded(text), []).append(text)
     return {text: alike[folded(text)][0] for text in unknown if len(alike.get(folded(text), ())) == 1}
+
+
+def exact_pattern(texts: Collection[str]) -> str:
+    """Return a regular expression of RE2 for these texts, with any spaces around them."""
+    return f"{_SPACE}*(?:{'|'.join(map(_escaped, sorted(texts)))}){_SPACE}*"
+
+
+def folded_pattern(text: str) -> str:
+    """Return a regular expression of RE2 for the texts that are the same as this one when `folded`."""
+    text, parts = folded(text), []
+    for letters in re.findall("ss|.", text):
+        forms = [_letter(letters[0]) * len(letters), *("\xdf\u1e9e" if letters == "ss" else "")]
+        if (apart := unicodedata.normalize("NFD", letters)) != letters:
+            forms.append("".join(map(_letter, apart)))
+        if letters == " ":
+            forms.append(f"{_SPACE}*{_ODD_SPACE}{_SPACE}*")
+        parts.append(f"(?:{'|'.join(forms)})")
+    zeros = "(?:[.,]00?)?" if _ZEROS.fullmatch(f"{text}.0") else ""
+    around = rf"(?:{_SPACE}|[\x00\xad\x{{200b}}\x{{feff}}])*"
+    return rf"{around}{''.join(parts)}{zeros}\.?{around}"
+
+
+def _escaped(text: str) -> str:
+    return "".join(letter if letter.isalnum() else rf"\x{{{ord(letter):x}}}" for letter in text)
+
+
+def _letter(letter: str) -> str:
+    """Return a regular expression for all letters that are folded to this one."""
+    return f"[{_escaped(_unfolded().get(letter, '') + letter)}]"
+
+
+@cache
+def _unfolded() -> dict[str, str]:
+    found: dict[str, str] = {}
+    for letter in map(chr, range(0x10000)):
+        if (same := unicodedata.normalize("NFKC", letter).casefold().translate(_TYPESET)) != letter:
+            found[same] = found.get(same, "") + letter
+    return found

@@ -7,13 +7,13 @@ import datetime
 import math
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.read_options import ColumnOptions
 from p2pfl.tables.serial_dates import DATES_NOTE
 
 _SIGN, _EXPONENT = "[+-]?", r"(?:[eE][+-]?\d+)?"
@@ -77,6 +77,7 @@ _MONTHS = {
 }
 """English and German months, and their first letters."""
 COMMAS_NOTE = "decimal commas: 3,5 is read as 3.5"
+FRACTION_NOTE, PERCENT_NOTE = "12% is read as 0.12", "12% is read as 12, as the charter counts in percent"
 PERCENT_POINTS = 10.0
 """A charter's range that ends above this counts percent, and not fractions, which would be above 1000 %. A guess."""
 PROBE = 100
@@ -91,13 +92,13 @@ class Numerals:
     Attributes:
         values: float64 [texts]; nan if a text is no number.
         notes: how they were read, where that is not plain, in a few words each.
-        doubtful: the place of a text that may be two numbers, such as 1.234, if nothing decides; else None.
+        doubtful: the texts that may be two numbers, such as 1.234, bool [texts], if nothing decides; else None.
         doubt: what is doubtful and how to decide it, for a message; `{}` stands for the row.
     """
 
     values: NDArray[np.float64]
     notes: tuple[str, ...] = ()
-    doubtful: int | None = None
+    doubtful: NDArray[np.bool_] | None = None
     doubt: str = ""
 
 
@@ -105,6 +106,11 @@ def is_number(text: str) -> bool:
     """Return whether a cell holds a number in any notation."""
     text = re.sub(_AFTER, r"\1", re.sub(_BEFORE, r"\1\2", text.strip())).removesuffix("%").strip()
     return any(re.match(pattern, text) for pattern in (WHOLE, OPEN, *MARKS.values()))
+
+
+def is_date(text: str) -> bool:
+    """Return whether a cell holds a date in any notation."""
+    return _DATE.fullmatch(_with_number_of_month(text.strip())) is not None
 
 
 def decimal_mark(cells: Iterable[str]) -> str | None:
@@ -131,51 +137,54 @@ def read_decimal_commas(cells: Any) -> NDArray[np.float64] | None:
     return _in_notation(cells, ",")
 
 
-def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | None, options: ReadOptions) -> Numerals:
+def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | None, options: ColumnOptions) -> Numerals:
     """Read distinct texts of a column as numbers.
 
     Args:
         texts: an Arrow array of strings without nulls or surrounding spaces.
         usual: the decimal mark in other columns of the file, if that is known.
         span: the charter's range of the column, if there is one.
-        options: the member's answers.
+        options: the member's answers for the column, and the charter's notation.
     """
     import pyarrow.compute as pc  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     if pc.any(pc.invert(pc.string_is_ascii(texts))).as_py():
         texts = _translated(texts)
     notes: list[str] = []
-    texts, doubt = _without_currency(_without_accounting(texts, notes), notes)
-    if doubt:
-        return Numerals(np.full(len(texts), np.nan), (), 0, doubt)
+    written = texts
+    texts, currencies, has_currency = _without_currency(_without_accounting(texts, notes), notes)
     percent = _flags(pc.ends_with(texts, "%"))
     texts = pc.utf8_rtrim(texts, " %")
     grouped = pc.match_substring_regex(texts, _GROUPED)
     texts = pc.if_else(grouped, pc.replace_substring_regex(texts, "[ ']", ""), texts)
     values, doubtful = _values(texts, options.decimal or usual, span, notes)
-    if np.isnan(values).mean() > 0.5:  # names that contain a few numbers
+    notation, is_text = options.notation, np.isnan(values).mean() > 0.5
+    if is_text and span is None:  # names that contain a few numbers
         doubtful, percent = None, np.zeros(len(texts), np.bool_)
+    if notation in {"plain", "date"}:
+        values[percent] = np.nan
+    elif (percent & ~np.isnan(values)).any():
+        notation = notation or ("fraction" if span is None or span[1] <= PERCENT_POINTS else "percent")
+        values = np.where(percent & (notation == "fraction"), values / 100, values)
+        notes.append(FRACTION_NOTE if notation == "fraction" else PERCENT_NOTE)
+        if doubtful is None and (unsigned := ~percent & ~np.isnan(values) & (values != 0)).any():
+            what = "{} has a number without a percent sign, and others have one; write all alike"
+            return Numerals(values, tuple(notes), unsigned, what)
+    if len(currencies) > 1:
+        what = f"amounts are in {' and '.join(currencies)}; convert them to one currency"
+        return Numerals(values, (), has_currency if doubtful is None else has_currency | doubtful, what)
     if doubtful is not None:
         how = 'set reading.decimal = "." or "," under [data] in peer.toml'
         return Numerals(values, (), doubtful, f"{{}} has a number like 1.234, which may be 1234 or 1.234; {how}")
-    if percent.any():
-        unsigned = ~percent & ~np.isnan(values) & (values != 0)
-        if unsigned.any():
-            what = "{} has a number without a percent sign, and others have one; write all alike"
-            return Numerals(values, (), int(np.argmax(unsigned)), what)
-        if span is None or span[1] <= PERCENT_POINTS:
-            values = np.where(percent, values / 100, values)
-            notes.append("12% is read as 0.12")
-        else:
-            notes.append("12% is read as 12, as the charter's range is in percent")
     if span is not None and span[0] <= 0 and span[1] >= 1 and (np.isnan(values) | np.isin(values, (0, 1))).all():
         answers = _answers(texts.to_pylist())
         if not np.isnan(answers).all():
             return Numerals(np.fmax(values, answers), ("yes is read as 1, and no as 0",))
-    if np.isnan(values).mean() > 0.5:
-        dates = _dates(texts.to_pylist(), options.dates)
-        if dates.doubtful is not None or np.isnan(dates.values).sum() < np.isnan(values).sum():
-            return dates
+    if notation == "date" or (notation is None and is_text):
+        dates = _dates(written.to_pylist(), options.dates)
+        is_date = ~np.isnan(dates.values)
+        if dates.doubtful is not None or is_date.sum() > (0 if notation else (~np.isnan(values)).sum()):
+            return replace(dates, values=np.where(is_date, dates.values, values))
     return Numerals(values, tuple(notes))
 
 
@@ -207,27 +216,25 @@ def _without_accounting(texts: Any, notes: list[str]) -> Any:
     return pc.replace_substring_regex(texts, rf"^({_CURRENCY})?\s*\((.*\d.*)\)$|^(\d.*)-$", r"-\1\2\3")
 
 
-def _without_currency(texts: Any, notes: list[str]) -> tuple[Any, str]:
-    """Return the texts without signs of a currency, and what is wrong if there are several."""
+def _without_currency(texts: Any, notes: list[str]) -> tuple[Any, list[str], NDArray[np.bool_]]:
+    """Return the texts without signs of a currency, the currencies, and which texts had one."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
     bare = pc.replace_substring_regex(pc.replace_substring_regex(texts, _BEFORE, r"\1\2"), _AFTER, r"\1")
     changed = pc.not_equal(bare, texts)
     if not pc.any(changed).as_py():
-        return texts, ""
+        return texts, [], _flags(changed)
     signed = texts.filter(changed)
     used = pc.unique(pc.struct_field(pc.extract_regex(signed, f"(?P<sign>{_CURRENCY})"), [0])).to_pylist()
     found = [name for name, signs in _CURRENCIES.items() if any(re.fullmatch(signs, sign) for sign in used)]
-    if len(found) > 1:
-        return texts, f"amounts are in {' and '.join(found)}; convert them to one currency"
     notes.append(f"the currency sign {found[0]} is left out")
-    return bare, ""
+    return bare, found, _flags(changed)
 
 
 def _values(
     texts: Any, usual: str | None, span: tuple[float, float] | None, notes: list[str]
-) -> tuple[NDArray[np.float64], int | None]:
-    """Return the texts' numbers, and the place of one that may be two numbers if nothing decides."""
+) -> tuple[NDArray[np.float64], NDArray[np.bool_] | None]:
+    """Return the texts' numbers, and those that may be two numbers if nothing decides."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
     values = np.full(len(texts), np.nan)
@@ -246,7 +253,7 @@ def _values(
         decided = (marks[0] if len(marks) == 1 else None) or usual or _fitting(cells, span)
         values[undecided] = _in_notation(cells, decided or ".")
         if decided is None:
-            return values, int(np.argmax(undecided))
+            return values, undecided
         if decided == "," and pc.any(pc.match_substring(cells, ".")).as_py():
             notes.append("1.234 is read as 1234")
         if decided == "," and COMMAS_NOTE not in notes and pc.any(pc.match_substring(cells, ",")).as_py():
@@ -307,13 +314,15 @@ def _dates(texts: list[str], order: str | None) -> Numerals:
     }
     day_first = any(first > 12 for first, _ in unclear.values())
     month_first = any(second > 12 for _, second in unclear.values())
-    if unclear and day_first == month_first:
-        if order is None:
-            what = '{} has a date like 01/02/2024; set reading.dates = "day-first" or "month-first" under [data] in '
-            return Numerals(np.full(len(texts), np.nan), (), min(unclear), f"{what}peer.toml")
+    doubtful = None
+    if order is not None and day_first == month_first:
         month_first = order == "month-first"
+    elif unclear and day_first == month_first:
+        doubtful = np.zeros(len(texts), np.bool_)
+        doubtful[list(unclear)] = True
     values = [math.nan if each is None else _year(each, month_first and each["t"] != ".") for each in found]
-    return Numerals(np.array(values, np.float64), (DATES_NOTE,))
+    what = '{} has a date like 01/02/2024; set reading.dates = "day-first" or "month-first" under [data] in peer.toml'
+    return Numerals(np.array(values, np.float64), (DATES_NOTE,), doubtful, "" if doubtful is None else what)
 
 
 def _with_number_of_month(text: str) -> str:

@@ -4,14 +4,46 @@ They are in `peer.toml`, as `reading` under `[data]`, and are passed to each fun
 gets them through a context variable: users' own tasks call `check_table` with nothing but a path.
 """
 
+import json
+import re
+import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Literal
+from typing import Annotated, Any, Literal
 
+from pydantic import Field
+
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
+from p2pfl.core.table_terms import Codes, Notation
+from p2pfl.tables.matching import same_texts
 
 KEY = "reading"
+
+
+Decimal = Literal[".", ","]
+DateOrder = Literal["day-first", "month-first"]
+
+
+class ColumnOptions(Settings):
+    """How to read one column of a member's tables.
+
+    Attributes:
+        kind: what a draft makes of the column; `ignore` leaves it out. A charter has its own `kind`.
+        notation: what its numbers mean, in place of the charter's.
+        decimal: as for the whole file.
+        dates: as for the whole file.
+        missing: cells that stand for a missing value, beside the usual marks and the charter's `missing_codes`.
+        values: texts that a draft lists as values as they are written, also if they are rare or look like a mark.
+    """
+
+    kind: Literal["number", "category", "ignore"] | None = None
+    notation: Notation | None = None
+    decimal: Decimal | None = None
+    dates: DateOrder | None = None
+    missing: Codes = ()
+    values: Codes = ()
 
 
 class ReadOptions(Settings):
@@ -22,14 +54,29 @@ class ReadOptions(Settings):
         decimal: the decimal mark of columns in which 1.234 or 1,234 could be either number.
         dates: the order of 01/02/2024.
         sheet: the sheet of a workbook that has several.
+        header: the line of a text file, or the row of a sheet, that has the columns' names; from 1.
+        skip: rows that are not part of the table, as messages count them.
+        quotes: false if quotes in a text file are plain text; true if quoted cells may hold lines that look like rows.
+        columns: answers for single columns, by name.
     """
 
     encoding: str | None = None
-    decimal: Literal[".", ","] | None = None
-    dates: Literal["day-first", "month-first"] | None = None
+    decimal: Decimal | None = None
+    dates: DateOrder | None = None
     sheet: str | None = None
+    header: Annotated[int, Field(ge=1, le=1 << 20)] | None = None
+    skip: Annotated[tuple[Annotated[int, Field(ge=1, le=1 << 40)], ...], Field(strict=False)] = ()
+    quotes: bool | None = None
+    columns: dict[str, ColumnOptions] = Field(default_factory=dict)
+
+    def of(self, name: str) -> ColumnOptions:
+        """Return the answers for a column, whose name may differ in letter case."""
+        if name not in self.columns:
+            name = same_texts([name], self.columns).get(name, name)
+        return self.columns.get(name, _NO_ANSWERS)
 
 
+_NO_ANSWERS = ColumnOptions()
 NO_OPTIONS = ReadOptions()
 _current: ContextVar[ReadOptions] = ContextVar("reading", default=NO_OPTIONS)
 _files: ContextVar[dict[str, str] | None] = ContextVar("files", default=None)
@@ -42,6 +89,34 @@ def options_of(data: Mapping[str, object]) -> ReadOptions:
         InvalidConfig: an answer has an unknown key or value.
     """
     return validate(ReadOptions, data.get(KEY, {}), f"[data] {KEY}")
+
+
+def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
+    """Return options with more answers, each as `columns.score.missing=-9999`. A text needs no quotes.
+
+    Raises:
+        InvalidConfig: an answer has an unknown key or value.
+    """
+    values = options.model_dump(exclude_defaults=True)
+    for answer in answers:
+        key, equals, text = (part.strip() for part in answer.removeprefix(f"{KEY}.").partition("="))
+        if not equals:
+            raise InvalidConfig(f"--read {answer}: write KEY=VALUE, such as columns.zip.kind=category")
+        table: dict[str, Any] = values
+        if column := re.fullmatch(r"columns\.(.+)\.(\w+)", key):
+            table, key = values.setdefault("columns", {}).setdefault(column[1].strip('"'), {}), column[2]
+        try:
+            table[key] = text.strip("\"'") if key in {"sheet", "encoding"} else tomllib.loads(f"x = {text}")["x"]
+        except tomllib.TOMLDecodeError:
+            table[key] = [part.strip() for part in text.strip("[]").split(",")] if text.startswith("[") else text
+        options = validate(ReadOptions, values, f"--read {answer}")
+    return options
+
+
+def setting(column: str, key: str, value: str) -> str:
+    """Write an answer for a column as `peer.toml` and `--read` take it."""
+    name = column if re.fullmatch(r"[A-Za-z0-9_-]+", column) else json.dumps(column, ensure_ascii=False)
+    return f"{KEY}.columns.{name}.{key} = {value}"
 
 
 def current_options() -> ReadOptions:

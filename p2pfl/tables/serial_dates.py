@@ -9,10 +9,13 @@ FEWEST = 10
 """So many numbers that are all possible dates are dates. A guess; for fewer, the charter's range decides."""
 _EPOCH = np.datetime64("1899-12-30")
 """Day 0 of Excel, for dates from March 1900 on (ECMA-376, part 1, 18.17.4.1)."""
+_LAST_DAY = float((np.datetime64(f"{LAST_YEAR}-01-01") - _EPOCH).astype(int))
+LARGEST_YEAR = 2200
+"""In a column of dates, larger numbers count days. As days, smaller ones would be before 1907."""
 
 
-def as_years(values: NDArray[np.float64], span: tuple[float, float] | None) -> NDArray[np.float64] | None:
-    """Return numbers as years with a fraction if they are dates, or None.
+def are_dates(values: NDArray[np.float64], span: tuple[float, float] | None) -> bool:
+    """Return whether numbers are dates, where neither the charter nor the member says so.
 
     Args:
         values: float64 [rows]; nan where there is none.
@@ -21,30 +24,28 @@ def as_years(values: NDArray[np.float64], span: tuple[float, float] | None) -> N
     present = values[~np.isnan(values)]
     has_years = span is not None and span[0] >= FIRST_YEAR and span[1] <= LAST_YEAR
     if not len(present) or (span is not None and not has_years) or present.min() <= LAST_YEAR:
-        return None
+        return False
     if present.min() > FIRST_YEAR * 10_000 and present.max() < (LAST_YEAR + 1) * 10_000:
-        days = _from_digits(present)
-        if days is None or (len(present) < FEWEST and not has_years):
-            return None
-    elif has_years and present.max() < float((np.datetime64(f"{LAST_YEAR}-01-01") - _EPOCH).astype(int)):
-        days = _EPOCH + np.floor(present).astype("timedelta64[D]")
-    else:
-        return None
-    found = np.full(len(values), np.nan)
-    found[~np.isnan(values)] = _years(days)
-    return found
+        return (has_years or len(present) >= FEWEST) and not np.isnan(_from_digits(present)).any()
+    return has_years and present.max() < _LAST_DAY
 
 
-def _from_digits(values: NDArray[np.float64]) -> NDArray[np.datetime64] | None:
+def as_years(values: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return each number of a column of dates as a year with its fraction, or nan. A year stays as it is."""
+    years = np.where(values <= LARGEST_YEAR, values, np.nan)
+    days, digits = (values > LARGEST_YEAR) & (values < _LAST_DAY), (values >= 10**7) & (values < 10**8)
+    years[days] = _years(_EPOCH + np.floor(values[days]).astype("timedelta64[D]"))
+    years[digits] = _from_digits(values[digits])
+    return years
+
+
+def _from_digits(values: NDArray[np.float64]) -> NDArray[np.float64]:
     digits = values.astype(np.int64)
     month, day = digits // 100 % 100, digits % 100
-    if (digits != values).any() or (month < 1).any() or (month > 12).any() or (day < 1).any():
-        return None
-    months = (digits // 10_000 - 1970).astype("datetime64[Y]").astype("datetime64[M]") + (month - 1).astype(
-        "timedelta64[M]"
-    )
-    days: NDArray[np.datetime64] = months.astype("datetime64[D]") + (day - 1).astype("timedelta64[D]")
-    return days if (days.astype("datetime64[M]") == months).all() else None
+    months = ((digits // 10_000 - 1970) * 12 + month - 1).astype("datetime64[M]")
+    days = months.astype("datetime64[D]") + (day - 1).astype("timedelta64[D]")
+    is_valid = (digits == values) & (month >= 1) & (month <= 12) & (days.astype("datetime64[M]") == months)
+    return np.where(is_valid, _years(days), np.nan)
 
 
 def _years(days: NDArray[np.datetime64]) -> NDArray[np.float64]:

@@ -130,8 +130,23 @@ def read_table(
 def target_column(target: TargetTerms) -> ColumnTerms:
     """Return the terms under which `read_table` reads a target like any other column."""
     if target.classes is not None:
-        return ColumnTerms(kind="category", values=target.classes)
-    return ColumnTerms(kind="number", low=target.low, high=target.high, outside=target.outside)
+        return ColumnTerms(kind="category", values=target.classes, missing_codes=target.missing_codes)
+    return ColumnTerms(
+        kind="number",
+        low=target.low,
+        high=target.high,
+        outside=target.outside,
+        notation=target.notation,
+        missing_codes=target.missing_codes,
+    )
+
+
+def own_terms(name: str, terms: ColumnTerms, options: ReadOptions) -> ColumnTerms:
+    """Return a column's terms with what a member says of its own files: their notation, and more missing codes."""
+    own = options.of(name)
+    codes = (*(terms.missing_codes or ()), *own.missing)
+    notation = (own.notation or terms.notation) if terms.kind == "number" else None
+    return terms.model_copy(update={"notation": notation, "missing_codes": tuple(dict.fromkeys(codes)) or None})
 
 
 @dataclass(frozen=True)
@@ -146,10 +161,11 @@ class ReadColumn:
 
 def read_column(columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool = False) -> ReadColumn:
     """Read and check one column."""
+    own = own_terms(name, terms, columns.options)
     if terms.kind == "category":
-        codes, missing, faults, notes = read_codes(columns, name, terms, is_target=is_target)
+        codes, missing, faults, notes = read_codes(columns, name, own, is_target=is_target)
         return ReadColumn(name, Column(terms, codes, missing), faults, notes)
-    number = columns.numbers(name, (terms.low or 0.0, terms.high or 0.0))
+    number = columns.numbers(name, (terms.low or 0.0, terms.high or 0.0), own)
     faults, notes = number_faults(columns, name, number, terms, is_target=is_target)
     return ReadColumn(name, Column(terms, number.values, number.empty), faults, (*number.notes, *notes))
 

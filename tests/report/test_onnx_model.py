@@ -112,3 +112,27 @@ def test_inputs_say_what_they_take(tmp_path):
         "job": "one of craft, office, or another text",
     }
     assert {each.key: each.value for each in model.metadata_props}["member"] == "ant"
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+@pytest.mark.parametrize("values", [("Köln", "Groß Kreutz", "L'Aquila", "7", "None", "AA", "Aa", "a+b"), ("no", "yes")])
+def test_a_service_reads_spellings_and_codes_as_predict_does(tmp_path, values, is_open):
+    columns = {
+        "x": ColumnTerms(kind="category", values=values, other=is_open, missing_codes=("99",)),
+        "y": ColumnTerms(kind="category", values=values, missing="zero"),
+        "z": ColumnTerms(kind="number", low=0, high=9, missing="zero", missing_codes=("-1",)),
+    }
+    texts = [
+        "Köln ", " KÖLN", "Ko\u0308ln.", "Koln", "GROSS KREUTZ", "groß\xa0kreutz\xa0", "Groß  Kreutz",
+        "L\u2019Aquila", "7.0", "\uff17", "07",
+        "None", "none", "AA", " Aa", "aa", "A+B", "aab", "", " ", "NA", "-", "99", "ja", "N", "1.0",
+    ]  # fmt: skip
+    rows = [(x, y, z) for text in texts for x, y, z in ((text, values[0], -1), (values[0], text, -2))]
+    trained = trained_model(
+        tmp_path, TERMS.model_copy(update={"columns": columns}), {"reading": {"columns": {"z": {"missing": [-2]}}}}
+    )
+    file = write_rows(tmp_path, "x,y,z\n" + "".join(f"{x},{y},{z}\n" for x, y, z in rows))
+    expected = predict_file(trained, file).table["p(yes)"]
+    found = service(save(trained, tmp_path / "model.onnx"), dict(zip("xyz", zip(*rows, strict=True), strict=True)))
+    assert np.isfinite(expected).sum() > 8
+    np.testing.assert_allclose(found["probabilities"][:, 1], expected, atol=1e-6)

@@ -42,7 +42,7 @@ def trained_model(folder: Path, terms: TableTerms = TERMS, data: dict[str, objec
     width = next(layer for layer in model.modules() if isinstance(layer, torch.nn.Linear)).in_features
     inputs = torch.rand(200, width) * 2 - 1
     inputs[:, 2:] = (inputs[:, 2:] > 0).float()
-    task.measure(model, SimpleNamespace(inputs=inputs))
+    task.measure(model, SimpleNamespace(inputs=inputs, targets=torch.linspace(200, 500, 200)))
     return TrainedModel(SimpleNamespace(charter=charter), peer, task, model)
 
 

@@ -53,6 +53,8 @@ SCALED = TableTerms(
 class Credit(Tabular):
     """Whether a credit is repaid, by AUC and KS."""
 
+    first_layer = 1.0
+
     def __init__(self) -> None:
         super().__init__(SCALED)
 
