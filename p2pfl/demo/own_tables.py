@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.learning.partition import dirichlet, iid
+from p2pfl.learning.partition import dirichlet
 from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import Columns, read_columns
 from p2pfl.tables.draft import draft_table
@@ -46,7 +46,7 @@ def divide_table(
         target: its column to predict.
         folder: where the parts go; it is made.
         peers: the number of peers.
-        alpha: how alike the peers' classes are: see `dirichlet`. If the target is a number, shares are random.
+        alpha: how alike the peers' classes are: see `dirichlet`. The quarters of a number count as classes.
         seed: of the division.
         options: how to read the table.
 
@@ -60,14 +60,19 @@ def divide_table(
         others = f" (and {more} more; `p2pfl charter new` and `p2pfl data check` list them)" if more else ""
         raise InvalidConfig(f"{checked.faults[0]}{others}")
     has_classes = draft.terms.target.classes is not None
-    strata = checked.targets.astype(np.int64) if has_classes else np.zeros(checked.rows, np.int64)
+    strata = checked.targets.astype(np.int64) if has_classes else _quarters(checked.targets)
     held = _held_out(strata, seed)
     rest = np.flatnonzero(~held)
-    parts = dirichlet(strata[rest], peers, alpha, seed) if has_classes else iid(len(rest), peers, seed)
+    parts = dirichlet(strata[rest], peers, alpha, seed)
     table = _plain_table(read_columns(source, {*draft.terms.columns, target}, options), draft.terms)
     folder.mkdir(parents=True, exist_ok=True)
     shares = tuple(_write(folder / f"peer-{number}.parquet", table, rest[part]) for number, part in enumerate(parts))
     return OwnTables(draft.terms, shares, _write(folder / "test.parquet", table, np.flatnonzero(held)), draft.review)
+
+
+def _quarters(targets: NDArray[Any]) -> NDArray[np.int64]:
+    """Return in which quarter of all targets each is, from 0, int64 [rows]."""
+    return np.argsort(np.argsort(targets, kind="stable")) * 4 // len(targets)
 
 
 def _held_out(strata: NDArray[np.int64], seed: int) -> NDArray[np.bool_]:

@@ -85,7 +85,7 @@ class DemoSettings:
         liar: what the second peer does, see `p2pfl.simulation.liars.LIES`; `none` for a run to compare with; empty for
             a demo without liars.
         data: a file or folder of which each peer reads a share; empty for the task's own data.
-        target: the column of that file to predict, for the task `tabular`.
+        target: the column of that file to predict, for the task `tabular`. The draft then chooses the local steps.
         reading: how to read that table, as `reading` under `[data]`.
         patience: see `p2pfl.core.terms.TrainingTerms`; 0 to train in all rounds. None: as `charter new` drafts it for a
             table of one's own; otherwise 0.
@@ -215,8 +215,7 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     terms = {
         "training": {
             "rounds": settings.rounds,
-            "local_steps": settings.local_steps,
-            "batch_size": settings.batch_size,
+            **({} if settings.target else {"local_steps": settings.local_steps, "batch_size": settings.batch_size}),
             "clip_norm": CLIP_NORM if settings.noise or settings.epsilon else LIARS_CLIP_NORM if settings.liar else 0.0,
             **_patience(settings),
         },

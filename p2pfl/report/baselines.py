@@ -19,12 +19,14 @@ from p2pfl.learning.baselines import Training, alone, averaged, central
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.seeding import seeded
-from p2pfl.learning.task import Data, LoopTask, make_model, read_data
+from p2pfl.learning.task import Data, LoopTask, make_model
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, flatten, load_model
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.run_folder import PeerRun, Run, task_of
+from p2pfl.report.simple_models import simple_metrics
+from p2pfl.report.trained_model import true_data
 
 BASELINES_FILE = "baselines.json"
 MAX_POINTS = 60
@@ -60,6 +62,7 @@ class Baselines:
         missing: why there are no baselines, in one line; empty if there are.
         noiseless: the curve of the same federation without noise, with all peers in one group; empty if the run had no
             noise.
+        simple: for a table, the metrics of the models `linear` and `constant` on the first peer's held-out examples.
     """
 
     shares: Mapping[str, Share]
@@ -67,6 +70,7 @@ class Baselines:
     classes: int | None = None
     missing: str = ""
     noiseless: Curve = field(default_factory=dict)
+    simple: Mapping[str, dict[str, float]] = field(default_factory=dict)
 
 
 def read_shares(run: Run) -> dict[str, Data] | None:
@@ -74,7 +78,7 @@ def read_shares(run: Run) -> dict[str, Data] | None:
     if isinstance(run.federation.task.task, Script):
         return None
     try:
-        return {peer.name: read_data(task_of(run.federation, peer.home), peer.home.data) for peer in run.peers}
+        return {peer.name: true_data(task_of(run.federation, peer.home), peer.home.data) for peer in run.peers}
     except InvalidConfig:
         return None
 
@@ -136,7 +140,8 @@ def _load(path: Path, key: str) -> Baselines | None:
             name: Share(share["examples"], share["classes"], _curve(share["curve"]))
             for name, share in values["shares"].items()
         }
-        return Baselines(shares, _curve(values["central"]), values["classes"], noiseless=_curve(values["noiseless"]))
+        central, noiseless = _curve(values["central"]), _curve(values["noiseless"])
+        return Baselines(shares, central, values["classes"], noiseless=noiseless, simple=values.get("simple", {}))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None  # no file yet, or one of another version: train again
 
@@ -171,7 +176,8 @@ def _train(run: Run, shares: Mapping[str, Data], progress: Progress) -> Baseline
     table = {
         name: Share(len(share.train), len(counts[name]) or None, alone_curves[name]) for name, share in shares.items()
     }
-    return Baselines(table, together, len(set().union(*counts.values())) or None, noiseless=noiseless)
+    simple = simple_metrics(task, data) if run.charter.task.source == "tabular" else {}
+    return Baselines(table, together, len(set().union(*counts.values())) or None, noiseless=noiseless, simple=simple)
 
 
 def initial_model(run: Run, peer: PeerRun) -> nn.Module:

@@ -7,7 +7,7 @@ from matplotlib.figure import Figure
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, legend_below, new_figure, png
+from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, can_draw, legend_below, new_figure, png
 from p2pfl.report.probabilities import Flags, Scores, bands, gains
 from p2pfl.report.quality import Measured
 from p2pfl.report.table_files import as_csv
@@ -28,13 +28,14 @@ def write_curves(folder: Path, measured: Measured) -> tuple[Path, ...]:
     models = [("the common model", BLUE, scores)]
     if measured.alone is not None and measured.alone.scores is not None:
         models.append(("trained alone", ORANGE, measured.alone.scores))
+    name = measured.classes[1] if can_draw(measured.classes[1]) else "the second class"
     found = bands(scores, positive)
     columns = ("examples", "predicted", "observed", "found", "lift")
     table = {name: np.array([getattr(band, name) for band in found], np.float64) for name in columns}
     contents = {
         TABLE_FILE: as_csv(table).encode(),
-        CALIBRATION_FILE: png(calibration_figure(measured.classes[1], models, positive)),
-        GAINS_FILE: png(gains_figure(measured.classes[1], models, positive)),
+        CALIBRATION_FILE: png(calibration_figure(name, models, positive)),
+        GAINS_FILE: png(gains_figure(name, models, positive)),
     }
     try:
         folder.mkdir(parents=True, exist_ok=True)

@@ -160,6 +160,8 @@ class Summary:
         further: the task's other metrics by name, without the loss.
         records: number of rounds by outcome, over all peers.
         privacy: None without noise.
+        linear: for a table, the metric of a linear model that is fitted to all peers' data.
+        constant: for a table, the metric of always answering the mean or the commonest class.
     """
 
     federation: str
@@ -183,6 +185,8 @@ class Summary:
     further: Mapping[str, FurtherMetric]
     records: dict[str, int]
     privacy: PrivacySummary | None = None
+    linear: float | None = None
+    constant: float | None = None
 
 
 def summarize(run: Run, against: Baselines, shares: Mapping[str, Data] | None) -> Summary:
@@ -222,6 +226,8 @@ def summarize(run: Run, against: Baselines, shares: Mapping[str, Data] | None) -
         missing=against.missing,
         further=_further(against, together, metric),
         privacy=privacy_summary(run, against, metric),
+        linear=finite(against.simple.get("linear", {}).get(metric)),
+        constant=finite(against.simple.get("constant", {}).get(metric)),
     )
 
 

@@ -10,6 +10,8 @@ from p2pfl.report.summary import GroupsSummary, PeerSummary, PrivacySummary, Sum
 
 NAMED = 3
 """The most peers that a line names; of more it gives the number."""
+MIN_GAIN = 0.01
+"""A smaller gain in AUC, accuracy or R^2 over an answer without inputs counts as none. A guess."""
 UNMASKED_RUN = "UNMASKED: neighbors saw each other's updates"
 _STYLES = {"done": "green", "stopped": "yellow"}
 
@@ -127,6 +129,7 @@ def _reference_facts(summary: Summary) -> Iterator[tuple[str, str]]:
         yield "reference", f"{value_text(summary.central, summary.metric)} {summary.metric} with all data in one place"
     if summary.missing:
         yield "reference", f"none: {summary.missing}"
+    yield from _simple_facts(summary)
     for name, further in summary.further.items():
         found = {
             "together": further.together,
@@ -134,6 +137,26 @@ def _reference_facts(summary: Summary) -> Iterator[tuple[str, str]]:
             "with all data in one place": () if further.central is None else (further.central,),
         }
         yield name, ", ".join(f"{_span_text(values, name)} {where}" for where, values in found.items() if values)
+
+
+def _simple_facts(summary: Summary) -> Iterator[tuple[str, str]]:
+    """Yield what simple models of a table reach, and say so if the common model is no better."""
+    linear, constant, metric = summary.linear, summary.constant, summary.metric
+    if linear is None or constant is None:
+        return
+    rows = "all data in one place" if len(summary.peers) > 1 else "this member's data"
+    answer = "the mean" if summary.classes is None else "the commonest class"
+    yield "linear model", f"{value_text(linear, metric)} {metric} with {rows}"
+    yield "no model", f"{value_text(constant, metric)} {metric} by always answering {answer}"
+    common = max((peer.together for peer in summary.peers if peer.together is not None), default=None)
+    if common is not None and common <= max(constant, 0.0) + MIN_GAIN:
+        yield "warning", f"the common model is no better than always answering {answer}; do not use it"
+    elif common is not None and common <= linear:
+        advice = "more rounds may help, or a regression serves as well"
+        yield (
+            "note",
+            f"the common model is not better than the linear model ({gain_text(common - linear, metric)}); {advice}",
+        )
 
 
 def _cost_facts(summary: Summary) -> Iterator[tuple[str, str]]:

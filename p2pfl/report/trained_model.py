@@ -1,5 +1,6 @@
 """The trained model of a run: chosen among the members' models, and loaded."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.task import Data, Task, make_model, read_data
+from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import Vector, load_model
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.report.run_folder import PeerRun, Run, open_run, task_of
@@ -44,11 +46,16 @@ class TrainedModel:
         Raises:
             InvalidConfig: they are not on this machine, or cannot be read.
         """
-        return read_data(self.task, self.peer.home.data)
+        return true_data(self.task, self.peer.home.data)
 
     def class_names(self, count: int) -> tuple[str, ...]:
         """Return the names of the classes, or their numbers if the task does not name them."""
         return self.task.classes if len(self.task.classes) == count else tuple(map(str, range(count)))
+
+
+def true_data(task: Task, settings: Mapping[str, object]) -> Data:
+    """Read a member's examples for a report: held-out targets are not clipped, as they are in training."""
+    return read_data(task.for_reports() if isinstance(task, Tabular) else task, settings)
 
 
 def choose_peer(run: Run, member: str | None) -> tuple[PeerRun, Vector]:

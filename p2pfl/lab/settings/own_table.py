@@ -9,7 +9,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.tables.draft import draft_table
 from p2pfl.tables.read_options import options_of
-from p2pfl.tables.table import read_table
+from p2pfl.tables.table import read_table, target_column
 
 TARGET = "target"
 
@@ -30,10 +30,15 @@ def table_of(settings: Mapping[str, object]) -> TableTerms:
         )
     options = options_of(settings)
     terms = draft_table(Path(path), target, options).terms
-    numbers = {name: column for name, column in terms.columns.items() if column.kind == "number"}
-    table, scaled = read_table(Path(path), numbers, options), dict(terms.columns)
-    for name, column in numbers.items():
+    columns = {**terms.columns, target: target_column(terms.target)}
+    table = read_table(Path(path), {name: each for name, each in columns.items() if each.kind == "number"}, options)
+
+    def scaling(name: str) -> dict[str, float]:
+        if name not in table.columns:
+            return {}
         values = table[name].clipped()
-        mean, deviation = float(np.nanmean(values)), float(np.nanstd(values))
-        scaled[name] = column.model_copy(update={"mean": mean, "deviation": deviation or 1.0})
-    return terms.model_copy(update={"columns": scaled, "scaling": "charter"})
+        return {"mean": float(np.nanmean(values)), "deviation": float(np.nanstd(values)) or 1.0}
+
+    scaled = {name: column.model_copy(update=scaling(name)) for name, column in terms.columns.items()}
+    scaled_target = terms.target.model_copy(update=scaling(target))
+    return terms.model_copy(update={"columns": scaled, "target": scaled_target, "scaling": "charter"})

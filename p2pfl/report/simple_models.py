@@ -1,0 +1,72 @@
+"""What a table's common model has to beat: a linear model on all rows in one place, and an answer without inputs."""
+
+import warnings
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+from sklearn.exceptions import ConvergenceWarning
+from sklearn.linear_model import LogisticRegression, Ridge
+from torch import Tensor
+from torch.nn import functional
+
+from p2pfl.learning.task import Data, Examples, Task
+
+Model = Callable[[Tensor], Tensor]
+"""From inputs, float32 [n, width], to logits [n, classes] or numbers [n]."""
+PENALTIES = (1000.0, 100.0, 10.0, 1.0, 0.1)
+"""The weights of the L2 penalty on standardized inputs, from which the held-out examples choose."""
+MAX_CELLS = 20_000_000
+"""Of larger tables, a linear model is fitted to evenly spaced rows with so many inputs in all, to stay quick."""
+ABSENT = -30.0
+"""The logit of a class that no training row has."""
+
+
+def simple_metrics(task: Task, shares: Sequence[Data]) -> dict[str, dict[str, float]]:
+    """Return the task's metrics of both models on the first member's held-out examples."""
+    test, classes = shares[0].test, len(task.classes)
+    models = {"linear": linear_model(shares, classes), "constant": constant_model(shares, classes)}
+    return {name: task.metrics(model(test.inputs), test.targets) for name, model in models.items()}
+
+
+def constant_model(shares: Sequence[Data], classes: int) -> Model:
+    """Return the model that answers with the classes' shares in all training rows; for 0 classes with the mean."""
+    targets = torch.cat([share.train.targets for share in shares])
+    if not classes:
+        return lambda inputs: targets.mean().expand(len(inputs))
+    logits = (targets.bincount(minlength=classes) / len(targets)).log().clamp(min=ABSENT)
+    return lambda inputs: logits.expand(len(inputs), classes)
+
+
+def linear_model(shares: Sequence[Data], classes: int) -> Model:
+    """Fit scikit-learn's logistic regression to all members' training rows; for 0 classes its ridge regression."""
+    train, held_out = _pooled([share.train for share in shares]), _pooled([share.test for share in shares])
+    if len(train.targets.unique()) < 2:
+        return constant_model(shares, classes)
+    mean, deviation = train.inputs.mean(0), train.inputs.std(0)
+    deviation[deviation == 0] = 1.0
+    rows, targets = ((train.inputs - mean) / deviation).double().numpy(), train.targets.numpy()
+    logistic = LogisticRegression(max_iter=200, warm_start=True)
+
+    def fit(penalty: float) -> Model:
+        if not classes:
+            ridge = Ridge(alpha=penalty).fit(rows, targets)
+            weights, bias = torch.tensor(ridge.coef_).float(), float(ridge.intercept_)
+            return lambda inputs: (inputs - mean) / deviation @ weights + bias
+        with warnings.catch_warnings(action="ignore", category=ConvergenceWarning):  # if classes can be separated
+            logistic.set_params(C=1 / penalty).fit(rows, targets)
+        matrix, biases = torch.zeros(classes, len(mean)), torch.full((classes,), ABSENT)
+        biases[logistic.classes_] = 0.0
+        fitted = logistic.classes_[-len(logistic.coef_) :]  # of two classes, only the second has weights
+        matrix[fitted], biases[fitted] = (
+            torch.from_numpy(np.float32(x)) for x in (logistic.coef_, logistic.intercept_)
+        )
+        return lambda inputs: (inputs - mean) / deviation @ matrix.T + biases
+
+    loss = functional.cross_entropy if classes else functional.mse_loss
+    return min(map(fit, PENALTIES), key=lambda model: float(loss(model(held_out.inputs), held_out.targets)))
+
+
+def _pooled(parts: Sequence[Examples]) -> Examples:
+    step = 1 + sum(part.inputs.numel() for part in parts) // MAX_CELLS
+    return Examples(*(torch.cat([getattr(part, name)[::step] for part in parts]) for name in ("inputs", "targets")))
