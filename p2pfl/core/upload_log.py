@@ -76,7 +76,16 @@ class Checkpoint:
     mixed: bool = True
 
 
-Record = Uploading | Stepped | Voted | Checkpoint
+@dataclass(frozen=True, slots=True)
+class Answered:
+    """The peer is about to say that a study has ended after `round` sums, with this hash `chain` over all of them."""
+
+    round: Round
+    chain: bytes
+    answer: bytes
+
+
+Record = Uploading | Stepped | Voted | Checkpoint | Answered
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from p2pfl.core.errors import BadSignature, P2pflError
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Machine, Payload, Vector
 from p2pfl.core.trace import Event
-from p2pfl.core.upload_log import Checkpoint, Record, Stepped, Uploading, Voted
+from p2pfl.core.upload_log import Answered, Checkpoint, Record, Stepped, Uploading, Voted
 from p2pfl.core.wire import MAX_WEIGHT, Message
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import Sign
@@ -58,11 +58,13 @@ class Disk:
     Attributes:
         checkpoint: the latest checkpoint; None before the first.
         records: the other records that are still needed, in the order in which they were written.
+        answers: those of a study.
     """
 
     def __init__(self) -> None:
         self.checkpoint: Checkpoint | None = None
         self.records: list[Uploading | Stepped | Voted] = []
+        self.answers: list[Answered] = []
 
     def write(self, record: Record) -> None:
         """Keep a record. A checkpoint replaces the previous one, and all records of earlier rounds."""
@@ -70,6 +72,8 @@ class Disk:
             update = None if record.update is None else record.update.copy()
             self.checkpoint = Checkpoint(record.round, record.base.copy(), update, record.released, mixed=record.mixed)
             self.records = [kept for kept in self.records if kept.round >= record.round]
+        elif isinstance(record, Answered):
+            self.answers.append(record)
         else:
             self.records.append(record)
 

@@ -1,0 +1,69 @@
+"""The contract between a study and whatever adds up its numbers.
+
+A study is a generator. It yields this member's numbers as an `Ask`, and receives their sum over all members. Studies
+call each other with `yield from`. Two rules keep the members in step:
+
+* Label, shape and type of an `Ask` follow from the terms and from earlier totals, never from a member's own rows.
+* Whatever decides the next `Ask` uses only + - * / and sqrt on totals. BLAS and `exp` differ between processors.
+"""
+
+import math
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+
+Array = NDArray[Any]
+MAX_MEMBERS = 64
+MAX_SUM_BYTES = 1 << 28
+"""The largest vector of one sum: 33 million counts, or 4 million reals."""
+
+
+class NoAnswer(InvalidConfig):
+    """The study has no answer. The reason follows from totals, so all members find it, and may know it."""
+
+
+class Ask(NamedTuple):
+    """One sum. The values are int64, uint64 (whose sum wraps around) or float64."""
+
+    label: str
+    values: Array
+
+
+Result = TypeVar("Result")
+Sums = Generator[Ask, Array, Result]
+"""A study, or a part of one, with its result."""
+
+
+def _silent(text: str, done: int = 0, total: int = 0) -> None:
+    """Show no progress."""
+
+
+@dataclass(frozen=True)
+class Seat:
+    """What a study knows of its member.
+
+    Attributes:
+        name: the member's.
+        place: its place among the `members`, from 0.
+        min_rows: the fewest rows of other members that may stand behind a number.
+        entropy: returns so many secret random bytes.
+        expand: returns so many pseudo-random bytes from a secret of 32 bytes.
+        tell: shows progress: what the study does now, how many steps are done, and of how many.
+    """
+
+    name: str
+    place: int
+    members: int
+    min_rows: int
+    entropy: Callable[[int], bytes]
+    expand: Callable[[bytes, int], bytes]
+    tell: Callable[[str, int, int], None] = _silent
+
+    def random(self, *shape: int) -> NDArray[np.uint64]:
+        """Return secret random words."""
+        return np.frombuffer(self.entropy(8 * math.prod(shape)), "<u8").reshape(shape).copy()

@@ -1,0 +1,1 @@
+"""Exact masked sums in sequence, for studies."""

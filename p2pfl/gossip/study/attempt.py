@@ -1,0 +1,88 @@
+"""One run of a study under one set of keys: its questions, their masks, and the hash chain over all of them.
+
+A sum's masks follow from the pairs' secrets and from the chain over the keys and all questions and totals so far. So no
+mask serves twice, and members that were told different totals have masks that do not cancel.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pfl.core.canonical import canonical
+from p2pfl.core.ids import PeerId
+from p2pfl.core.study import Array, Seat, Sums
+from p2pfl.core.wire import digest
+from p2pfl.crypto.exact_sums import add_words, from_words, to_words
+from p2pfl.crypto.masking.session_keys import pair_mask_key
+from p2pfl.crypto.suite import Suite
+
+DIRECT_BYTES = 256 * 1024
+"""If a member sends no more than this, it sends its whole vector to everybody, which saves one delay."""
+ID_BYTES = 16
+
+
+@dataclass(frozen=True)
+class Masked:
+    """A member's masked part of a sum: one piece that all add up, or a piece for each member."""
+
+    chain: bytes
+    pieces: list[Array]
+
+
+@dataclass(frozen=True)
+class Ended:
+    """The study has no more questions."""
+
+    chain: bytes
+    answer: bytes
+
+
+class Attempt:
+    """Runs a study from its first sum.
+
+    Args:
+        chain: the hash of the charter and of all members' keys.
+        secrets: the secret that this member shares with each other one.
+
+    Attributes:
+        id: names the attempt in messages.
+    """
+
+    def __init__(
+        self, chain: bytes, me: PeerId, secrets: Mapping[PeerId, bytes], suite: Suite, seat: Seat, study: Sums[bytes]
+    ) -> None:
+        self.id = chain[:ID_BYTES]
+        self._chain, self._me, self._secrets = chain, me, dict(secrets)
+        self._suite, self._seat, self._study = suite, seat, study
+        self._asked = np.zeros(0)
+
+    def advance(self, total: Array | None) -> Masked | Ended:
+        """Give the study the words of its last total, and mask its next part. This may run in a thread."""
+        last = b"" if total is None else digest(total.data.cast("B"))
+        try:
+            if total is None:
+                ask = next(self._study)
+            else:
+                ask = self._study.send(from_words(total, self._asked, self._seat.members))
+            while not ask.values.size:  # A message cannot have an empty payload, and an empty sum needs none.
+                ask = self._study.send(ask.values)
+        except StopIteration as end:
+            return Ended(self._suite.hash(canonical([self._chain, last])), end.value)
+        self._asked, words = ask.values, to_words(ask.values, self._seat.entropy)
+        self._chain = self._suite.hash(canonical([self._chain, last, ask.label, *words.shape]))
+        is_direct = words.nbytes * len(self._secrets) <= DIRECT_BYTES or len(words) < self._seat.members
+        count = 1 if is_direct else self._seat.members
+        pieces = [words] if is_direct else np.array_split(words, count)
+        for peer, masks in self._masks(words, count):
+            # Reals wrap around within each piece, because each piece is added up by itself.
+            pairs = zip(pieces, masks, strict=True)
+            pieces = [add_words(own, [mask]) if self._me < peer else add_words(own, (), [mask]) for own, mask in pairs]
+        return Masked(self._chain, pieces)
+
+    def _masks(self, words: Array, count: int) -> Iterator[tuple[PeerId, list[Array]]]:
+        mask = np.empty_like(words)
+        for peer, secret in self._secrets.items():
+            key = pair_mask_key(self._suite, secret, self._chain, self._me, peer)
+            self._suite.keystream(key).expand_into(0, mask.data.cast("B"))
+            yield peer, [mask] if count == 1 else np.array_split(mask, count)

@@ -1,0 +1,344 @@
+"""Masked sums in sequence among fixed members, as a machine without I/O. docs/design/studies.md specifies it.
+
+Unlike a round of training, a sum does not survive the loss of a member: two sums over the same rows that differ by one
+member would be that member's numbers. Each process draws a key pair, which stays in memory. When a member shows a new
+key, all begin again at the first sum, with new masks.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import partial
+
+import numpy as np
+
+from p2pfl.core import machine as m
+from p2pfl.core.canonical import canonical
+from p2pfl.core.errors import Malformed, P2pflError, RoundFailed, WrongCharter
+from p2pfl.core.ids import PeerId, Round, Seconds
+from p2pfl.core.study import MAX_SUM_BYTES, Array, Seat, Sums
+from p2pfl.core.text import elapsed_text
+from p2pfl.core.trace import Note, Waiting
+from p2pfl.core.upload_log import Answered
+from p2pfl.core.wire import JobMessage, Message
+from p2pfl.crypto.agreement import key_pair
+from p2pfl.crypto.exact_sums import add_words
+from p2pfl.crypto.suite import Suite
+from p2pfl.gossip.study.attempt import ID_BYTES, Attempt, Ended, Masked
+
+MAX_STARTS = 4
+"""How often a member may start a study. One that cheats gets an answer for other inputs with each start."""
+TICK, QUIET, LONGEST_PAUSE, LINGER = 1.0, 5.0, 30.0, 10.0
+"""Seconds: between signs of life; after which a member counts as silent; at most between two requests for a part; and
+for which a member that has the answer stays for those that do not."""
+
+
+class Topic(IntEnum):
+    """What a `JobMessage` of a study says. Unless stated, its round is the number of a sum."""
+
+    KEY = 0
+    """The body is the sender's public key, and the round the number of its start. Also a sign of life."""
+    UPLOAD = 1
+    """The payload is masked words. The body is the attempt's id, and then the chain."""
+    RESULT = 2
+    """The same for the sum of one piece."""
+    WANT = 3
+    """Asks for the sender's part again. The body is its topic."""
+    END = 4
+    """The sender has an answer on its disk. The body is as in an upload."""
+    AGREED = 5
+    """The sender has seen all members end with the chain in the body."""
+    STOP = 6
+    """The sender has given up. The body has the places of the members that were silent, if any."""
+
+
+@dataclass(frozen=True)
+class Party:
+    """One member's view of a study.
+
+    Attributes:
+        charter: the hash of the study's charter.
+        names: of all members, in the order of the roster.
+        min_rows: see `Seat`.
+        start: how often this member has started the study before. That must be on its disk.
+        table_bytes: the size of its table, so that the driver computes large ones in a thread.
+        patience: the seconds that it waits for a part.
+    """
+
+    charter: bytes
+    me: PeerId
+    names: Mapping[PeerId, str]
+    min_rows: int = 1
+    start: int = 0
+    table_bytes: int = 0
+    patience: float = 600.0
+
+
+class StudyMachine:
+    """One member's part in a study.
+
+    Args:
+        party: who takes part.
+        suite: the charter's.
+        study: begins the study anew. Its result is this member's answer.
+        entropy: returns so many secret random bytes.
+        earlier: the answers that earlier starts have written. Other members may have agreed on one of them.
+        tell: see `Seat`.
+
+    Attributes:
+        agreed: the answer, once all members have shown the same chain.
+    """
+
+    def __init__(
+        self,
+        party: Party,
+        suite: Suite,
+        study: Callable[[Seat], Sums[bytes]],
+        entropy: Callable[[int], bytes],
+        earlier: Sequence[Answered] = (),
+        tell: Callable[[str, int, int], None] = lambda *_: None,
+    ) -> None:
+        self.agreed: Answered | None = None
+        self._party, self._suite, self._study = party, suite, study
+        self._roster, me = tuple(party.names), party.me
+        self._others = tuple(peer for peer in self._roster if peer != me)
+        place, members = self._roster.index(me), len(self._roster)
+        self._seat = Seat(party.names[me], place, members, party.min_rows, entropy, partial(_expand, suite), tell)
+        self._pair = key_pair(suite.agreement, entropy(32))
+        self._keys = {me: (party.start, self._pair.public)}
+        self._secrets: dict[PeerId, bytes] = {}
+        self._attempt: Attempt | None = None
+        self._id, self._tag, self._step = b"", b"", 0
+        self._awaited: Topic | None = Topic.KEY
+        """None while this member computes or writes."""
+        self._pieces: list[Array] = []
+        self._inbox: dict[tuple[PeerId, int, int], tuple[bytes, m.Block]] = {}
+        self._sent: dict[tuple[PeerId, int, int], m.SendBulk] = {}
+        self._answers = {each.chain: each for each in earlier}
+        self._ends: dict[PeerId, bytes] = {}
+        self._done: set[PeerId] = set()
+        self._heard: dict[PeerId, float] = {}
+        self._moved_at, self._asked_after, self._has_failed = 0.0, 0.0, False
+
+    def handle(self, input: m.Input, now: Seconds) -> list[m.Effect]:
+        """See `p2pfl.core.machine.Machine`."""
+        match input:
+            case _ if self._has_failed:  # Inputs that the driver has queued must not lead to another upload.
+                return [m.RefuseBulk("the study has ended")] if isinstance(input, m.BulkOffered) else []
+            case m.Received(peer, message) | m.BulkOffered(peer, message) if message.charter != self._party.charter:
+                return [m.Disconnect(peer, WrongCharter("takes part in another job", peer))]
+            case m.BulkOffered(_, message):
+                return [m.AcceptBulk() if self._is_wanted(message) else m.RefuseBulk("not needed")]
+            case m.BulkReceived(peer, JobMessage() as message, payload) if self._is_wanted(message):
+                self._heard[peer], key = now, (peer, message.round, message.topic)
+                if message.body[:ID_BYTES] == self._id or self._inbox.get(key, (b"?",))[0][:ID_BYTES] != self._id:
+                    self._inbox[key] = message.body, payload
+                return self._add_up(now)
+            case m.Received(peer, JobMessage() as message):
+                self._heard[peer] = now
+                return self._take(peer, message, now)
+            case m.Computed(key, result) if key == self._id.hex() and self.agreed is None:
+                return self._upload(result, now) if isinstance(result, Masked) else self._keep(result)
+            case m.Persisted(key) if key == self._id.hex() and self.agreed is None:
+                self._wait_for(Topic.END, now)
+                return [*map(self._sign_of_life, self._others), *self._compare_ends(now)]
+            case m.LinkUp(peer):
+                self._asked_after = 0.0
+                return [self._sign_of_life(peer)]
+            case m.Started() | m.TimerFired():
+                self._moved_at = now if isinstance(input, m.Started) else self._moved_at
+                return [m.SetTimer("tick", Seconds(now + TICK)), *self._tick(now)]
+            case m.WorkFailed(error):
+                return self._fail(error)
+            case m.StopRequested():
+                return self._fail(RoundFailed("stopped by the operator"))
+        return []
+
+    def _message(self, topic: Topic, body: bytes, number: int | None = None, length: int = 0) -> JobMessage:
+        return JobMessage(self._party.charter, Round(self._step if number is None else number), topic, body, length)
+
+    def _sign_of_life(self, peer: PeerId) -> m.Effect:
+        if self.agreed is not None:
+            return m.Send(peer, self._message(Topic.AGREED, self.agreed.chain))
+        if self._awaited is Topic.END:
+            return m.Send(peer, self._message(Topic.END, self._tag))
+        return self._key_for(peer)
+
+    def _key_for(self, peer: PeerId) -> m.Effect:
+        return m.Send(peer, self._message(Topic.KEY, self._pair.public, self._party.start))
+
+    def _take(self, peer: PeerId, message: JobMessage, now: float) -> list[m.Effect]:
+        body = message.body
+        if message.topic == Topic.AGREED:
+            self._done.add(peer)
+            return self._agree(self.agreed or self._answers.get(body), now)
+        if self.agreed is not None:
+            return []  # A member with an answer takes no new key: a cheater would get a second answer.
+        if message.topic == Topic.KEY:
+            return self._take_key(peer, message.round, body, now)
+        if message.topic == Topic.WANT and len(body) == 1:
+            again = self._sent.get((peer, message.round, body[0]))
+            return [] if again is None else [again]
+        if message.topic == Topic.END and body[:ID_BYTES] == self._id:
+            self._ends[peer] = body
+            is_early = self._awaited in (Topic.UPLOAD, Topic.RESULT) and message.round <= self._step
+            return self._differ(peer) if is_early else self._compare_ends(now)
+        if message.topic == Topic.STOP:
+            silent = [name for place, name in enumerate(self._party.names.values()) if place in body]
+            why = f"it heard nothing from {', '.join(silent)}" if silent else "its own message says why"
+            return self._fail(RoundFailed(f"{self._party.names[peer]} has ended the study: {why}"), body)
+        return []
+
+    # Keys
+
+    def _take_key(self, peer: PeerId, start: int, public: bytes, now: float) -> list[m.Effect]:
+        if start <= self._keys.get(peer, (-1,))[0]:
+            return []  # Never return to an old key: its masks have served.
+        if start >= MAX_STARTS:
+            return self._fail(RoundFailed(f"{self._party.names[peer]} has started {start + 1} times; propose it anew"))
+        try:
+            self._secrets[peer] = self._suite.agreement.shared_secret(self._pair.private, public)
+        except Malformed as error:
+            return [m.Disconnect(peer, error)]
+        self._keys[peer] = start, public
+        effects = [self._key_for(peer)]
+        if len(self._keys) < len(self._roster):
+            return effects
+        if self._attempt is not None:
+            effects.append(m.Emit(Note(f"{self._party.names[peer]} has started again, so the study begins anew")))
+        chain = self._suite.hash(canonical(["p2pfl/study/1", self._party.charter, *map(self._keys.get, self._roster)]))
+        self._attempt = Attempt(chain, self._party.me, self._secrets, self._suite, self._seat, self._study(self._seat))
+        self._id, self._step, self._sent, self._ends = self._attempt.id, 0, {}, {}
+        self._inbox = {key: held for key, held in self._inbox.items() if held[0][:ID_BYTES] == self._id}
+        return [*effects, *self._compute(None, now)]
+
+    # Sums
+
+    def _wait_for(self, topic: Topic | None, now: float) -> None:
+        self._awaited, self._moved_at, self._asked_after = topic, now, 0.0
+
+    def _compute(self, total: Array | None, now: float) -> list[m.Effect]:
+        self._wait_for(None, now)
+        size = self._party.table_bytes + (0 if total is None else total.nbytes)
+        return [m.Compute(self._id.hex(), partial(self._attempt.advance, total), size)] if self._attempt else []
+
+    def _is_wanted(self, message: Message) -> bool:
+        if not isinstance(message, JobMessage) or self.agreed is not None or message.length > MAX_SUM_BYTES:
+            return False
+        # The sender may have got the last key before this member, and be at the first sum of the next attempt.
+        steps = (self._step, self._step + 1) if message.body[:ID_BYTES] == self._id else (0,)
+        return message.round in steps and message.topic in (Topic.UPLOAD, Topic.RESULT)
+
+    def _piece(self, peer: PeerId) -> Array:
+        return self._pieces[self._roster.index(peer) % len(self._pieces)]
+
+    def _upload(self, masked: Masked, now: float) -> list[m.Effect]:
+        self._tag, self._pieces = self._id + masked.chain, masked.pieces
+        self._wait_for(Topic.UPLOAD, now)
+        return [*(self._send(peer, Topic.UPLOAD, self._piece(peer)) for peer in self._others), *self._add_up(now)]
+
+    def _send(self, peer: PeerId, topic: Topic, words: Array) -> m.Effect:
+        header = self._message(topic, self._tag, length=words.nbytes)
+        effect = self._sent[peer, self._step, topic] = m.SendBulk((peer,), header, words.view(np.uint8).ravel())
+        return effect
+
+    def _missing(self) -> list[PeerId]:
+        if self._awaited is None:
+            return []
+        if self._awaited in (Topic.KEY, Topic.END):
+            return [peer for peer in self._others if peer not in (self._ends if self._attempt else self._keys)]
+        held = {peer: self._inbox.get((peer, self._step, self._awaited)) for peer in self._others}
+        return [peer for peer, part in held.items() if part is None or part[0][:ID_BYTES] != self._id]
+
+    def _add_up(self, now: float) -> list[m.Effect]:
+        topic, me = self._awaited, self._party.me
+        if topic is None or topic not in (Topic.UPLOAD, Topic.RESULT) or self._missing():
+            return []
+        parts = {}
+        for peer in self._others:
+            tag, payload = self._inbox.pop((peer, self._step, topic))
+            like = self._piece(me if topic is Topic.UPLOAD else peer)
+            if tag != self._tag or len(payload) != like.nbytes:
+                return self._differ(peer)
+            parts[peer] = np.frombuffer(payload, "<u8").reshape(like.shape)
+        if topic is Topic.RESULT:
+            total = np.concatenate([parts.get(peer, self._piece(me)) for peer in self._roster])
+        else:
+            total = add_words(self._piece(me), parts.values())
+            if len(self._pieces) > 1:
+                self._pieces[self._seat.place] = total
+                self._wait_for(Topic.RESULT, now)
+                return [*(self._send(peer, Topic.RESULT, total) for peer in self._others), *self._add_up(now)]
+        self._step += 1
+        self._sent = {key: each for key, each in self._sent.items() if key[1] >= self._step - 1}
+        self._inbox = {key: each for key, each in self._inbox.items() if key[1] >= self._step or key[1] == 0}
+        return self._compute(total, now)
+
+    # The end
+
+    def _keep(self, ended: object) -> list[m.Effect]:
+        """Write the answer before saying so. Then no member that crashes now needs anybody else's copy."""
+        if not isinstance(ended, Ended):
+            return []
+        self._tag = self._id + ended.chain
+        record = self._answers[ended.chain] = Answered(Round(self._step), ended.chain, ended.answer)
+        return [m.Persist(self._id.hex(), record)]
+
+    def _compare_ends(self, now: float) -> list[m.Effect]:
+        if self._awaited is not Topic.END:
+            return []
+        for peer, tag in self._ends.items():
+            if tag != self._tag:
+                return self._differ(peer)
+        return [] if self._missing() else self._agree(self._answers[self._tag[ID_BYTES:]], now)
+
+    def _agree(self, answer: Answered | None, now: float) -> list[m.Effect]:
+        if answer is None:
+            return []
+        effects: list[m.Effect] = []
+        if self.agreed is None:
+            self.agreed = answer
+            self._wait_for(Topic.AGREED, now)
+            effects += map(self._sign_of_life, self._others)
+        return [*effects, m.Finish()] if len(self._done) == len(self._others) else effects
+
+    def _tick(self, now: float) -> list[m.Effect]:
+        waited = now - self._moved_at
+        if waited < TICK:
+            return []
+        effects = [*map(self._sign_of_life, self._others)]
+        if self.agreed is not None:
+            return [m.Finish()] if waited > LINGER else effects
+        if self._awaited is Topic.END:
+            effects += map(self._key_for, self._others)
+        missing = self._missing()
+        # A member whose part is missing may itself wait for the one that is silent.
+        silent = [peer for peer in self._others if now - self._heard.get(peer, -QUIET) >= QUIET] or missing
+        names = tuple(self._party.names[peer] for peer in silent)
+        if missing and waited > self._party.patience:
+            why = f"{', '.join(names)} did not answer for {elapsed_text(waited)}; propose it again when all are up"
+            return self._fail(RoundFailed(why), bytes(map(self._roster.index, silent)))
+        # Longer and longer pauses, because a large part may still be on its way.
+        if missing and self._awaited and waited >= self._asked_after:
+            self._asked_after = waited + min(waited, LONGEST_PAUSE)
+            effects += [m.Send(peer, self._message(Topic.WANT, bytes([self._awaited]))) for peer in missing]
+        if missing and waited >= QUIET:
+            effects.append(m.Emit(Waiting(self._step, names, len(self._roster), self._party.patience - waited)))
+        return effects
+
+    def _differ(self, peer: PeerId) -> list[m.Effect]:
+        where = f"this member and {self._party.names[peer]} differ at sum {self._step}"
+        return self._fail(RoundFailed(f"{where}; any member can be the cause, so compare releases and data sets"))
+
+    def _fail(self, error: P2pflError, silent: bytes = b"") -> list[m.Effect]:
+        if self.agreed is not None:
+            return [m.Finish()]
+        self._has_failed = True
+        return [*(m.Send(peer, self._message(Topic.STOP, silent)) for peer in self._others), m.Finish(error)]
+
+
+def _expand(suite: Suite, secret: bytes, length: int) -> bytes:
+    out = bytearray(length)
+    key = suite.hkdf(secret, bytes(32), b"p2pfl/study-stream/1", suite.key_bytes)
+    suite.keystream(key).expand_into(0, memoryview(out))
+    return bytes(out)
