@@ -11,7 +11,7 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import predict
-from p2pfl.report import table_files
+from p2pfl.node.disk import table_files
 from p2pfl.report.cutoffs import Cutoff, choose_cutoff
 from p2pfl.report.predictions import predict_file
 from p2pfl.report.reasons import Reasons, score
