@@ -34,10 +34,12 @@ if TYPE_CHECKING:
     from p2pfl.learning.task import Task as Task
     from p2pfl.learning.tasks.images import ImageFolder as ImageFolder
     from p2pfl.learning.tasks.script import save_model as save_model
+    from p2pfl.node.consortium.client import Consortium as Consortium
     from p2pfl.node.script.joined import join as join
 
 __version__ = version("p2pfl-mesh")
 __all__ = [
+    "Consortium",
     "Data",
     "Examples",
     "FlowerTask",
@@ -54,6 +56,7 @@ __all__ = [
 ]
 
 _HOMES = {
+    "Consortium": "p2pfl.node.consortium.client",
     "Data": "p2pfl.learning.task",
     "Examples": "p2pfl.learning.task",
     "Task": "p2pfl.learning.task",

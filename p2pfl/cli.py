@@ -9,11 +9,13 @@ import typer
 from p2pfl import __version__
 from p2pfl.commands.charter import charter_app
 from p2pfl.commands.common import say
+from p2pfl.commands.consortium import consortium_app
 from p2pfl.commands.curves import curves_app
 from p2pfl.commands.data import data_app
 from p2pfl.commands.demo import EACH, demo_app
 from p2pfl.commands.joining import joining_app
 from p2pfl.commands.lab import lab_app, scenario_app
+from p2pfl.commands.ledger import ledger_app
 from p2pfl.commands.member import member_app
 from p2pfl.commands.privacy import privacy_app
 from p2pfl.commands.replay import replay_app
@@ -32,10 +34,14 @@ To take part as a member, use these commands in this order: p2pfl join, p2pfl si
 p2pfl evaluate. One member runs p2pfl invite instead of p2pfl join. Members who are never online at the same time use
 p2pfl init, p2pfl charter join, p2pfl charter sign and p2pfl charter merge.
 
+To meet once and then run job after job, all members keep p2pfl serve up, and use p2pfl propose, p2pfl jobs and p2pfl
+approve.
+
 Every command has --help. Add --debug to see the traceback of an error.
 """
-MEMBER, MODEL, LAB, SOFTWARE = (
+MEMBER, JOBS, MODEL, LAB, SOFTWARE = (
     "Take part as a member",
+    "Propose, approve and run jobs",
     "Use the trained model",
     "Plan and simulate a federation",
     "Try and check the software",
@@ -47,6 +53,8 @@ GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (data_app, "data", MEMBER),
     (privacy_app, None, MEMBER),
     (service_app, "service", MEMBER),
+    (consortium_app, None, JOBS),
+    (ledger_app, None, JOBS),
     (results_app, None, MODEL),
     (curves_app, None, MODEL),
     (topology_app, None, LAB),

@@ -38,6 +38,7 @@ COMMANDS = [
     [],
     ["init"],
     *([name] for name in ("invite", "join", "sign", "change")),
+    *([name] for name in ("serve", "propose", "jobs", "approve", "refuse", "withdraw", "start", "ledger", "verify")),
     ["charter"],
     *(["charter", name] for name in ("new", "next", "from", "model", "join", "sign", "merge", "show", "diff", "check")),
     ["data"],

@@ -82,6 +82,7 @@ def doctor(
 
 @member_app.command(epilog="Next: p2pfl evaluate, p2pfl predict and p2pfl export, with this member's folder.")
 def peer(
+    folder: Annotated[Path | None, typer.Argument(metavar="[FOLDER]", help="The same as --config.")] = None,
     config: ConfigFile = Path("peer.toml"),
     quiet: Annotated[bool, typer.Option("--quiet", help="Print only the log. For service managers.")] = False,
 ) -> None:
@@ -89,24 +90,19 @@ def peer(
 
     Ctrl-C or SIGTERM stops the peer at the end of the current round; a second one stops it at once.
     """
-    from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.port_lock import peers_turn
-    from p2pfl.node.disk.store import privately
-    from p2pfl.node.joining.switch import begin_charter
-    from p2pfl.node.monitoring.status import lost_key
+    from p2pfl.node.startup import as_peer, begin_training
 
-    home = open_home(config)
-    if not home.identity_path.exists():
-        raise InvalidConfig(f"{home.identity_path}: the private key is missing; {lost_key(home)}")
-    has_next_charter, absent = True, frozenset[str]()
+    if folder is not None and config != Path("peer.toml"):
+        raise InvalidConfig("name the member's folder once: as the argument, or with --config")
+    config, has_next_charter, absent = folder or config, True, frozenset[str]()
     tell = (lambda _: None) if quiet else say
-    with privately(), peers_turn(home, tell):
+    with as_peer(config, tell):
         # torch takes seconds to load, in which other commands must know of this peer already.
         from p2pfl.node.jobs.training import run_charter
         from p2pfl.node.peer import Peer
 
         while has_next_charter:
-            home = begin_charter(open_home(config), tell, absent)
+            home = begin_training(config, tell, absent)
             prepared = Peer.prepare(home)
             if quiet:
                 is_training, has_next_charter, absent = run_charter(prepared)

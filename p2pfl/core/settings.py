@@ -7,6 +7,7 @@ import copy
 import re
 import tomllib
 import unicodedata
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -54,6 +55,32 @@ def _without_copied_marks(text: str) -> str:
     """
     text = re.sub(r"^[ \t]*```\w*[ \t]*$", "", text, flags=re.MULTILINE)
     return re.sub(r"^[^\"'\n]*", lambda found: found[0].replace("\xa0", " "), text, flags=re.MULTILINE)
+
+
+def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings with others laid over them, table by table."""
+    both = {key for key, value in above.items() if isinstance(value, Mapping) and isinstance(below.get(key), Mapping)}
+    return {**below, **above, **{key: merged(below[key], above[key]) for key in both}}
+
+
+def settings_from(changes: Iterable[str], option: str = "--set") -> dict[str, Any]:
+    """Return the tables that texts such as `training.rounds=20` give. A word without quotes is text.
+
+    Raises:
+        InvalidConfig: one has no key or no `=`.
+    """
+    settings: dict[str, Any] = {}
+    for change in changes:
+        key, found, text = change.partition("=")
+        if not found or not all(parts := key.strip().split(".")):
+            raise InvalidConfig(f"{option} {change}: write KEY=VALUE, e.g. training.rounds=20")
+        value: Any = text
+        with suppress(tomllib.TOMLDecodeError, RecursionError):
+            value = tomllib.loads(f"value = {text}")["value"]
+        for part in reversed(parts):
+            value = {part: value}
+        settings = merged(settings, value)
+    return settings
 
 
 def validate(kind: type[Model], values: object, where: str) -> Model:

@@ -5,7 +5,6 @@
 
 import os
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from p2pfl.core.charter import Charter
@@ -14,7 +13,6 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import PeerStarted
 from p2pfl.core.upload_log import Resume
-from p2pfl.core.wire import Whereabouts
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.contribution import noise_of, weight_for
@@ -39,10 +37,6 @@ from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.run_files import START_FILE
-from p2pfl.node.libp2p.circuits import Needs
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
-from p2pfl.node.network.addresses import relay_ids
-from p2pfl.node.network.discovery import sign_whereabouts
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
 
@@ -87,6 +81,7 @@ class Peer:
         plan: what the protocol needs to know of the charter.
         weight: the weight of this member's updates, in units of 1 / WEIGHT_ONE.
         notes: how this member's files were read, where that is not plain, one line each.
+        is_served: whether it runs in a process of `p2pfl serve`, which does all that is not training.
     """
 
     home: Home
@@ -99,10 +94,13 @@ class Peer:
     plan: Plan | GroupPlan
     weight: int
     notes: tuple[str, ...] = ()
+    is_served: bool = False
 
     @classmethod
-    def prepare(cls, home: Home) -> "Peer":
+    def prepare(cls, home: Home, transport: PeerTransport | None = None, signer: Signer | None = None) -> "Peer":
         """Check a member's folder, and load everything that its peer needs.
+
+        A process of `p2pfl serve` is given its `transport` and its `signer`.
 
         Raises:
             InvalidConfig: something in the folder is missing or wrong.
@@ -110,7 +108,7 @@ class Peer:
         federation = open_federation(home.charter_path)
         charter = federation.charter
         home = replace(home, run=home.run_path)  # the same folder until the end, whatever happens to the charter's file
-        signer = home.signer(charter.security.suite)
+        signer = signer or home.signer(charter.security.suite)
         identity = signer.identity
         member = own_membership(home, charter, identity)
         task = federation.task.task
@@ -137,18 +135,9 @@ class Peer:
             parameters=trainer.size,
             examples=len(data.train),
         )
-        own_channel = charter.security.channel == "suite"
-        channel = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
-        transport = Libp2pTransport(
-            identity.seed(),
-            charter.roster(),
-            channel,
-            relay=home.config.relay,
-            relays=relay_ids(charter.relays or ()),
-            needs=Needs(4 * initial.size, charter.deadlines.round),
-            site=Site.of(home.config, home.path),
-        )
-        return cls(home, federation, transport, signer, trainer, initial, started, plan, weight, data.notes)
+        is_served = transport is not None
+        transport = transport or _own_transport(home, charter, signer, 4 * initial.size)
+        return cls(home, federation, transport, signer, trainer, initial, started, plan, weight, data.notes, is_served)
 
     def machine(self, initial: Vector, resume: Resume | None) -> GroupMachine | StarMachine | PeerMachine:
         """Return the peer's protocol, at round 0 or where `resume` says."""
@@ -181,16 +170,13 @@ class Peer:
             if member.peer_id != self.started.peer
         }
 
-    def address_signer(self) -> Callable[[int], Whereabouts] | None:
-        """Return a function that signs this peer's current addresses, given the record's sequence number.
 
-        Returns None if the charter has these addresses already.
-        """
-        announce = self.home.config.announce
-        member = self.federation.charter.member(self.started.member)
-        if not announce or member is None or set(announce) == set(member.addresses):
-            return None
-        return lambda sequence: sign_whereabouts(self.signer.identity, self.plan.charter, sequence, announce)
+def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: int) -> PeerTransport:
+    from p2pfl.node.libp2p.circuits import Needs  # noqa: PLC0415 - a job's process needs no libp2p
+    from p2pfl.node.libp2p.host import Libp2pTransport  # noqa: PLC0415
+
+    site, needs = Site.of(home.config, home.path), Needs(model_bytes, charter.deadlines.round)
+    return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
 
 
 def trainer_of(home: Home, charter: Charter, task: Task, data: Data) -> Trainer | MaskedTrainer:

@@ -9,7 +9,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.demo.launcher import create_federation
 from p2pfl.node.disk.home import Home
-from p2pfl.node.network.discovery import verify_whereabouts
+from p2pfl.node.network.discovery import address_signer, verify_whereabouts
 from p2pfl.node.peer import Peer
 from tests.node.homes import TASK, make_folders
 
@@ -17,10 +17,11 @@ from tests.node.homes import TASK, make_folders
 def test_only_a_peer_that_announces_other_addresses_than_the_charters_signs_a_record(tmp_path: Path) -> None:
     folders = make_folders(tmp_path / "federation")
     home = folders.homes["bee"]
-    assert Peer.prepare(home).address_signer() is None
+    peer = Peer.prepare(home)
+    assert address_signer(peer.federation.charter, peer.signer.identity, home.config.announce) is None
     elsewhere = ("/ip4/192.0.2.9/tcp/4009",)
     moved = Peer.prepare(replace_announce(home, elsewhere))
-    sign = moved.address_signer()
+    sign = address_signer(moved.federation.charter, moved.signer.identity, moved.home.config.announce)
     assert sign is not None
     record = sign(17)
     verify_whereabouts(record)

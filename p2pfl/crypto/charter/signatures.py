@@ -20,7 +20,7 @@ from p2pfl.crypto.sm2.signature import Sm2SigningKey
 from p2pfl.crypto.suite import SUITES
 
 SALT_BYTES = 32
-_CHARTER_DOMAIN = "p2pfl/charter-signature/1"
+CHARTER_DOMAIN = "p2pfl/charter-signature/1"
 _SALT_DOMAIN = "p2pfl/salt/1"
 
 
@@ -80,7 +80,7 @@ def sign_charter(
             f"not signed: {', '.join(charter.awaited())} has not joined, and a signature covers all members; sign when "
             "all have joined"
         )
-    signature = Signer(identity, sm2_key).sign(_CHARTER_DOMAIN, charter.hash())
+    signature = Signer(identity, sm2_key).sign(CHARTER_DOMAIN, charter.hash())
     text = base64.b64encode(signature).decode()
     added = {"signatures": {**charter.signatures, name: text}, "salts": {**charter.salts, name: salt.hex()}}
     return charter.model_copy(update=added)
@@ -130,7 +130,7 @@ def _signature_fault(suite: str, member: Member, digest: bytes, text: str | None
         verify_member_keys(suite, member)
         if text is None:
             return f"{member.name} has not signed"
-        verify_statement(suite, member, _CHARTER_DOMAIN, digest, base64.b64decode(text, validate=True))
+        verify_statement(suite, member, CHARTER_DOMAIN, digest, base64.b64decode(text, validate=True))
     except InvalidConfig as error:
         return f"{member.name}: {error}"
     except BadSignature as error:

@@ -31,3 +31,10 @@ def run_folder(base: Path, charter: BaseCharter) -> Path:
     owners = [owner_of(name) for name in names]
     chosen = owners.index(digest) if digest in owners else owners.index("") if "" in owners else -1
     return names[chosen]
+
+
+def has_finished(run: Path, charter: BaseCharter) -> bool:
+    """Return whether a peer has completed all rounds of a charter in a folder."""
+    with suppress(OSError, UnicodeDecodeError):
+        return (run / FINISHED_FILE).read_text().strip() == charter.hash().hex()
+    return False

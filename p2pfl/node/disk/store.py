@@ -94,7 +94,7 @@ def write_atomic(path: Path, content: bytes, mode: int = 0o644) -> None:
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)
-        _sync_folder(path.parent)
+        sync_folder(path.parent)
     except OSError as error:
         raise InvalidConfig(f"{path}: cannot be written: {error.strerror}") from error
     finally:
@@ -122,7 +122,8 @@ def write_quickly(path: Path, content: bytes) -> bool:
     return True
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
+    """Make the names of a folder's files durable."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -322,7 +323,7 @@ def make_folder(path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError):
             path.mkdir(mode=FOLDER_MODE)
-            _sync_folder(path.parent)
+            sync_folder(path.parent)
     except OSError as error:
         raise store_failed(path, error) from error
 
@@ -351,7 +352,7 @@ def replace_durably(path: Path, parts: Iterable[bytes | memoryview]) -> None:
         finally:
             os.close(descriptor)
         temporary.replace(path)
-        _sync_folder(path.parent)
+        sync_folder(path.parent)
     except OSError as error:
         with suppress(OSError):  # the first error is raised below
             temporary.unlink(missing_ok=True)

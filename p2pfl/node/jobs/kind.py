@@ -108,6 +108,7 @@ class EarlierJob:
         datasets: its members, each with its own name for the data set that it gave.
         is_own: whether this member has signed it. If not, its folder may not exist.
         folder: its folder at this member.
+        result: the digest that this member has named, or else most others; None if nobody has.
     """
 
     id: str
@@ -115,6 +116,7 @@ class EarlierJob:
     datasets: Mapping[str, str]
     is_own: bool
     folder: Path
+    result: str | None = None
 
 
 @dataclass(frozen=True)
@@ -304,6 +306,18 @@ class Kind(ABC, Generic[AnyCharter]):
     def answerer(self, job: OwnJob[AnyCharter], runtime: Runtime) -> StreamHandler:  # noqa: ARG002
         """Return what serves the streams of `OwnJob.ask` from the job's members. Its process ends when it is idle."""
         raise InvalidConfig(f"a job of the kind {job.kind} answers no requests")
+
+    @property
+    def answers(self) -> bool:
+        """Whether the kind has an `answerer`."""
+        return type(self).answerer is not Kind.answerer
+
+    def colluders(self, charter: AnyCharter) -> int:  # noqa: ARG002
+        """Return how many members may lie together. A shared result is fetched only if more of them name it."""
+        return 1
+
+    def fetched(self, job: OwnJob[AnyCharter], result: Result) -> None:
+        """Complete the job's folder after `shared_result` has been fetched. The standing peer calls this."""
 
     def digest_of(self, path: Path) -> str:
         """Return `Result.digest` of a file that another member sent as `shared_result`."""

@@ -2,7 +2,7 @@
 
 import signal
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,36 +17,36 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Evaluated, Event, Note, PeerFinished, Refused, State, Waiting
 from p2pfl.core.upload_log import Checkpoint, Record
-from p2pfl.core.wire import SPOKEN, VERSION
+from p2pfl.core.wire import VERSION
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.star_machine import StarMachine
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import assign, notes, save_model, share_the_rest
+from p2pfl.node.attendant import Attendant
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_files import FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
-from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, write_atomic
+from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, write_atomic, write_quickly
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
-from p2pfl.node.doctor.messages import RELEASE, MemberInfo
-from p2pfl.node.doctor.protocol import PROTOCOL, DoctorServer
+from p2pfl.node.doctor.messages import RELEASE
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.last_average import save_average
 from p2pfl.node.jobs.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.model_keeper import ModelKeeper, open_history
-from p2pfl.node.joining.next_charter import NextCharterWatcher
 from p2pfl.node.memory import mapped, return_large_blocks, reusing_chunks
 from p2pfl.node.monitoring.health import Endpoint, listen
 from p2pfl.node.monitoring.logs import log_event, logging_to
 from p2pfl.node.monitoring.metrics import Metrics, Sources, pages
 from p2pfl.node.monitoring.status import bytes_in, free_bytes
-from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
-from p2pfl.node.network.lan import meet_on_lan
+from p2pfl.node.monitoring.status_file import METRICS_FILE, STATUS_FILE, StatusWriter
+from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.peer import Peer
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+METRICS_SECONDS = 2.0
 
 
 class Ended(NamedTuple):
@@ -69,8 +69,10 @@ def run_peer(peer: Peer) -> bool:
     return run_charter(peer).is_training
 
 
-def run_charter(peer: Peer) -> Ended:
+def run_charter(peer: Peer, watch: Callable[[Event], None] = lambda _: None) -> Ended:
     """Run a peer until the charter's last round, until the next charter, or until one of `STOP_SIGNALS` arrives.
+
+    `watch` is called with each event of its trace.
 
     Raises:
         P2pflError: the run failed.
@@ -90,6 +92,7 @@ def run_charter(peer: Peer) -> Ended:
     ):
         _verify_unfinished(home.run_path / FINISHED_FILE, peer.plan.charter)
         run = _Run.begin(peer, files)
+        run.watch = watch
         is_training = bool(trio.run(run.run))
         return Ended(is_training, run.has_next_charter, run.absent)
 
@@ -119,6 +122,7 @@ class _Run:
         notes: what was noticed while the files were opened, for the trace.
         finished: the protocol's last event.
         has_next_charter, absent: see `Ended`.
+        watch: see `run_charter`.
     """
 
     peer: Peer
@@ -134,6 +138,7 @@ class _Run:
     finished: PeerFinished | None = None
     has_next_charter: bool = False
     absent: frozenset[str] = frozenset()
+    watch: Callable[[Event], None] = lambda _: None
 
     @classmethod
     def begin(cls, peer: Peer, files: ExitStack) -> "_Run":
@@ -206,6 +211,7 @@ class _Run:
         self.status.note(event)
         self.metrics.note(event, time.time())
         log_event(event)
+        self.watch(event)
         if isinstance(event, PeerFinished):
             self.status.write()
 
@@ -254,39 +260,30 @@ class _Run:
             worker,
             hooks,
             sought,
-            peer.address_signer(),
+            address_signer(peer.federation.charter, peer.signer.identity, config.announce),
             int(time.time()),
         )
-        succession = NextCharterWatcher(
-            peer.home,
-            peer.federation.charter,
-            peer.signer,
-            peer.transport,
-            sought,
-            driver.stop,
-            lambda text: self.record(Note(text)),
-        )
+        attendant, pages_at = None, config.metrics
+        if not peer.is_served:
+            charter, note = peer.federation.charter, lambda text: self.record(Note(text))
+            attendant = Attendant(peer.home, charter, peer.signer, peer.transport, sought, driver.stop, note)
         failure: Exception | None = None
-        watched = config.metrics
         stop_asked = trio.Event()
-        listeners = await listen(watched.address, watched.port) if watched.port else []
+        listeners = await listen(pages_at.address, pages_at.port) if pages_at.port and not peer.is_served else []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_stop_on_signal, driver, config.stop_seconds, stop_asked)
             if listeners:
-                endpoint = Endpoint(pages(self.metrics), watched.address, watched.names)
+                endpoint = Endpoint(pages(self.metrics), pages_at.address, pages_at.names)
                 nursery.start_soon(endpoint.serve, listeners)
+            elif pages_at.port:
+                nursery.start_soon(self._write_metrics)
 
             def ready(bound: Sequence[str]) -> None:
                 self.status.listens(tuple(bound))
                 nursery.start_soon(self.status.keep)
-                peer.transport.set_stream_handler(
-                    PROTOCOL, DoctorServer(self._info, addresses, peer.transport.probe).serve
-                )
-                nursery.start_soon(peer.transport.keep_reachable, config.announce)
-                nursery.start_soon(succession.keep)
                 nursery.start_soon(self._tell_whom_it_awaits)
-                if config.mdns:
-                    nursery.start_soon(self._meet_on_lan, addresses, bound, driver)
+                if attendant is not None:
+                    attendant.start(nursery, bound, driver.hint)
 
             try:
                 await driver.run(config.listen, ready)
@@ -295,8 +292,16 @@ class _Run:
             nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
-        self.has_next_charter, self.absent = succession.has_next_charter and not stop_asked.is_set(), succession.absent
+        if attendant is not None:
+            self.has_next_charter = attendant.watcher.has_next_charter and not stop_asked.is_set()
+            self.absent = attendant.watcher.absent
         return driver.is_training
+
+    async def _write_metrics(self) -> None:
+        """Keep the metrics in a file, from which the standing peer serves them."""
+        while True:
+            write_quickly(self.peer.home.run_path / METRICS_FILE, self.metrics.render())
+            await trio.sleep(METRICS_SECONDS)
 
     async def _tell_whom_it_awaits(self) -> None:
         """Say who is missing if this peer cannot begin soon after its start."""
@@ -308,15 +313,6 @@ class _Run:
         left = (plan.deadlines.start if is_alone else min(plan.deadlines.start, plan.gather)) - plan.deadlines.heartbeat
         if progress.state == State.LINKING and missing and left > 0:
             self.record(Waiting(self.resumed_at, missing, 0, left))
-
-    async def _meet_on_lan(self, members: Collection[PeerId], bound: Sequence[str], driver: Driver) -> None:
-        try:
-            await meet_on_lan(PeerId(self.peer.started.peer), members, bound, driver.hint)
-        except OSError as error:
-            self.record(Note(f"mdns: cannot search the local network: {error}; only known addresses are used"))
-
-    def _info(self) -> MemberInfo:
-        return MemberInfo(RELEASE, SPOKEN, time.time(), self.peer.plan.charter, serves="peer")
 
     def _save_model(self) -> None:
         peer, keeper = self.peer, self.keeper

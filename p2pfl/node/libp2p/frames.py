@@ -39,6 +39,11 @@ class Limits:
     """All windows together. 16 MiB are reserved for the initial windows of all allowed streams. The rest is enough for
     two full windows; further streams keep the initial one. A link needs one full window, for its bulk lane, and a
     second one while an old lane ends."""
+    is_shared: bool = False
+    """Whether the connection carries several jobs. Then no stream gets `window` when it opens, and those that ask for
+    it get `share`, or half of what is left."""
+    share: int = 16 * 1024 * 1024
+    """Enough for 1 Gbit/s with a round trip of 60 ms, and for the bulk lanes of three jobs."""
     circuit: int = 16 * 1024 * 1024
     """Window of a stream that carries a connection through a relay: at least 40 MiB/s with a round trip of 200 ms,
     because read bytes are credited once they are half of the window."""

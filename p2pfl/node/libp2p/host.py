@@ -5,7 +5,7 @@
 
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +25,7 @@ from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
 from libp2p.security.noise.transport import Transport as NoiseTransport
 from multiaddr import Multiaddr
 
+from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import AddressInUse, InvalidConfig, OutOfTurn, RemoteError, TransportError, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.crypto.suite import suite
@@ -33,6 +34,7 @@ from p2pfl.node.libp2p.channel import ChannelTransport
 from p2pfl.node.libp2p.choice import SecurityChoice
 from p2pfl.node.libp2p.circuits import Needs
 from p2pfl.node.libp2p.dialing import Dialer, close_quietly
+from p2pfl.node.libp2p.frames import Limits
 from p2pfl.node.libp2p.gate import Admitted, RosterGate
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream, StreamIncomingLane, StreamOutgoingLane
 from p2pfl.node.libp2p.reasons import explain
@@ -46,15 +48,13 @@ from p2pfl.node.libp2p.tcp import (
 )
 from p2pfl.node.libp2p.websocket import accept
 from p2pfl.node.libp2p.yamux import YamuxConnection
-from p2pfl.node.network.addresses import Address, parse
+from p2pfl.node.network.addresses import Address, parse, relay_ids
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import (
-    DuplexStream,
     LaneHandler,
     LaneKind,
     OutgoingLane,
     RefusalHandler,
-    StreamHandler,
 )
 
 logger = logging.getLogger(__name__)
@@ -144,7 +144,17 @@ class Libp2pTransport:
         self._tcp = TcpTransport(self._count)
         self._dialer: Dialer | None = None
         self._incoming: dict[tuple[PeerId, LaneKind], StreamIncomingLane] = {}
-        self._streams: dict[tuple[PeerId, str], MuxedDuplexStream] = {}
+        self._streams: dict[tuple[PeerId, str], list[MuxedDuplexStream]] = {}
+
+    @classmethod
+    def under(
+        cls, charter: BaseCharter, private_key: bytes, site: Site, *, relay: bool, needs: Needs, is_shared: bool = False
+    ) -> "Libp2pTransport":
+        """Return a member's connections under a charter in force; with `is_shared`, for several jobs at once."""
+        own_channel = charter.security.channel == "suite"
+        channel = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
+        muxer = partial(YamuxConnection, limits=Limits(is_shared=True)) if is_shared else YamuxConnection
+        return cls(private_key, charter.roster(), channel, muxer, relay, relay_ids(charter.relays or ()), needs, site)
 
     @property
     def identity(self) -> PeerId:
@@ -321,15 +331,21 @@ class Libp2pTransport:
                 del self._incoming[peer, kind]
             await lane.reset()  # without effect after a clean end
 
-    def set_stream_handler(self, protocol: str, handler: StreamHandler, *, to_guests: bool = False) -> None:
+    def set_stream_handler(
+        self,
+        protocol: str,
+        handler: Callable[[MuxedDuplexStream], Awaitable[None]],
+        *,
+        to_guests: bool = False,
+        at_once: int = 1,
+    ) -> None:
         """Have `handler` serve the two-way streams that members open under `protocol`, while the transport runs.
-
-        Each member has one stream at a time: a new one resets the previous one.
 
         Args:
             protocol: the protocol's name.
             handler: serves a stream.
             to_guests: whether `guests` may open such streams too.
+            at_once: how many such streams a member may have. A further one resets the oldest.
 
         Raises:
             OutOfTurn: the transport does not run.
@@ -341,9 +357,10 @@ class Libp2pTransport:
             if peer not in self._roster and not (to_guests and peer in self.guests):
                 await stream.reset()
                 return
-            older, self._streams[peer, protocol] = self._streams.get((peer, protocol)), stream
-            if older is not None:
-                await older.reset()
+            streams = self._streams.setdefault((peer, protocol), [])
+            streams.append(stream)
+            if len(streams) > at_once:
+                await streams.pop(0).reset()
             try:
                 await handler(stream)
             except (RemoteError, TransportError) as error:
@@ -351,13 +368,23 @@ class Libp2pTransport:
             except Exception as error:  # noqa: BLE001 - an error in a handler must not end the host
                 logger.warning("the handler of a stream of %s failed: %r", peer, error)
             finally:
-                if self._streams.get((peer, protocol)) is stream:
+                if stream in streams:
+                    streams.remove(stream)
+                if not streams and self._streams.get((peer, protocol)) is streams:
                     del self._streams[peer, protocol]
                 await stream.reset()
 
         self._running().set_stream_handler(TProtocol(protocol), handle)
 
-    async def open_stream(self, peer: PeerId, protocol: str) -> DuplexStream:
+    def remove_stream_handler(self, protocol: str) -> None:
+        """Accept no more streams under `protocol`. Those that are open go on."""
+        self._running().remove_stream_handler(TProtocol(protocol))
+
+    def admits(self, peer: PeerId) -> bool:
+        """Return whether a peer is on the roster."""
+        return peer in self._roster
+
+    async def open_stream(self, peer: PeerId, protocol: str) -> MuxedDuplexStream:
         """Open a two-way stream on an existing connection.
 
         Raises:

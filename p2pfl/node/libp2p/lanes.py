@@ -169,3 +169,25 @@ class MuxedDuplexStream(StreamIncomingLane, StreamOutgoingLane):
 
     Nothing can be written after the other end has closed its side.
     """
+
+    async def read_some(self, view: memoryview) -> int:
+        """Wait for data, and read what has arrived into `view`; return its length, or 0 at a clean end.
+
+        Raises:
+            StreamReset: the stream broke.
+        """
+        if self._over or self._own is None:
+            raise self._broken()
+        try:
+            size = await self._own.receive_into(view, takes_any=True)
+        except Exception as error:
+            await self.reset()
+            raise self._broken() from error
+        if not size:
+            await self._end(0)
+        return size
+
+    def widen(self) -> None:
+        """Let the other end send as fast as a long link allows; see `p2pfl.node.libp2p.frames.Limits.is_shared`."""
+        if self._own is not None:
+            self._own.muxed_conn.share(self._own)

@@ -53,6 +53,7 @@ class YamuxStream(IMuxedStream):
         self._chunks: deque[memoryview | bytearray] = deque()
         self._offset = 0
         self._target: memoryview | None = None
+        self._takes_any = False
         self._reader: trio.Event | None = None
         self._writers: trio.Event | None = None
         self._sent_end = self._received_end = False
@@ -95,7 +96,7 @@ class YamuxStream(IMuxedStream):
             piece = piece[size:]
         if len(piece):
             self._keep(piece)
-        if not self._target:  # full, or the reader takes whatever there is
+        if not self._target or self._takes_any:  # full, or the reader takes whatever there is
             self._wake_reader()
 
     def place(self, size: int) -> memoryview | None:
@@ -111,7 +112,7 @@ class YamuxStream(IMuxedStream):
         """Record that the memory from `place` was filled."""
         if self._target is not None:
             self._advance(self._target, size)
-            if not self._target:
+            if not self._target or self._takes_any:
                 self._wake_reader()
 
     def _advance(self, target: memoryview, size: int) -> None:
@@ -168,8 +169,8 @@ class YamuxStream(IMuxedStream):
 
     # Reading
 
-    async def receive_into(self, view: memoryview) -> int:
-        """Fill `view`, or as much of it as there is before a clean end.
+    async def receive_into(self, view: memoryview, *, takes_any: bool = False) -> int:
+        """Fill `view`, or as much of it as there is before a clean end; with `takes_any`, as much as has arrived.
 
         Cancelling after the first byte resets the stream.
 
@@ -179,8 +180,10 @@ class YamuxStream(IMuxedStream):
         """
         await self._check_reader()
         left = view[self._take(view) :]
+        if takes_any and len(left) < len(view):
+            return len(view) - len(left)
         if left and not self._received_end and not self._broken:
-            self._target = left
+            self._target, self._takes_any = left, takes_any
             try:
                 await self._wait()
             except BaseException:
@@ -189,7 +192,7 @@ class YamuxStream(IMuxedStream):
                 raise
             finally:
                 left, self._target = self._target, None
-        if left and not self._received_end:
+        if left and not self._received_end and not (takes_any and len(left) < len(view)):
             raise MuxedStreamReset(self._broken)
         return len(view) - len(left)
 

@@ -196,6 +196,14 @@ class YamuxConnection(IMuxedConn):
             stream.window.enlarge(extra)
             self.post(encode(frames.WINDOW, 0, stream.stream_id, extra))
 
+    def share(self, stream: YamuxStream) -> None:
+        """Enlarge the window of a stream that carries a job's bulk data; see `Limits.is_shared`."""
+        extra = min(self._limits.share - stream.window.size, self._spare // 2)
+        if extra > 0 and stream.stream_id in self._streams:
+            self._spare -= extra
+            stream.window.enlarge(extra)
+            self.post(encode(frames.WINDOW, 0, stream.stream_id, extra))
+
     # Keep-alive
 
     async def _watch(self) -> None:
@@ -335,7 +343,8 @@ class YamuxConnection(IMuxedConn):
 
     def _add(self, number: int, flag: int) -> YamuxStream:
         """Create a stream, and announce its window. All windows together stay within `Limits.buffered`."""
-        extra = 0 if self._numbers.is_ours(number) else min(self._limits.window - frames.INITIAL_WINDOW, self._spare)
+        is_narrow = self._numbers.is_ours(number) or self._limits.is_shared
+        extra = 0 if is_narrow else min(self._limits.window - frames.INITIAL_WINDOW, self._spare)
         self._spare -= extra
         stream = YamuxStream(self, number, ReceiveWindow(frames.INITIAL_WINDOW + extra))
         self._streams[number] = stream

@@ -116,7 +116,8 @@ def logging_to(config: LoggingConfig, folder: Path) -> Iterator[None]:
     Raises:
         InvalidConfig: the log file cannot be written.
     """
-    if config.level == "off":
+    filters = [each for handler in logging.getLogger("p2pfl").handlers for each in handler.filters]
+    if config.level == "off" or any(isinstance(each, Bounded) for each in filters):  # a caller writes it already
         yield
         return
     handler = _handler(config, folder)

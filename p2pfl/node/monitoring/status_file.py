@@ -29,6 +29,8 @@ from p2pfl.core.trace import (
 from p2pfl.node.disk.store import read_bytes, write_quickly
 
 STATUS_FILE = "status.json"
+METRICS_FILE = "metrics.txt"
+"""Beside it: the metrics of a training that runs under `p2pfl serve`, which serves them."""
 MAX_BYTES = 1 << 20
 """Largest size of the file that is read; far more than the names of all members need."""
 PERIOD = 1.0

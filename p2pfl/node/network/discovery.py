@@ -8,6 +8,7 @@ from anybody, so they are tried last. In any case the handshake proves who answe
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from p2pfl.core.canonical import canonical
+from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import BadSignature, NotAMember, WrongCharter
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.wire import MAX_ADDRESSES, Whereabouts
@@ -34,6 +35,19 @@ def sign_whereabouts(identity: Identity, charter: bytes, sequence: int, addresse
     current = tuple(addresses[:MAX_ADDRESSES])
     signature = identity.sign(DOMAIN, _signed(charter, sequence, current))
     return Whereabouts(charter, Round(0), identity.peer_id, sequence, current, signature)
+
+
+def address_signer(
+    charter: BaseCharter, identity: Identity, announce: Sequence[str]
+) -> Callable[[int], Whereabouts] | None:
+    """Return a function that signs a member's current addresses, given the record's sequence number.
+
+    Returns None if the charter has these addresses already.
+    """
+    member = next((each for each in charter.members if each.peer_id == identity.peer_id), None)
+    if not announce or member is None or set(announce) == set(member.addresses):
+        return None
+    return lambda sequence: sign_whereabouts(identity, charter.hash(), sequence, announce)
 
 
 def verify_whereabouts(record: Whereabouts) -> None:

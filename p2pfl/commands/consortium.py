@@ -1,0 +1,239 @@
+"""`p2pfl serve | propose | jobs | approve | refuse | withdraw | start`. The rules are in `p2pfl.node.consortium`."""
+
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from p2pfl.commands.common import AsJson, Changes, MemberFolder, emit, say
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import quoted
+
+if TYPE_CHECKING:
+    from p2pfl.node.consortium.client import JobHandle
+    from p2pfl.node.jobs.kind import Checked, OwnJob
+
+consortium_app = typer.Typer()
+
+Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="This member's folder, or the peer.toml in it.")]
+JobId = Annotated[str, typer.Argument(metavar="JOB", help="The job's id, or its beginning, from p2pfl jobs.")]
+DatasetName = Annotated[
+    str | None, typer.Option("--dataset", help="A data set in peer.toml. Default: the table data, or the only one.")
+]
+Invited = Annotated[list[str] | None, typer.Option("--member", help="Invite this member. Repeatable. Default: all.")]
+MinMembers = Annotated[
+    int | None, typer.Option(help="The fewest members with which the job may start. Default: all who are invited.")
+]
+Reason = Annotated[str, typer.Option(help="Why. All members see it, and it stays in the ledger.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask on a terminal.")]
+Options = Annotated[
+    list[str] | None, typer.Option("--option", metavar="KEY=VALUE", help="What else the kind of job asks. Repeatable.")
+]
+
+
+@consortium_app.command(epilog="Next: p2pfl propose, or p2pfl jobs.")
+def serve(
+    folder: MemberFolder = Path(),
+    quiet: Annotated[bool, typer.Option("--quiet", help="Print only the log. For service managers.")] = False,
+) -> None:
+    """Stay up: keep the links to the other members and the ledger, and run each job that this member approves.
+
+    If the charter has a training of its own, that runs too. Ctrl-C or SIGTERM stops the jobs at the end of their
+    rounds, a second one at once. They go on after the next start.
+    """
+    from p2pfl.node.server import serve as run
+
+    run(folder, (lambda _: None) if quiet else typer.echo)
+
+
+@consortium_app.command(epilog="Next: the invited members run p2pfl jobs, then p2pfl approve or p2pfl refuse.")
+def propose(
+    folder: Folder,
+    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="The job's settings, as TOML.")] = None,
+    *,
+    dataset: DatasetName = None,
+    target: Annotated[str | None, typer.Option(help="The column to predict. Then a training needs no file.")] = None,
+    columns: Annotated[
+        list[str] | None, typer.Option("--columns", "--column", help="Predict from these: a,b,c. Default: from all.")
+    ] = None,
+    task: Annotated[str | None, typer.Option(help="A built-in task, or file.py:ClassName.")] = None,
+    changes: Changes = None,
+    member: Invited = None,
+    min_members: MinMembers = None,
+    continues: Annotated[
+        str | None, typer.Option("--continue", metavar="JOB", help="Begin with the model of this finished training.")
+    ] = None,
+    title: Annotated[str | None, typer.Option(help="The job's name in lists.")] = None,
+    note: Annotated[str | None, typer.Option(help="Your words for the others. All members see them.")] = None,
+    option: Options = None,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait for the job's end, and print its result.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Propose a job to the other members, and approve it for this member."""
+    from p2pfl.core.settings import merged, settings_from
+    from p2pfl.node.consortium.client import Consortium
+
+    listed = None if columns is None else [name.strip() for each in columns for name in each.split(",") if name.strip()]
+    if task is not None and file is not None and ":" in task:  # it is named from here, not from the job's file
+        task = str(Path(task).absolute())
+    named = {"target": target, "columns": listed, "task": None if task is None else {"source": task}}
+    settings = merged({key: value for key, value in named.items() if value is not None}, settings_from(changes or ()))
+    tell = _aside if as_json else say
+    job = Consortium(folder).propose(
+        file, dataset=dataset, members=member, min_members=min_members, title=title, note=note, continues=continues,
+        options=settings_from(option or (), "--option"), tell=tell, settings=settings,
+    )  # fmt: skip
+    if not as_json:
+        show_proposed(job)
+    if wait:
+        finished = job.wait(tell=tell).finished()
+        for line in () if as_json else job.implementation.describe(finished):
+            say(line)
+    if as_json:
+        emit(job.view().to_json())
+
+
+def _aside(line: str) -> None:
+    from p2pfl.core.text import printable
+
+    typer.echo(printable(line), err=True)
+
+
+def show_proposed(job: "JobHandle") -> None:
+    """Print a job that this member has just proposed: its id, its six lines, and what happens next."""
+    from p2pfl.commands.text.jobs import summary_lines
+
+    view, folder = job.view(), quoted(job.consortium.file.home.path)
+    say(f"proposed job {job.id[:8]}: {view.kind}: {view.title}")
+    for line in summary_lines(job.summary()):
+        say(line)
+    say(f"it waits for {', '.join(view.waits_for) or 'nobody'}; they run: p2pfl approve THEIR-FOLDER {job.id[:8]}")
+    say(f"p2pfl jobs {folder} {job.id[:8]} shows who has received it")
+    _remind(job)
+
+
+def _remind(job: "JobHandle") -> None:
+    if not job.consortium.peer.is_serving:
+        folder = quoted(job.consortium.file.home.path)
+        say(f"this member's peer is not up, so nobody learns of it yet; run: p2pfl serve {folder}")
+
+
+@consortium_app.command(epilog="Next: p2pfl approve or p2pfl refuse, for a job that waits for you.")
+def jobs(
+    folder: MemberFolder = Path(),
+    job: Annotated[str | None, typer.Argument(metavar="[JOB]", help="Show this job: its id, or its beginning.")] = None,
+    every: Annotated[bool, typer.Option("--all", help="List all jobs that have ended, not only the last 20.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="With JOB: wait for its end. Fails unless it is done.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """List the jobs, first those that wait for you; or show what one job does, and whom it waits for.
+
+    Reads only the member's folder, and never runs a job's code.
+    """
+    from p2pfl.commands.text.jobs import describe_job, job_json, list_jobs
+    from p2pfl.node.consortium.client import Consortium
+
+    consortium = Consortium(folder)
+    if job is None:
+        if wait:
+            raise InvalidConfig("--wait needs a job; name its id after the folder")
+        if as_json:
+            # Not by `emit`: with indentation, Python's encoder takes ten times as long.
+            rows = ",".join(f"\n {json.dumps(view.to_json())}" for view in consortium.views())
+            typer.echo(f'{{"member": {json.dumps(consortium.name)}, "jobs": [{rows}\n]}}')
+        else:
+            say_all(list_jobs(consortium, every=every))
+        return
+    found = _job(folder, job, consortium)
+    if wait:
+        found.wait(tell=_aside)
+    if as_json:
+        emit(job_json(found))
+    else:
+        say_all(describe_job(found))
+    if wait and found.view().state != "done":
+        raise typer.Exit(1)
+
+
+def say_all(lines: Sequence[str]) -> None:
+    """Print many lines at once, without the control codes that other members may have put into them."""
+    from p2pfl.core.text import printable
+
+    typer.echo("\n".join(map(printable, lines)))
+
+
+def _job(folder: Path, prefix: str, consortium: Any = None) -> "JobHandle":
+    from p2pfl.node.consortium.client import Consortium
+
+    job: JobHandle = (consortium or Consortium(folder)).job(prefix, patience=3.0)
+    return job
+
+
+@consortium_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
+def approve(
+    folder: Folder,
+    job: JobId,
+    *,
+    dataset: DatasetName = None,
+    id_columns: Annotated[
+        list[str] | None, typer.Option("--id", help="For a vertical job: the column that names people. Repeatable.")
+    ] = None,
+    consent: Annotated[
+        list[str] | None, typer.Option(help="Agree to what the job asks explicit consent for. Repeatable.")
+    ] = None,
+    min_rows: Annotated[int | None, typer.Option(help="For a study: the fewest rows in a cell that is shown.")] = None,
+    option: Options = None,
+    yes: Yes = False,
+) -> None:
+    """Show what a job does, check this member's data against it, and approve it.
+
+    On a terminal it asks first. The check runs the job's own task file, if it has one.
+    """
+    from p2pfl.commands.text.jobs import heading, summary_lines
+    from p2pfl.core.settings import settings_from
+
+    found, asks = _job(folder, job), sys.stdin.isatty() and not yes
+    say_all([*heading(found.view()), *summary_lines(found.summary())])
+    if asks:
+        typer.confirm("check this member's data, and approve it?", abort=True)
+
+    def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
+        for line in (*checked.notes, *(f"warning: {line}" for line in checked.warnings)):
+            say(line)
+        if asks and checked.warnings:
+            typer.confirm("approve it all the same?", abort=True)
+
+    named = {"id": id_columns, "consent": consent, "min_rows": min_rows}
+    options = settings_from(option or (), "--option") | {
+        key: value for key, value in named.items() if value is not None
+    }
+    view = found.approve(dataset, confirm=confirm, options=options).view()
+    say(f"approved job {found.id[:8]}; {view.status() if view.waits_for != (view.proposer,) else 'all have answered'}")
+    _remind(found)
+
+
+@consortium_app.command(epilog="Next: p2pfl jobs.")
+def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
+    """Refuse a job, for good. If it runs, this member's peer leaves it."""
+    found = _job(folder, job).refuse(reason)
+    say(f"refused job {found.id[:8]}")
+    _remind(found)
+
+
+@consortium_app.command(epilog="Next: p2pfl jobs.")
+def withdraw(folder: Folder, job: JobId, reason: Reason = "") -> None:
+    """Take this member's proposal back, as long as it is not in force."""
+    found = _job(folder, job).withdraw(reason)
+    say(f"withdrew job {found.id[:8]}")
+    _remind(found)
+
+
+@consortium_app.command(epilog="Next: p2pfl jobs.")
+def start(folder: Folder, job: JobId) -> None:
+    """Start this member's proposal with those who have approved so far, and without those who are silent."""
+    found = _job(folder, job).start()
+    say(f"job {found.id[:8]} starts with {', '.join(found.view().members)}")
+    _remind(found)

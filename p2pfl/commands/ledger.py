@@ -1,0 +1,100 @@
+"""`p2pfl ledger | verify`: the consortium's record, for operators and for auditors."""
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from p2pfl.commands.common import AsJson, MemberFolder, counted, emit, say
+from p2pfl.commands.consortium import Yes, say_all
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import quoted
+
+if TYPE_CHECKING:
+    from p2pfl.node.consortium.client import Consortium
+
+ledger_app = typer.Typer()
+
+
+@ledger_app.command(epilog="Next: an auditor runs p2pfl verify FILE, on the file of --output.")
+def ledger(
+    folder: MemberFolder = Path(),
+    *,
+    output: Annotated[
+        Path | None, typer.Option("--output", "--out", "-o", help="Write it to this file, sealed, for an auditor.")
+    ] = None,
+    job: Annotated[str | None, typer.Option(help="Only this job's entries. With --output: its passport.")] = None,
+    confirm: Annotated[
+        bool, typer.Option("--confirm", help="After a restored backup: let this member sign and run jobs again.")
+    ] = False,
+    yes: Yes = False,
+    as_json: AsJson = False,
+) -> None:
+    """Show the ledger: who proposed, approved, refused, signed and ended which job. It holds no data."""
+    import json
+
+    from p2pfl.commands.text.ledger import entry_lines
+    from p2pfl.node.consortium.client import Consortium
+
+    consortium = Consortium(folder)
+    if confirm + as_json + (output is not None) > 1 or (confirm and job is not None):
+        raise InvalidConfig("--confirm, --json and --output do not go together; choose one")
+    if confirm:
+        _confirm(consortium, yes=yes)
+    elif output is not None:
+        written = consortium.export_ledger(output) if job is None else consortium.job(job).passport(output)
+        say(f"{written}: {'the ledger' if job is None else 'the passport'}, sealed by {consortium.name}")
+        say(f"next: the auditor runs p2pfl verify {quoted(written)}")
+    else:
+        file = consortium.file
+        entries = file.ledger.entries if job is None else file.find(job).entries
+        if as_json:
+            rows = (json.dumps({"id": entry.id, **entry.body.model_dump(mode="json")}) for entry in entries)
+            typer.echo('{"entries": [\n' + ",\n".join(rows) + "\n]}")
+        else:
+            say_all(entry_lines(file, entries))
+
+
+def _confirm(consortium: "Consortium", *, yes: bool) -> None:
+    file, compared = consortium.file, consortium.peer.compared
+    if not file.is_restored:
+        say("this folder does not seem restored, so there is nothing to confirm")
+        return
+    silent = sorted({*consortium.members} - {consortium.name, *compared})
+    say(f"the peer has fetched the entries of: {', '.join(compared) or 'nobody'}")
+    if silent:
+        say(f"it has not heard from: {', '.join(silent)}")
+    say("a job that only silent or dishonest members know of stays unknown: it is not charged to any privacy budget")
+    if not yes and sys.stdin.isatty():
+        typer.confirm("sign and run jobs again?", abort=True)
+    elif not yes and silent:
+        raise InvalidConfig(f"not confirmed: wait with `p2pfl serve` until {silent[0]} has answered, or add --yes")
+    file.confirm()
+    say(f"confirmed, with {counted(len(file.ledger.entries), 'line')} in the ledger")
+
+
+@ledger_app.command(epilog="Next: ask a member for the code that it prints, and compare.")
+def verify(
+    file: Annotated[Path, typer.Argument(help="A file of p2pfl ledger --output, or of p2pfl export --passport.")],
+    model: Annotated[Path | None, typer.Option(help="The passport's model. Default: the file beside it.")] = None,
+    code: Annotated[
+        str | None, typer.Option(help="The charter's code, as a member gave it; fails if it differs.")
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Check a ledger or a model's passport: every hash, signature and rule. Needs no network, and no member's folder.
+
+    The exit code is 1 if a byte has been changed, or a rule broken.
+    """
+    from p2pfl.commands.text.ledger import audit_lines
+    from p2pfl.node.consortium.audit import audit
+
+    found = audit(file, model, code)
+    if as_json:
+        summary = None if found.summary is None else found.summary._asdict()
+        emit({"verified": not found.findings, **vars(found), "summary": summary})
+    else:
+        say_all(audit_lines(found))
+    if found.findings:
+        raise typer.Exit(1)

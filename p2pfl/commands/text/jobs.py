@@ -1,0 +1,124 @@
+"""Jobs in words. The lines hold other members' texts, so print them through `printable`."""
+
+from datetime import UTC, datetime
+from typing import Any
+
+from p2pfl.core.errors import P2pflError
+from p2pfl.core.text import quoted
+from p2pfl.gossip.consortium.rules import State
+from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.views import SHORT, JobView
+from p2pfl.node.jobs.kind import Summary
+
+HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
+ENDED_SHOWN = 20
+TITLE_SHOWN = 40
+
+
+def time_text(seconds: float) -> str:
+    """Return a time since 1970 for people to read."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
+def summary_lines(summary: Summary) -> list[str]:
+    """Return the six lines with their headings."""
+    return [f"  {f'{name}:':16}{text}" for name, text in zip(HEADINGS, summary, strict=True)]
+
+
+def heading(view: JobView) -> list[str]:
+    """Return what names a job. The proposer's words are in quotes, so they cannot pass for one of the six lines."""
+    lines = [f"job {view.id[:SHORT]}: {view.kind}, proposed by {view.proposer} on {time_text(view.proposed_at)}"]
+    lines.append(
+        f"{view.proposer} calls it {in_quotes(view.title)}"
+        + (f", and notes: {in_quotes(view.note)}" if view.note else "")
+    )
+    return lines
+
+
+def in_quotes(text: str) -> str:
+    """Return another member's words on one line. Runs of spaces could push a part of them to a line's beginning."""
+    return '"' + " ".join(text.split()).replace('"', "'") + '"'
+
+
+def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
+    """Return a line for each job, and what to do next."""
+    views, folder = consortium.views(), quoted(consortium.file.home.path)
+    shown = views if every else views[: sum(view.state.is_open for view in views) + ENDED_SHOWN]
+    rows = [("JOB", "KIND", "STATE", "BY", "TITLE", "")]
+    for view in shown:
+        title = " ".join(view.title.split())
+        title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
+        status = "WAITS FOR YOU" if view.waits_for_you else view.status()
+        rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, status))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
+    if len(shown) < len(views):
+        lines.append(f"and {len(views) - len(shown)} earlier jobs; --all lists them")
+    lines += _about_the_peer(consortium)
+    if views and views[0].waits_for_you:
+        return [*lines, f"next: p2pfl jobs {folder} {views[0].id[:SHORT]}, which shows what that job does"]
+    return lines if views else [*lines, f"next: p2pfl propose {folder} --target COLUMN"]
+
+
+def _about_the_peer(consortium: Consortium) -> list[str]:
+    peer, file = consortium.peer, consortium.file
+    folder, lines = quoted(file.home.path), []
+    if file.is_restored:
+        lines.append(f"this folder seems restored, so it signs and runs no job; see p2pfl ledger {folder} --confirm")
+    if not peer.is_serving:
+        return [*lines, f"this member's peer is not up, so this may be out of date; run: p2pfl serve {folder}"]
+    if away := sorted({*consortium.members} - {file.me, *peer.linked, *peer.without_jobs}):
+        lines.append(f"not reached now: {', '.join(away)}")
+    if peer.without_jobs:
+        lines.append(f"without jobs, because they run `p2pfl peer` or an older release: {', '.join(peer.without_jobs)}")
+    return lines
+
+
+def describe_job(job: JobHandle) -> list[str]:
+    """Return all about one job: what it does, each member's answer, and its result."""
+    view, folder = job.view(), quoted(job.consortium.file.home.path)
+    lines = heading(view)
+    try:
+        lines += summary_lines(job.summary())
+    except P2pflError as error:
+        lines.append(f"what it does cannot be shown: {error}")
+    lines.append(f"state: {view.state}" + (f"; {status}" if (status := view.status()) else ""))
+    width = max(map(len, view.invited))
+    lines += [f"  {name:{width}}  {_answer(view, name)}" for name in view.invited]
+    if view.problem:
+        lines.append(f"problem here: {view.problem}")
+    if view.result is not None:
+        lines += [f"result: {view.result}", *job.implementation.describe(job.finished())]
+    lines += _about_the_peer(job.consortium) if view.state.is_open else []
+    if view.waits_for_you:
+        lines.append(f"next: p2pfl approve {folder} {view.id[:SHORT]}, or p2pfl refuse {folder} {view.id[:SHORT]}")
+    elif (
+        view.state is State.WAITING and view.proposer == job.consortium.name and len(view.approved) >= view.min_members
+    ):
+        lines.append(f"next: wait, or go on without those who are silent: p2pfl start {folder} {view.id[:SHORT]}")
+    return lines
+
+
+def _answer(view: JobView, name: str) -> str:
+    if name in view.refused:
+        verb = "withdrew it" if name == view.proposer and view.state is State.WITHDRAWN else "refused"
+        return f"{verb}: {in_quotes(view.refused[name])}" if view.refused[name] else verb
+    if name in view.ended:
+        return view.ended[name]
+    if name in view.members:
+        return "has not signed" if view.state is State.SIGNING and name in view.waits_for else "takes part"
+    if name in view.approved:
+        return "approved too late" if view.members else "approved"
+    if view.state is not State.WAITING:
+        return "did not answer"
+    return "has received it, and not answered" if name in view.received else "has not received it yet"
+
+
+def job_json(job: JobHandle) -> dict[str, Any]:
+    """Return one job for programs, with its six lines and its terms if this member has them."""
+    values = job.view().to_json() | {"summary": None, "terms": None}
+    try:
+        terms = job.terms().charter.model_dump(mode="json", exclude_none=True)
+        return values | {"summary": job.summary()._asdict(), "terms": terms}
+    except P2pflError as error:
+        return values | {"problem": values["problem"] or str(error)}

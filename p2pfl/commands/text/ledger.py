@@ -1,0 +1,66 @@
+"""The ledger and its audit in words. The lines hold other members' texts, so print them through `printable`."""
+
+from collections.abc import Sequence
+
+from p2pfl.commands.common import counted
+from p2pfl.commands.text.jobs import in_quotes, summary_lines, time_text
+from p2pfl.core.ledger import Approve, Content, End, Entry, Propose, Refuse, Sign, Start, Withdraw
+from p2pfl.crypto.charter.comparison_code import comparison_code
+from p2pfl.node.consortium.audit import Audit
+from p2pfl.node.consortium.ledger_file import LedgerFile
+
+
+def entry_lines(file: LedgerFile, entries: Sequence[Entry]) -> list[str]:
+    """Return a line for each entry, in the order in which this member got them. Times are their authors' claims."""
+    width, charter = max((len(entry.author) for entry in entries), default=0), file.charter
+    lines = [
+        f"{time_text(entry.body.at)}  job {entry.job[:8]}  {entry.author:{width}}  {_said(entry.body.content)}"
+        for entry in entries
+    ]
+    last = f"{charter.name}, version {charter.version}, has the code {comparison_code(charter)}"
+    return [*(lines or ["no entries yet"]), last]
+
+
+def _said(content: Content) -> str:
+    match content:
+        case Propose():
+            return f"proposes {content.kind} to {', '.join(content.invited)}: {in_quotes(content.title)}"
+        case Approve():
+            return f"approves with the data set {content.dataset}" + (
+                f", by policy {content.policy}" if content.policy else ""
+            )
+        case Refuse() | Withdraw():
+            verb = "refuses" if isinstance(content, Refuse) else "withdraws it"
+            return f"{verb}: {in_quotes(content.reason)}" if content.reason else verb
+        case Start():
+            return f"starts it with {len(content.approvals)} members"
+        case Sign():
+            cost = "".join(f", at epsilon {epsilon:.3g} for each {unit}" for unit, epsilon in content.cost.items())
+            return f"signs the charter {content.charter[:12]}{cost}"
+        case End():
+            return f"ends: {content.outcome}" + (f", with the result {content.result[:12]}" if content.result else "")
+
+
+def audit_lines(audit: Audit) -> list[str]:
+    """Return what a file proves."""
+    what = "ledger" if audit.job is None else "passport"
+    lines = [f"a {what} of {audit.consortium}, sealed by {audit.sealed_by}; all hashes and signatures are valid"]
+    lines += [f"version {number}: {', '.join(names)}" for number, names in audit.members.items()]
+    if audit.job is None or audit.summary is None:
+        states = ", ".join(f"{count} {state}" for state, count in sorted(audit.jobs.items()))
+        lines.append(
+            f"{audit.entries} entries about {counted(sum(audit.jobs.values()), 'job')}" + (states and f": {states}")
+        )
+    else:
+        lines += [f"job {audit.job['id'][:8]}: {audit.job['kind']}: {in_quotes(audit.job['title'])}"]
+        lines += summary_lines(audit.summary)
+        lines.append(f"approved and signed by {', '.join(f'{name} ({how})' for name, how in audit.approvals.items())}")
+        lines.append(f"the result {audit.job['result'][:12]} is named by {', '.join(audit.named_by)}")
+        lines += [f"{name}: {text}" for name, text in audit.files.items()]
+    lines += [f"note: {text}" for text in audit.notes] + [f"FINDING: {text}" for text in audit.findings]
+    lines += [f"ask a member whether version {number} has the code {code}" for number, code in audit.codes.items()]
+    if audit.job is None:
+        lines.append("only a second member's copy shows that the newest entries are all here")
+    else:
+        lines.append("a passport shows who approved which terms and who named the result, not how it was computed")
+    return [*lines, "NOT VERIFIED" if audit.findings else "verified"]

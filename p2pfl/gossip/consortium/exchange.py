@@ -1,0 +1,341 @@
+"""The machine that brings every entry to every member.
+
+A member sends its own new entries to all at once. Whatever that misses, comparing finds:
+
+    DIGEST   one hash over a version's entries; after each change, and every `PERIOD` seconds
+    BUCKETS  the answer to a digest that differs: a hash for each first byte of the ids
+    PULL     some buckets that differ, with the ids that the sender has in them
+    ENTRIES  the answer: entries that it lacks
+
+Of an earlier version only `sign` and `end` are exchanged. The ledger holds only what is on the disk, so nothing is sent
+that a crash could lose.
+"""
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+import numpy as np
+
+from p2pfl.core.errors import Malformed, RemoteError, TooLarge, WrongCharter
+from p2pfl.core.ids import PeerId, Round, Seconds
+from p2pfl.core.ledger import MAX_ENTRY_BYTES, End, Entry, NewEntries, Sign, read_entry
+from p2pfl.core.machine import (
+    AcceptBulk,
+    BulkOffered,
+    BulkReceived,
+    Disconnect,
+    DropLink,
+    Effect,
+    Finish,
+    Input,
+    LinkDown,
+    LinkUp,
+    Persist,
+    Persisted,
+    Received,
+    RefuseBulk,
+    Send,
+    SendBulk,
+    SetTimer,
+    Started,
+    StopRequested,
+    TimerFired,
+)
+from p2pfl.core.wire import Hello, JobMessage, Message
+from p2pfl.gossip.consortium.entries import verify_entry
+from p2pfl.gossip.consortium.ledger import Ledger
+from p2pfl.gossip.consortium.rules import allowance
+
+PERIOD, SILENCE = 5.0, 30.0
+"""Seconds between two digests, and without any before a link counts as dead. Guesses."""
+PATIENCE = 20.0
+SETTLE = 0.1
+"""Seconds between a change and its digest, in which the entry itself usually reaches all."""
+NEWS = "news"
+"""Give the machine `TimerFired(NEWS)` after adding entries to its ledger."""
+BUCKETS, BUCKET_BYTES, BUCKETS_PULLED = 256, 16, 16
+MAX_BATCH = 128
+"""The most entries in a message. Checking them takes 30 ms, in which no job's data moves."""
+MAX_PAYLOAD = MAX_BATCH * (MAX_ENTRY_BYTES + 1)
+MAX_ANSWERS = 200
+"""The most messages of one member that are worked on in a `PERIOD`. Who catches up gets 1,000 entries a second."""
+
+_TICK, _ANNOUNCE = "tick", "announce"
+_ID_BYTES = 32
+
+
+class Topic(IntEnum):
+    """The messages. The body of each begins with the hash of the version that it is about."""
+
+    DIGEST = 0
+    BUCKETS = 1
+    PULL = 2
+    ENTRIES = 3
+
+
+class _Shelf:
+    """The entries of one version that are exchanged, by the first byte of their ids."""
+
+    def __init__(self) -> None:
+        self.buckets: list[dict[bytes, Entry]] = [{} for _ in range(BUCKETS)]
+        self._hashes: list[bytes | None] = [None] * BUCKETS
+
+    def add(self, entry: Entry) -> None:
+        name = bytes.fromhex(entry.id)
+        self.buckets[name[0]][name] = entry
+        self._hashes[name[0]] = None
+
+    def hashes(self) -> list[bytes]:
+        found = [
+            known or hashlib.sha256(b"".join(sorted(bucket))).digest()[:BUCKET_BYTES]
+            for known, bucket in zip(self._hashes, self.buckets, strict=True)
+        ]
+        self._hashes = [*found]
+        return found
+
+    def digest(self) -> bytes:
+        return hashlib.sha256(b"".join(self.hashes())).digest()
+
+
+@dataclass
+class _Neighbor:
+    """What is known of another member.
+
+    Attributes:
+        has: for each bucket of the present version, how many entries the ledger had when the member last had the same.
+        is_compared: whether it has had nothing that this member lacks, at some time since this machine began.
+            A link that has lasted `PATIENCE` counts too: else a liar's entries beyond the limit would stop all jobs.
+    """
+
+    name: str
+    is_up: bool = False
+    since: float = 0.0
+    heard: float = 0.0
+    answers: int = 0
+    pulls: int = 0
+    has: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    is_compared: bool = False
+
+
+class Exchange:
+    """Exchanges entries with the members of the present version; see `p2pfl.core.machine.Machine`.
+
+    Args:
+        ledger: the member's ledger. The machine adds what it has received, once that is on the disk.
+        me: the member's name.
+        clock: returns the member's own time, in seconds since 1970, for the limit on entries.
+    """
+
+    def __init__(self, ledger: Ledger, me: str, clock: Callable[[], float]) -> None:
+        self._ledger, self._me, self._clock = ledger, me, clock
+        self._present = ledger.present
+        members = ledger.versions[self._present].charter.members
+        self._neighbors = {PeerId(each.peer_id): _Neighbor(each.name) for each in members if each.name != me}
+        self._shelves = {digest: _Shelf() for digest in ledger.versions}
+        self._shelved = 0
+        self._writing: dict[str, list[Entry]] = {}
+        self._writes = 0
+        self._changed: set[str] = set()
+        self._shelve()
+
+    @property
+    def linked(self) -> set[str]:
+        """The members to which a link is up."""
+        return {each.name for each in self._neighbors.values() if each.is_up}
+
+    @property
+    def compared(self) -> set[str]:
+        """The members whose entries have all been here, at some time since this machine began."""
+        return {each.name for each in self._neighbors.values() if each.is_compared}
+
+    def holders(self, entry: str) -> set[str]:
+        """Return the other members that are known to have an entry of the present version."""
+        place, bucket = self._ledger.place(entry), int(entry[:2], 16)
+        return {each.name for each in self._neighbors.values() if place is not None and place < each.has[bucket]}
+
+    def handle(self, input: Input, now: Seconds) -> list[Effect]:
+        """Process one input, and return the effects."""
+        effects = self._spread(now)
+        match input:
+            case Started() | TimerFired("tick"):
+                effects += self._tick(now)
+            case TimerFired("announce"):
+                changed, self._changed = self._changed, set()
+                effects += [each for peer in self._up() for each in self._digests(peer, changed)]
+            case LinkUp(peer):
+                neighbor = self._neighbors[peer]
+                neighbor.is_up, neighbor.since, neighbor.heard = True, now, now
+                effects += self._digests(peer, set(self._shelves))
+            case LinkDown(peer):
+                self._neighbors[peer].is_up = False
+            case Received(peer) | BulkOffered(peer) | BulkReceived(peer):
+                self._neighbors[peer].heard = now
+                try:
+                    effects += self._receive(input)
+                except RemoteError as error:
+                    effects.append(Disconnect(peer, error))
+            case Persisted(key):
+                for entry in self._writing.pop(str(key)):
+                    self._ledger.add(entry)
+                effects += self._spread(now)
+            case StopRequested():
+                effects.append(Finish())
+        return effects
+
+    def _up(self) -> list[PeerId]:
+        return [peer for peer, each in self._neighbors.items() if each.is_up]
+
+    def _shelve(self) -> list[Entry]:
+        """Sort the entries that were added to the ledger into the shelves, and return them."""
+        new = [entry for entry in self._ledger.entries[self._shelved :] if self._is_exchanged(entry)]
+        self._shelved = len(self._ledger.entries)
+        for entry in new:
+            self._shelves[entry.body.version].add(entry)
+        return new
+
+    def _is_exchanged(self, entry: Entry) -> bool:
+        # So a member that has been removed cannot go on proposing under the version that it was in.
+        version = entry.body.version
+        return version == self._present or (version in self._shelves and isinstance(entry.body.content, Sign | End))
+
+    def _shares(self, peer: PeerId, version: str) -> bool:
+        """Return whether a member may have a version's entries: a new member learns nothing of earlier jobs."""
+        return version in self._shelves and self._neighbors[peer].name in self._ledger.versions[version].charter.names()
+
+    def _spread(self, now: Seconds) -> list[Effect]:
+        """Send this member's new entries to all, and announce every change soon."""
+        new = self._shelve()
+        effects: list[Effect] = [SetTimer(_ANNOUNCE, Seconds(now + SETTLE))] if new and not self._changed else []
+        for version in sorted({entry.body.version for entry in new}):
+            self._changed.add(version)
+            own = [entry for entry in new if entry.author == self._me and entry.body.version == version]
+            peers = tuple(peer for peer in self._up() if self._shares(peer, version))
+            if own and peers:
+                effects.append(self._entries(peers, version, own))
+        return effects
+
+    def _tick(self, now: Seconds) -> list[Effect]:
+        effects: list[Effect] = [SetTimer(_TICK, Seconds(now + PERIOD))]
+        for peer, neighbor in self._neighbors.items():
+            neighbor.answers = 0
+            if neighbor.is_up and now - neighbor.heard > SILENCE:
+                effects.append(DropLink(peer, "silent"))
+            elif neighbor.is_up:
+                neighbor.is_compared |= neighbor.heard - neighbor.since >= PATIENCE
+                effects += self._digests(peer, set(self._shelves))
+        return effects
+
+    def _digests(self, peer: PeerId, versions: set[str]) -> list[Effect]:
+        return [
+            Send(peer, self._message(Topic.DIGEST, version, self._shelves[version].digest()))
+            for version in sorted(versions)
+            if self._shares(peer, version)
+        ]
+
+    def _message(self, topic: Topic, version: str, body: bytes = b"", length: int = 0) -> JobMessage:
+        return JobMessage(bytes.fromhex(self._present), Round(0), int(topic), bytes.fromhex(version) + body, length)
+
+    def _bulk(self, peers: tuple[PeerId, ...], topic: Topic, version: str, payload: bytes, body: bytes = b"") -> Effect:
+        return SendBulk(peers, self._message(topic, version, body, len(payload)), np.frombuffer(payload, np.uint8))
+
+    def _entries(self, peers: tuple[PeerId, ...], version: str, entries: list[Entry]) -> Effect:
+        return self._bulk(peers, Topic.ENTRIES, version, b"".join(each.line + b"\n" for each in entries[:MAX_BATCH]))
+
+    # Messages
+
+    def _receive(self, input: Received | BulkOffered | BulkReceived) -> list[Effect]:
+        peer, message = input.peer, self._checked(input.message)
+        if message is None:
+            return []
+        version, body = message.body[:_ID_BYTES].hex(), message.body[_ID_BYTES:]
+        neighbor = self._neighbors[peer]
+        if not isinstance(input, BulkReceived):
+            neighbor.answers += 1
+            if not self._shares(peer, version) or neighbor.answers > MAX_ANSWERS:
+                return [RefuseBulk("not now")] if isinstance(input, BulkOffered) else []
+            return [AcceptBulk()] if isinstance(input, BulkOffered) else self._on_digest(peer, version, body)
+        payload = bytes(input.payload)
+        if message.topic == Topic.BUCKETS:
+            return self._on_buckets(peer, version, payload)
+        if message.topic == Topic.PULL:
+            return self._on_pull(peer, version, body, payload)
+        return self._on_entries(version, payload)
+
+    def _checked(self, message: Message) -> JobMessage | None:
+        if message.charter.hex() != self._present:
+            raise WrongCharter("sent a message under another version of the charter")
+        if isinstance(message, Hello):
+            return None
+        if not isinstance(message, JobMessage) or message.topic > max(Topic) or len(message.body) < _ID_BYTES:
+            raise Malformed("sent a message that is not about the ledger")
+        if (message.topic == Topic.DIGEST) != (message.length == 0):
+            raise Malformed("sent a message about the ledger with a wrong payload")
+        if message.length > MAX_PAYLOAD:
+            raise TooLarge(f"announced {message.length} bytes about the ledger; at most {MAX_PAYLOAD} are allowed")
+        return message
+
+    def _on_digest(self, peer: PeerId, version: str, digest: bytes) -> list[Effect]:
+        shelf, neighbor = self._shelves[version], self._neighbors[peer]
+        if digest != shelf.digest():
+            return [self._bulk((peer,), Topic.BUCKETS, version, b"".join(shelf.hashes()))]
+        if version == self._present:
+            neighbor.has, neighbor.is_compared = [self._shelved] * BUCKETS, True
+        return []
+
+    def _on_buckets(self, peer: PeerId, version: str, payload: bytes) -> list[Effect]:
+        if len(payload) != BUCKETS * BUCKET_BYTES:
+            raise Malformed("sent a wrong number of buckets")
+        shelf, neighbor, differing = self._shelves[version], self._neighbors[peer], []
+        for bucket, own in enumerate(shelf.hashes()):
+            if own != payload[bucket * BUCKET_BYTES : (bucket + 1) * BUCKET_BYTES]:
+                differing.append(bucket)
+            elif version == self._present:
+                neighbor.has[bucket] = self._shelved
+        if not differing:
+            neighbor.is_compared |= version == self._present
+            return []
+        # Buckets take turns. Else some that differ for good, by entries beyond the limit, would hide all others.
+        first = neighbor.pulls * BUCKETS_PULLED % len(differing)
+        neighbor.pulls += 1
+        chosen = (differing[first:] + differing[:first])[:BUCKETS_PULLED]
+        names, now = self._ledger.versions[version].charter.names(), self._clock()
+        unwanted = bytes(name != self._me and allowance(self._ledger, version, name, now) <= 0 for name in names)
+        ids = b"".join(name for bucket in chosen for name in shelf.buckets[bucket])
+        room = (MAX_PAYLOAD - len(unwanted)) // _ID_BYTES * _ID_BYTES
+        return [self._bulk((peer,), Topic.PULL, version, unwanted + ids[:room], bytes(chosen))]
+
+    def _on_pull(self, peer: PeerId, version: str, buckets: bytes, payload: bytes) -> list[Effect]:
+        """Answer a pull. Its payload has a byte for each author that is 1 if no more is wanted of it, then ids."""
+        names = self._ledger.versions[version].charter.names()
+        if len(buckets) > BUCKETS_PULLED or len(payload) < len(names) or (len(payload) - len(names)) % _ID_BYTES:
+            raise Malformed("sent a wrong request for entries")
+        unwanted = {name for name, flag in zip(names, payload, strict=False) if flag}
+        known = {payload[at : at + _ID_BYTES] for at in range(len(names), len(payload), _ID_BYTES)}
+        shelved = (item for bucket in set(buckets) for item in self._shelves[version].buckets[bucket].items())
+        lacking = [entry for name, entry in shelved if name not in known and entry.author not in unwanted]
+        return [self._entries((peer,), version, lacking)] if lacking else []
+
+    def _on_entries(self, version: str, payload: bytes) -> list[Effect]:
+        if payload.count(b"\n") > MAX_BATCH:
+            raise TooLarge(f"sent more than {MAX_BATCH} entries at once")
+        writing = [entry for entries in self._writing.values() for entry in entries]
+        ids, now, new = {entry.id for entry in writing}, self._clock(), []
+        for entry in map(read_entry, payload.removesuffix(b"\n").split(b"\n")):
+            if entry.body.version != version or not self._is_exchanged(entry):
+                raise Malformed("sent an entry that does not belong to the version that it named")
+            if entry.id in ids or self._ledger.place(entry.id) is not None:
+                continue
+            on_the_way = sum(each.author == entry.author for each in (*writing, *new))
+            # A member's own entries have no limit: after a restored backup it must get all of them back.
+            if entry.author == self._me or allowance(self._ledger, version, entry.author, now) > on_the_way:
+                verify_entry(entry, self._ledger.versions[version].charter)
+                ids.add(entry.id)
+                new.append(entry)
+        if not new:
+            return []
+        self._writes += 1
+        key = f"entries/{self._writes}"
+        self._writing[key] = new
+        return [Persist(key, NewEntries(tuple(entry.line for entry in new)))]

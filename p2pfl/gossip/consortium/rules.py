@@ -1,0 +1,315 @@
+"""What follows from a ledger, as pure functions: who takes part in a job, whether it is in force, what is left to do.
+
+Whether a job is in force does not depend on the order in which entries arrived. The only times that count are a
+member's own. docs/design/consortium.md gives the reason for each rule.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Approve, End, Propose, Refuse, Sign, Start, Withdraw
+from p2pfl.core.text import size_text
+from p2pfl.crypto.charter.beacon import commitment_to
+from p2pfl.gossip.consortium.entries import charter_name
+from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
+
+DAY = 86_400
+APPROVAL_SECONDS = 14 * DAY
+"""How long an approval holds. Else a member that keeps its signature back could begin a job years later."""
+MAX_OPEN_JOBS = 4
+"""The most jobs that a member has approved or started, and that have not ended. Each may take a process."""
+MAX_OPEN_PROPOSALS = 20
+MAX_OPEN_BYTES = 4 << 30
+"""The most open proposals of one member, and the most bytes of all their files, which the invited store."""
+ENTRIES_A_DAY = 1000
+"""How many entries an author may have for each day since a version began. A job takes three to five."""
+
+
+class State(StrEnum):
+    """How far a job is, as one member sees it."""
+
+    WAITING = "waiting"
+    SIGNING = "signing"
+    RUNNING = "running"
+    DONE = "done"
+    FAILED = "failed"
+    REFUSED = "refused"
+    WITHDRAWN = "withdrawn"
+    LAPSED = "lapsed"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the job may still run or runs."""
+        return self in (State.WAITING, State.SIGNING, State.RUNNING)
+
+
+class Duty(Enum):
+    """What a member's peer has to do next for a job."""
+
+    START = auto()
+    SIGN = auto()
+    RUN = auto()
+    LAPSE = auto()
+    LEAVE = auto()
+    GIVE_UP = auto()
+
+
+@dataclass(frozen=True)
+class Lineup:
+    """A valid start, and who has signed it.
+
+    Attributes:
+        start: the start's id.
+        members: who takes part, each with its approval.
+        signs: their valid signatures of one charter, by name.
+    """
+
+    start: str
+    members: Mapping[str, Approve]
+    signs: Mapping[str, Sign]
+
+    @property
+    def is_in_force(self) -> bool:
+        """Whether all have signed."""
+        return len(self.signs) == len(self.members)
+
+
+@dataclass(frozen=True)
+class Standing:
+    """A job as one member sees it.
+
+    Attributes:
+        state: how far it is.
+        lineup: the start that counts for this member; None before there is one.
+        approved: who has approved, and has not gone back on it.
+        waits_for: who has to answer, to start, to sign or to finish.
+    """
+
+    state: State
+    lineup: Lineup | None
+    approved: tuple[str, ...]
+    waits_for: tuple[str, ...]
+
+
+def proposal_of(job: JobEntries) -> Propose:
+    """Return a job's proposal, which must be here."""
+    if job.proposal is None:
+        raise InvalidConfig(f"the proposal of job {job.id[:8]} is not in this ledger")
+    return job.proposal
+
+
+def lineups(ledger: Ledger, job: JobEntries) -> list[Lineup]:
+    """Return the valid starts of a job. Only a proposer that lies, or whose backup was restored, writes two."""
+    proposal, found = proposal_of(job), []
+    approvals = {entry.id: (entry.author, content) for entry, content in job.of(Approve)}
+    for entry, start in job.of(Start, job.proposer):
+        members = dict(approvals[each] for each in start.approvals if each in approvals)
+        is_whole = len(members) == len(start.approvals) >= proposal.min_members
+        if is_whole and job.proposer in members and members.keys() <= {*proposal.invited}:
+            found.append(Lineup(entry.id, members, _signs(ledger, job, entry.id, members)))
+    return sorted(found, key=lambda each: each.start)
+
+
+def _signs(ledger: Ledger, job: JobEntries, start: str, members: Mapping[str, Approve]) -> dict[str, Sign]:
+    """Return the signatures of the charter that most members have signed. An honest member signs only the right one."""
+    version, name = ledger.versions[job.version].charter, charter_name(job.id)
+    by_charter: dict[str, dict[str, Sign]] = {}
+    for entry, sign in job.of(Sign):
+        member = version.member(entry.author)
+        if sign.start != start or member is None or entry.author not in members:
+            continue
+        # A salt that is not the committed one would let its member choose the groups.
+        if commitment_to(bytes.fromhex(sign.salt), name, 1, member.peer_id) == members[entry.author].commitment:
+            by_charter.setdefault(sign.charter, {})[entry.author] = sign
+    return max(by_charter.items(), key=lambda item: (len(item[1]), item[0]), default=("", {}))[1]
+
+
+def standing(ledger: Ledger, job: JobEntries, me: str) -> Standing:
+    """Return how far a job is for the member `me`; for an auditor, `me` is empty."""
+    proposal, own_sign = proposal_of(job), job.first(Sign, me)
+    ends = {entry.author: content for entry, content in job.of(End)}
+    refused = {entry.author for entry, _ in job.of(Refuse)}
+    gone = refused | ends.keys()
+    approvers = {entry.author for entry, _ in job.of(Approve)}
+    approved = tuple(name for name in proposal.invited if name in approvers and name not in gone)
+    starts = [each for each in lineups(ledger, job) if own_sign is None or each.start == own_sign.start]
+    lineup = max(starts, key=lambda each: (me in each.members, each.is_in_force), default=None)
+    waits_for: Iterable[str]
+    if lineup is not None and lineup.is_in_force:
+        state, waits_for = _outcome(lineup, ends, me), lineup.members.keys() - ends.keys()
+    elif job.first(Withdraw, job.proposer) is not None:
+        state, waits_for = State.WITHDRAWN, ()
+    elif lineup is not None:
+        out = gone & lineup.members.keys()
+        state = State.REFUSED if out & refused else State.LAPSED if out else State.SIGNING
+        waits_for = lineup.members.keys() - lineup.signs.keys()
+    else:
+        out = gone & {*proposal.invited}
+        is_dead = job.proposer in out or len(proposal.invited) - len(out) < proposal.min_members
+        state = State.WAITING if not is_dead else State.REFUSED if out & refused else State.LAPSED
+        waits_for = ({*proposal.invited} - approvers - gone) or {job.proposer}
+    # Nobody signs under an earlier version, but a signature from before the change may still be on its way.
+    if job.version != ledger.present and state in (State.WAITING, State.SIGNING) and own_sign is None:
+        state = State.LAPSED
+    if me in refused and not (me in ends and ends[me].outcome == "done"):
+        state = State.REFUSED
+    return Standing(state, lineup, approved, tuple(sorted(waits_for)) if state.is_open else ())
+
+
+def _outcome(lineup: Lineup, ends: Mapping[str, End], me: str) -> State:
+    """Return the state of a job in force. A member outside it goes by the majority, because one may never come back."""
+    if me in lineup.members:
+        if me not in ends:
+            return State.RUNNING
+        return {"done": State.DONE, "lapsed": State.LAPSED}.get(ends[me].outcome, State.FAILED)
+    outcomes = [end.outcome for name, end in ends.items() if name in lineup.members]
+    if 2 * len(outcomes) <= len(lineup.members):
+        return State.RUNNING
+    return State.DONE if "done" in outcomes else State.FAILED
+
+
+def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: bool = False) -> Duty | None:
+    """Return what the peer of `me` has to do for a job; None for nothing, or not yet.
+
+    Args:
+        ledger: its ledger.
+        job: a job whose proposal is there.
+        me: the member.
+        now: its own time, in seconds since 1970.
+        has_begun: whether it has started the job's process before.
+    """
+    approval = next(job.of(Approve, me), None)
+    if approval is None or job.first(End, me) is not None:
+        return None
+    seen, has_signed = standing(ledger, job, me), job.first(Sign, me) is not None
+    is_stale = now - approval[0].body.at > APPROVAL_SECONDS
+    lineup = seen.lineup if seen.lineup is not None and me in seen.lineup.members else None
+    if lineup is not None and lineup.is_in_force:
+        if seen.state is State.REFUSED:
+            return Duty.LEAVE
+        return Duty.GIVE_UP if is_stale and not has_begun else Duty.RUN
+    if not seen.state.is_open:
+        # Others that have signed wait for this member, unless it tells them that it never will.
+        return Duty.LAPSE if has_signed or lineup is not None else None
+    if lineup is not None:
+        return Duty.LAPSE if is_stale else None if has_signed else Duty.SIGN
+    if seen.lineup is not None:
+        return None  # the approval came too late, and is not in the job
+    if is_stale:
+        return Duty.LAPSE
+    have_all_answered = me == job.proposer and seen.waits_for == (me,)
+    return Duty.START if have_all_answered and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
+
+
+def start_of(ledger: Ledger, job: JobEntries) -> Start:
+    """Return the start of a job with all who have approved so far.
+
+    Raises:
+        InvalidConfig: they are too few.
+    """
+    seen, needed = standing(ledger, job, job.proposer), proposal_of(job).min_members
+    if len(seen.approved) < needed:
+        raise InvalidConfig(
+            f"job {job.id[:8]} needs {needed} members, and only {', '.join(seen.approved) or 'nobody'} approved; wait "
+            f"for {', '.join(seen.waits_for)}, or propose it again with a lower --min-members"
+        )
+    return Start(job=job.id, approvals=tuple(next(job.of(Approve, name))[0].id for name in seen.approved))
+
+
+def open_jobs(ledger: Ledger, me: str) -> list[str]:
+    """Return the ids of the jobs that take one of a member's places. Its own proposals do so from their start."""
+    found = []
+    for job in ledger.proposals():
+        if job.first(End, me) is None and job.first(Approve, me) is not None:
+            seen = standing(ledger, job, me)
+            if seen.state.is_open and (job.proposer != me if seen.lineup is None else me in seen.lineup.members):
+                found.append(job.id)
+    return found
+
+
+def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
+    """Return a member's proposals that wait for answers, in the order of their arrival."""
+    own = [job for job in ledger.proposals() if job.proposer == proposer and job.version == ledger.present]
+    unended = [job for job in own if job.first(Sign, proposer) is None]
+    return [job for job in unended if standing(ledger, job, "").state in (State.WAITING, State.SIGNING)]
+
+
+def verify_room(earlier: Iterable[JobEntries], proposal: Propose, proposer: str) -> None:
+    """Check that a proposal is within the limits, beside the open ones that came before it.
+
+    Raises:
+        InvalidConfig: it is not.
+    """
+    proposals = [*map(proposal_of, earlier), proposal]
+    if len(proposals) > MAX_OPEN_PROPOSALS:
+        raise InvalidConfig(f"{proposer} has {MAX_OPEN_PROPOSALS} open proposals, the most allowed; withdraw one first")
+    size = sum(file.size for each in proposals for file in each.files.values())
+    if size > MAX_OPEN_BYTES:
+        raise InvalidConfig(
+            f"the open proposals of {proposer} would have {size_text(size)} of files, and may have "
+            f"{size_text(MAX_OPEN_BYTES)}; withdraw one, or take a smaller model"
+        )
+
+
+def allowance(ledger: Ledger, version: str, author: str, now: float) -> int:
+    """Return how many more entries of an author a member takes at its own time `now`."""
+    days = 1 + int(max(0.0, now - ledger.versions[version].since) // DAY)
+    return days * ENTRIES_A_DAY - ledger.counts[version, author]
+
+
+def costs(ledger: Ledger, me: str, dataset: str) -> list[Mapping[str, float]]:
+    """Return what each job with noise that a member has signed costs a data set, under all versions."""
+    found: list[Mapping[str, float]] = []
+    for job in ledger.jobs.values():
+        signs = [sign for _, sign in job.of(Sign, me) if sign.dataset == dataset and sign.cost]
+        ends = [end.outcome for _, end in job.of(End, me)]
+        if signs and set(ends) != {"lapsed"}:
+            found += [{str(unit): epsilon for unit, epsilon in sign.cost.items()} for sign in signs]
+    return found
+
+
+def total_epsilon(costs: Iterable[Mapping[str, float]]) -> float | None:
+    """Return the epsilon of several jobs together; None if no unit is protected by all of them.
+
+    Epsilons add up, and so do deltas (Dwork and Roth 2014, theorem 3.16), but only for the same unit.
+    """
+    listed = list(costs)
+    units = set.intersection(*(set(cost) for cost in listed)) if listed else {""}
+    return min((sum(cost[unit] for cost in listed) for unit in units), default=None)
+
+
+def verify_budget(spent: Iterable[Mapping[str, float]], cost: Mapping[str, float], dataset: str, budget: float) -> None:
+    """Check that a data set's privacy budget covers one more job.
+
+    Raises:
+        InvalidConfig: it does not.
+    """
+    earlier, what = list(spent), f"the data set {dataset} has a privacy budget of epsilon {budget:g}"
+    if not cost:
+        raise InvalidConfig(f"{what}, and this job adds no noise; refuse it, or choose another data set")
+    total = total_epsilon([*earlier, cost])
+    if total is None:
+        raise InvalidConfig(
+            f"{what}, and this job's noise protects another unit than that of earlier jobs, so their epsilons cannot "
+            "be added; propose it with the same kind of noise"
+        )
+    if total > budget * (1 + 1e-9):
+        raise InvalidConfig(
+            f"{what}, of which {total_epsilon(earlier):.3g} is spent; this job would make it {total:.3g}; refuse it, "
+            "or ask for more noise or fewer rounds"
+        )
+
+
+def agreed_result(job: JobEntries, lineup: Lineup, me: str, colluders: int) -> tuple[End, tuple[str, ...]] | None:
+    """Return the result that more than `colluders` other members name, or all of them, and who names it."""
+    others = lineup.members.keys() - {me}
+    named: dict[tuple[str, int], dict[str, End]] = {}
+    for entry, end in job.of(End):
+        if entry.author in others and end.outcome == "done" and end.result is not None:
+            named.setdefault((end.result, end.rounds), {})[entry.author] = end
+    best = max(named.values(), key=len, default={})
+    if len(best) <= min(colluders, len(others) - 1):
+        return None
+    return next(iter(best.values())), tuple(sorted(best))

@@ -1,0 +1,62 @@
+"""What a member's peer does beside its work, under `p2pfl peer` and `p2pfl serve` alike."""
+
+import time
+from collections.abc import Callable, Collection, Sequence
+
+import trio
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.ids import PeerId
+from p2pfl.core.wire import SPOKEN
+from p2pfl.crypto.keyring import Signer
+from p2pfl.node.disk.home import Home
+from p2pfl.node.doctor.messages import RELEASE, MemberInfo
+from p2pfl.node.doctor.protocol import PROTOCOL, DoctorServer
+from p2pfl.node.network.transport import PeerTransport
+
+
+class Attendant:
+    """Answers doctors, stays reachable at relays and on the local network, and takes part in changes of the charter.
+
+    The arguments are those of `p2pfl.node.joining.next_charter.NextCharterWatcher`.
+
+    Attributes:
+        watcher: says in the end whether a next charter is in force.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        charter: BaseCharter,
+        signer: Signer,
+        transport: PeerTransport,
+        sought: Collection[PeerId],
+        stop: Callable[[], None],
+        note: Callable[[str], None],
+    ) -> None:
+        from p2pfl.node.joining.next_charter import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
+
+        self._home, self._charter, self._transport, self._note = home, charter.hash(), transport, note
+        others = (member for member in charter.members if member.peer_id != signer.identity.peer_id)
+        self._addresses = {PeerId(member.peer_id): member.addresses for member in others}
+        self.watcher = NextCharterWatcher(home, charter, signer, transport, sought, stop, note)
+
+    def start(self, nursery: trio.Nursery, bound: Sequence[str], hint: Callable[[PeerId, str], None]) -> None:
+        """Begin, once the transport listens at `bound`. `hint` takes members' addresses from the local network."""
+        doctor = DoctorServer(self._info, self._addresses, self._transport.probe)
+        self._transport.set_stream_handler(PROTOCOL, doctor.serve)
+        nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
+        nursery.start_soon(self.watcher.keep)
+        if self._home.config.mdns:
+            nursery.start_soon(self._meet_on_lan, bound, hint)
+
+    def _info(self) -> MemberInfo:
+        return MemberInfo(RELEASE, SPOKEN, time.time(), self._charter, serves="peer")
+
+    async def _meet_on_lan(self, bound: Sequence[str], hint: Callable[[PeerId, str], None]) -> None:
+        from p2pfl.node.network.lan import meet_on_lan  # noqa: PLC0415 - most peers never need zeroconf
+
+        try:
+            await meet_on_lan(self._transport.identity, self._addresses, bound, hint)
+        except OSError as error:
+            self._note(f"mdns: cannot search the local network: {error}; only known addresses are used")

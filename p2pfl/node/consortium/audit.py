@@ -1,0 +1,230 @@
+"""Checks a ledger or a passport, without a network and without any member's folder.
+
+Anybody can make up a consortium with keys of their own. So the check ends with a version's code, which the auditor
+must get from a member. And only a second member's copy shows that the newest entries are all there.
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig, RemoteError
+from p2pfl.core.ledger import TERMS_FILE, Approve, End, Sign, Start
+from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
+from p2pfl.crypto.charter.signatures import charter_faults
+from p2pfl.gossip.consortium.entries import verify_entry
+from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
+from p2pfl.gossip.consortium.rules import Lineup, lineups, proposal_of, standing
+from p2pfl.node.consortium.audit_file import (
+    MAX_BYTES,
+    PASSPORT_SUFFIX,
+    AuditFile,
+    NotVerified,
+    Passport,
+    is_audit_file,
+    read_audit_file,
+    sha256_in,
+)
+from p2pfl.node.consortium.job_folder import job_charter, terms_in
+from p2pfl.node.disk.store import read_bytes
+from p2pfl.node.disk.tensor_file import tensors_digest
+from p2pfl.node.jobs.kind import Job, Summary
+from p2pfl.node.jobs.kinds import kind_named
+
+
+@dataclass
+class Audit:
+    """What a file proves. Its hashes and signatures are valid.
+
+    Attributes:
+        consortium: the consortium's name.
+        sealed_by: the member that wrote the file.
+        members: the members of each version, by its number.
+        codes: the code of each version that no later one in the file vouches for. The auditor must compare them.
+        entries: how many there are.
+        jobs: how many there are in each state.
+        notes: what is unusual, and can have an honest cause.
+        findings: what only a member that broke the rules, or an incomplete copy, explains.
+        job: a passport's job: its id, kind and title.
+        summary: its six lines.
+        approvals: who approved its terms, and whether a `person` or a `policy` did.
+        named_by: the members that name the same result as the one that wrote the file.
+        files: for each exported file, what has been checked.
+    """
+
+    consortium: str
+    sealed_by: str
+    members: dict[int, tuple[str, ...]]
+    codes: dict[int, str]
+    entries: int
+    jobs: dict[str, int]
+    notes: list[str] = field(default_factory=list)
+    findings: list[str] = field(default_factory=list)
+    job: dict[str, str] | None = None
+    summary: Summary | None = None
+    approvals: dict[str, str] = field(default_factory=dict)
+    named_by: tuple[str, ...] = ()
+    files: dict[str, str] = field(default_factory=dict)
+
+
+def audit(path: Path, model: Path | None = None, code: str | None = None) -> Audit:
+    """Check a ledger, a passport, or a model with its passport beside it.
+
+    Args:
+        path: the file.
+        model: the model that a passport is for; None for the files beside it that it names.
+        code: the code of the present version, as a member gave it; None to leave the comparison to the caller.
+
+    Raises:
+        InvalidConfig: a file cannot be read.
+        NotVerified: a file has been changed, or a signature is wrong.
+    """
+    if path.is_dir():
+        raise InvalidConfig(
+            f"{path}: is a folder; a member writes the file to verify with `p2pfl ledger --output FILE`"
+        )
+    beside = path.with_name(path.name + PASSPORT_SUFFIX)
+    if model is None and path.exists() and beside.exists() and not is_audit_file(path):
+        path, model = beside, path
+    if path.exists() and path.stat().st_size > MAX_BYTES:
+        raise InvalidConfig(f"{path}: is larger than {MAX_BYTES} bytes, so it is no ledger; name the right file")
+    file = read_audit_file(read_bytes(path, "the file to verify"), str(path))
+    if model is not None and file.passport is None:
+        raise InvalidConfig(f"{path}: is a ledger, and names no model; use --model with a passport")
+    try:
+        ledger = _ledger_of(file)
+        found = _audit_of(file, ledger)
+        if file.passport is not None:
+            result = _check_job(found, ledger, file.passport)
+            _check_files(found, file.passport, result, path.parent, model)
+    except (RemoteError, InvalidConfig) as error:
+        raise NotVerified(f"{path}: {error}") from error
+    if code is not None:
+        present = file.versions[-1]
+        if not is_code(code, present):
+            raise NotVerified(f"{path}: version {present.version} in it has another code, so it is of other members")
+        found.codes.pop(present.version, None)
+    return found
+
+
+def _ledger_of(file: AuditFile) -> Ledger:
+    ledger = Ledger()
+    for charter in file.versions:
+        for fault in charter_faults(charter):
+            raise InvalidConfig(f"version {charter.version} is not in force: {fault}")
+        ledger.present = charter.hash().hex()
+        ledger.versions[ledger.present] = Version(charter, 0.0)
+    # Else a made-up version could stand behind the number and the code of a true one.
+    if len({charter.version for charter in file.versions}) < len(file.versions):
+        raise InvalidConfig("has two versions of the charter with the same number")
+    for entry in file.entries:
+        if entry.body.version not in ledger.versions:
+            raise InvalidConfig(f"entry {entry.id[:8]} belongs to a version of the charter that is not in the file")
+        verify_entry(entry, ledger.versions[entry.body.version].charter)
+        ledger.add(entry)
+    return ledger
+
+
+def _audit_of(file: AuditFile, ledger: Ledger) -> Audit:
+    vouched = {charter.continues for charter in file.versions}
+    found = Audit(
+        consortium=file.versions[-1].name,
+        sealed_by=file.sealed_by,
+        members={charter.version: charter.names() for charter in file.versions},
+        codes={each.version: comparison_code(each) for each in file.versions if each.hash().hex() not in vouched},
+        entries=len(ledger.entries),
+        jobs=dict(Counter(standing(ledger, job, "").state.value for job in ledger.proposals())),
+    )
+    for job in ledger.proposals():
+        found.findings += _broken_rules(ledger, job)
+    if file.passport is None:
+        _check_chains(found, ledger)
+    return found
+
+
+def _check_chains(found: Audit, ledger: Ledger) -> None:
+    """Check that each author's entries name one another without a gap or a fork."""
+    followers = Counter((entry.body.version, entry.author, entry.body.previous) for entry in ledger.entries)
+    gaps, forks = Counter[tuple[str, str]](), set()
+    for (version, author, previous), count in followers.items():
+        gaps[version, author] += previous is not None and ledger.place(previous) is None
+        forks |= {author} if count > 1 else set()
+    for (version, author), count in sorted((+gaps).items()):
+        text = (
+            f"{count} or more entries of {author} under version {ledger.versions[version].charter.version} are missing"
+        )
+        if version == ledger.present:
+            found.findings.append(f"{text}; ask for the ledger again when the peers have been connected")
+        else:
+            found.notes.append(f"{text}; members complete only the signatures and ends of an earlier version")
+    found.notes += [f"the entries of {name} fork, as after a restored backup" for name in sorted(forks)]
+
+
+def _broken_rules(ledger: Ledger, job: JobEntries) -> Iterator[str]:
+    what, valid = f"job {job.id[:8]}", {lineup.start: lineup for lineup in lineups(ledger, job)}
+    known = {entry.id for entry in job.entries}
+    signs = Counter(author for author, _ in {(entry.author, sign.charter) for entry, sign in job.of(Sign)})
+    yield from (f"{what}: {name} has signed it {count} times" for name, count in sorted(signs.items()) if count > 1)
+    for entry, start in job.of(Start):
+        if entry.id not in valid and known.issuperset(start.approvals):
+            yield f"{what}: {entry.author} has written a start that the rules do not allow"
+    for entry, sign in job.of(Sign):
+        if sign.start in valid and entry.author not in valid[sign.start].signs:
+            yield f"{what}: {entry.author} has signed another charter than the others, or with a wrong salt"
+    for entry, end in job.of(End):
+        if end.outcome == "done" and job.first(Sign, entry.author) is None and job.version == ledger.present:
+            yield f"{what}: {entry.author} names a result, and has not signed"
+    for entry, _ in job.of(Approve):
+        if entry.author not in proposal_of(job).invited:
+            yield f"{what}: {entry.author} has approved it, and is not invited"
+
+
+def _check_job(found: Audit, ledger: Ledger, passport: Passport) -> str:
+    """Check that all of the job's members signed the passport's terms; return the result that it is for."""
+    job = ledger.job(passport.id)
+    if job is None or hashlib.sha256(passport.terms.encode()).hexdigest() != proposal_of(job).files[TERMS_FILE].sha256:
+        raise InvalidConfig("its terms are not those of the proposal")
+    proposal, version = proposal_of(job), ledger.versions[job.version].charter
+    lineup, end = standing(ledger, job, found.sealed_by).lineup, job.first(End, found.sealed_by)
+    if lineup is None or found.sealed_by not in lineup.members or end is None or end.result is None:
+        raise InvalidConfig(f"{found.sealed_by} names no result of the job")
+    charter = job_charter(version, job, terms_in(passport.terms.encode()), lineup)
+    for fault in charter_faults(charter):
+        raise InvalidConfig(f"the job's charter is not in force: {fault}")
+    shown = Job(job.id, proposal.kind, charter, job.proposer, len(lineup.members), proposal.continues, Path("JOB"))
+    found.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
+    found.summary = kind_named(proposal.kind).summary(shown)
+    found.approvals = {name: "policy" if each.policy else "person" for name, each in sorted(lineup.members.items())}
+    found.named_by = _naming(job, lineup, end.result)
+    if others := sorted(lineup.members.keys() - {*found.named_by}):
+        found.notes.append(f"{', '.join(others)}: no such result is named in this file")
+    return end.result
+
+
+def _naming(job: JobEntries, lineup: Lineup, result: str) -> tuple[str, ...]:
+    return tuple(sorted({entry.author for entry, end in job.of(End) if end.result == result} & lineup.members.keys()))
+
+
+def _check_files(found: Audit, passport: Passport, result: str, folder: Path, model: Path | None) -> None:
+    paths = [model] if model is not None else [folder / Path(name).name for name in passport.files]
+    for path in paths:
+        if not path.is_file():
+            if model is not None:
+                raise InvalidConfig(f"there is no file {model}")
+            found.files[path.name] = "is not beside the passport, and has not been checked; name it with --model"
+            continue
+        is_exported, wanted = sha256_in(path) in passport.files.values(), passport.tensors
+        if passport.files and not is_exported:
+            raise InvalidConfig(f"{path} has been changed, or is not the model that the passport is for")
+        if wanted is None or path.suffix.lower() == ".onnx":
+            if not is_exported:
+                raise InvalidConfig(f"names no file, so it says nothing about {path}")
+            found.files[path.name] = f"is as {found.sealed_by} exported it; only that member says that it is the result"
+        elif tensors_digest(path, wanted) == result:
+            found.files[path.name] = (
+                f"has the {len(wanted)} tensors that {', '.join(found.named_by)} name as the result"
+            )
+        else:
+            raise InvalidConfig(f"the tensors of {path} are not the result that the members name")

@@ -1,0 +1,372 @@
+"""`p2pfl.Consortium`: what the commands do, for notebooks and programs. It needs the member's folder and its key."""
+
+import os
+import time
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.ledger import TERMS_FILE
+from p2pfl.core.settings import Settings, merged, parse_toml, validate
+from p2pfl.core.terms import Names
+from p2pfl.core.text import printable
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import State, proposal_of
+from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
+from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
+from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
+from p2pfl.node.disk.home import Home, open_home, upcoming
+from p2pfl.node.disk.port_lock import has_peer
+from p2pfl.node.disk.store import read_text, write_atomic
+from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary
+from p2pfl.node.jobs.kinds import kind_named
+
+LOOK = 0.1
+"""Seconds between two looks at the ledger."""
+ARRIVAL_SECONDS = 10.0
+"""How long a proposal that has just been made, and its files, are waited for while the peer runs. A guess."""
+
+Tell = Callable[[str], None]
+
+
+class JobEnded(P2pflError):
+    """A job has ended without a result for this member."""
+
+
+class _Common(Settings):
+    """The keys of a job's file that all kinds have."""
+
+    kind: str = "training"
+    title: str | None = None
+    note: str = ""
+    members: Names | None = None
+    min_members: int | None = None
+    dataset: str | None = None
+
+
+def _silently(_: str) -> None:
+    """Print nothing."""
+
+
+class Consortium:
+    """A member's side of its consortium. Its `p2pfl serve` passes on what is decided here, also later.
+
+    Args:
+        folder: the member's folder, or the `peer.toml` in it.
+
+    Raises:
+        InvalidConfig: it is no member's folder, or its charter is not in force.
+    """
+
+    def __init__(self, folder: str | os.PathLike[str] = ".") -> None:
+        self._file = LedgerFile(self._present(Path(folder)))
+        self._config = self._file.home.path.absolute() / self._file.home.file
+        self._settings = self._config.read_bytes()
+        self._signer: Signer | None = None
+
+    def __repr__(self) -> str:
+        charter = self.file.charter
+        return f"<{self.name} in {charter.name}, version {charter.version}, with {len(charter.members)} members>"
+
+    @staticmethod
+    def _present(config: Path) -> Home:
+        home = open_home(config)
+        return home if has_peer(home) else upcoming(home)
+
+    @property
+    def file(self) -> LedgerFile:
+        """The member's ledger and settings as they are now."""
+        settings = self._config.read_bytes()
+        # A new version of the charter changes the settings, too. And a notebook may have changed its directory.
+        if settings != self._settings or self._file.home.path.absolute() != self._config.parent:
+            self._file, self._settings = LedgerFile(self._present(self._config)), settings
+        self._file.refresh()
+        return self._file
+
+    @property
+    def name(self) -> str:
+        """The name of this member."""
+        return self._file.me
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The names of all members."""
+        return self.file.charter.names()
+
+    @property
+    def peer(self) -> PeerState:
+        """Whether this member's standing peer runs, and whom it reaches."""
+        return read_peer_state(self._file)
+
+    @property
+    def signer(self) -> Signer:
+        """The member's keys. A passphrase is asked for once."""
+        self._signer = self._signer or self.file.signer()
+        return self._signer
+
+    def jobs(self) -> list["JobHandle"]:
+        """Return all jobs: first those that wait for this member, then other open ones, each the newest first."""
+        return [JobHandle(self, view.id) for view in self.views()]
+
+    def views(self) -> list[JobView]:
+        """Return the same jobs as they are at this moment."""
+        return job_views(self.file)
+
+    def job(self, prefix: str, patience: float = 0.0) -> "JobHandle":
+        """Return the job whose id begins with `prefix`; wait up to `patience` seconds for its proposal to arrive.
+
+        Raises:
+            InvalidConfig: there is none, or more than one.
+        """
+        until = time.monotonic() + patience
+        while True:
+            try:
+                return JobHandle(self, self.file.find(prefix).id)
+            except InvalidConfig:
+                if time.monotonic() >= until or not self.peer.is_serving:
+                    raise
+            time.sleep(LOOK)
+
+    def export_ledger(self, path: str | os.PathLike[str]) -> Path:
+        """Write the whole ledger to a file for `p2pfl verify`, and return its path."""
+        return _written(Path(path), ledger_text(self.file, self.signer))
+
+    def propose(
+        self,
+        job: str | os.PathLike[str] | Mapping[str, Any] | None = None,
+        *,
+        dataset: str | None = None,
+        members: Sequence[str] | None = None,
+        min_members: int | None = None,
+        title: str | None = None,
+        note: str | None = None,
+        continues: "str | JobHandle | None" = None,
+        options: Mapping[str, Any] | None = None,
+        tell: Tell = _silently,
+        confirm: decisions.Confirm | None = None,
+        settings: Mapping[str, Any] | None = None,
+        **keys: Any,
+    ) -> "JobHandle":
+        """Propose a job, and approve it for this member.
+
+        Args:
+            job: a job's TOML file, or its content, or a study; None if `settings` say all.
+            dataset: this member's data set; by default `[data]`, or the only one.
+            members: whom to invite; by default all.
+            min_members: the fewest members with which it may start; by default all who are invited.
+            title: its name in lists.
+            note: words for the other members.
+            continues: a finished training with whose model this one begins.
+            options: what this member gives as an approver.
+            tell: called with lines about the draft and this member's data.
+            confirm: called before anything is signed; it raises to call the proposal off.
+            settings: the same as `keys`.
+            **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`.
+
+        Raises:
+            InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
+        """
+        values, beside, where = _values_of(job)
+        invited = None if members is None else [members] if isinstance(members, str) else list(members)
+        given = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
+        values = merged(
+            merged(values, settings or {}), keys | {key: each for key, each in given.items() if each is not None}
+        )
+        common = validate(_Common, {key: values.pop(key) for key in _Common.model_fields if key in values}, where)
+        earlier = continues.id if isinstance(continues, JobHandle) else continues
+        wish = decisions.Wish(values=values, beside=beside, continues=earlier, options=options or {}, **dict(common))
+        return JobHandle(self, decisions.propose(self.file, self.signer, wish, tell, confirm or _telling(tell)))
+
+
+def _written(path: Path, text: bytes) -> Path:
+    if path.is_file() and path.stat().st_size and not is_audit_file(path):
+        raise InvalidConfig(f"{path}: exists, and is no ledger and no passport; choose another name")
+    write_atomic(path, text)
+    return path
+
+
+def _values_of(job: Any) -> tuple[dict[str, Any], Path, str]:
+    """Return a job's settings, the folder of the files that they name, and what errors call them."""
+    if isinstance(job, str | os.PathLike):
+        path = Path(job)
+        return parse_toml(read_text(path, "the job's file"), str(path)), path.parent, str(path)
+    return dict(job.as_job() if hasattr(job, "as_job") else job or {}), Path(), "the job"
+
+
+def _telling(tell: Tell) -> decisions.Confirm:
+    def confirm(_: OwnJob[Any], checked: Checked) -> None:
+        for line in checked.notes:
+            tell(line)
+        for line in checked.warnings:
+            if tell is _silently:
+                warnings.warn(printable(line), stacklevel=4)
+            else:
+                tell(f"warning: {line}")
+
+    return confirm
+
+
+class JobHandle:
+    """One job. Its attributes are those of `p2pfl.node.consortium.views.JobView`, as they are at each moment."""
+
+    def __init__(self, consortium: Consortium, job: str) -> None:
+        self.consortium, self.id = consortium, job
+
+    def __repr__(self) -> str:
+        view = self.view()
+        return printable(f"<job {self.id[:SHORT]}: {view.kind}, {view.state}: {view.title}>")
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in JobView.__dataclass_fields__:
+            raise AttributeError(f"a job has no attribute {name!r}")
+        return getattr(self.view(), name)
+
+    def _entries(self) -> tuple[LedgerFile, JobEntries]:
+        file = self.consortium.file
+        return file, file.ledger.job(self.id) or file.find(self.id)
+
+    def view(self) -> JobView:
+        """Return the job as it is now."""
+        return job_view(*self._entries(), self.consortium.peer)
+
+    @property
+    def implementation(self) -> Kind[Any]:
+        """Its kind."""
+        return kind_named(proposal_of(self._entries()[1]).kind)
+
+    def _await_files(self, *, only_terms: bool) -> None:
+        """Wait a moment for the files of a proposal that has just arrived."""
+        until = time.monotonic() + ARRIVAL_SECONDS
+        while time.monotonic() < until and self.consortium.peer.is_serving:
+            file, job = self._entries()
+            missing, view = JobFolder.of(file.home, self.id).missing(proposal_of(job)), self.view()
+            if not (TERMS_FILE in missing if only_terms else missing):
+                return
+            if file.me not in view.invited or not view.state.is_open or view.problem:
+                return
+            time.sleep(LOOK)
+
+    def terms(self) -> Job[Any]:
+        """Return the job with its charter and its files.
+
+        Raises:
+            InvalidConfig: this member is not invited, or the terms have not arrived or are wrong.
+        """
+        self._await_files(only_terms=True)
+        return open_job(*self._entries())
+
+    def summary(self) -> Summary:
+        """Return the six lines: what the job reads, sends and reveals, its noise, its code, and who takes part."""
+        return self.implementation.summary(self.terms())
+
+    def approve(
+        self,
+        dataset: str | None = None,
+        *,
+        tell: Tell = _silently,
+        confirm: decisions.Confirm | None = None,
+        options: Mapping[str, Any] | None = None,
+        **keys: Any,
+    ) -> "JobHandle":
+        """Check this member's data, and approve the job. That runs a task's file, if the job has one.
+
+        Args:
+            dataset: the data set to give; by default `[data]`, or the only one.
+            tell: called with lines about the data.
+            confirm: called before anything is signed; it raises to call the approval off.
+            options: the same as `keys`.
+            **keys: what the kind of job asks of an approver, such as `id=["phone"]`.
+
+        Raises:
+            InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
+        """
+        self._await_files(only_terms=False)
+        file, job = self._entries()
+        decisions.approve(
+            file, self.consortium.signer, job, dataset, {**(options or {}), **keys}, confirm or _telling(tell)
+        )
+        return self
+
+    def refuse(self, reason: str = "") -> "JobHandle":
+        """Refuse the job, or end this member's part in it. All members see the reason."""
+        file, job = self._entries()
+        decisions.refuse(file, self.consortium.signer, job, reason)
+        return self
+
+    def withdraw(self, reason: str = "") -> "JobHandle":
+        """Take this member's proposal back."""
+        file, job = self._entries()
+        decisions.withdraw(file, self.consortium.signer, job, reason)
+        return self
+
+    def start(self) -> "JobHandle":
+        """Start this member's proposal with those who have approved so far."""
+        file, job = self._entries()
+        decisions.start(file, self.consortium.signer, job)
+        return self
+
+    def wait(self, timeout: float | None = None, tell: Tell = _silently) -> "JobHandle":
+        """Wait until the job has ended for this member, in whatever way. `tell` is called with what it waits for.
+
+        Raises:
+            TimeoutError: it has not ended after `timeout` seconds. The job goes on.
+        """
+        began, told, told_at = time.monotonic(), ("", ""), 0.0
+        while (view := self.view()).state.is_open:
+            now, status = time.monotonic(), view.problem or view.status()
+            if not self.consortium.peer.is_serving:
+                status = f"waits for this member's peer: run `p2pfl serve {self.consortium.file.home.path}`"
+            phase = view.step.text if view.step is not None and not view.problem else status
+            if phase != told[0] or (status != told[1] and now - told_at > 5):
+                told, told_at = (phase, status), now
+                tell(f"{view.state}: {status}")
+            if timeout is not None and now - began > timeout:
+                raise TimeoutError(printable(f"job {self.id[:SHORT]} is still {view.state}: {status}"))
+            time.sleep(LOOK)
+        return self
+
+    def in_force(self) -> OwnJob[Any]:
+        """Return the job with this member's part, once all its members have signed.
+
+        Raises:
+            InvalidConfig: they have not, or this member takes no part.
+        """
+        return job_in_force(*self._entries())
+
+    def finished(self) -> OwnJob[Any]:
+        """Return the job with this member's part, once it is done.
+
+        Raises:
+            JobEnded: it has ended in another way.
+            InvalidConfig: it has not ended, or this member took no part.
+        """
+        view = self.view()
+        if not view.state.is_open and view.state is not State.DONE:
+            reasons = "; ".join(
+                f"{name}: {reason}" if reason else f"by {name}" for name, reason in view.refused.items()
+            )
+            why = view.problem or reasons
+            raise JobEnded(printable(f"job {self.id[:SHORT]} has no result: {view.state}{f' ({why})' if why else ''}"))
+        return decisions.finished_job(*self._entries())
+
+    def result(self) -> Any:
+        """Return the result of a job that is done: a training's model, or a study's answer; see `finished`."""
+        return self.implementation.result(self.finished())
+
+    def passport(self, path: str | os.PathLike[str], exported: Sequence[Path] = ()) -> Path:
+        """Write the passport of a job that is done, for the files that were `exported` from it; return its path."""
+        self.finished()
+        until = time.monotonic() + ARRIVAL_SECONDS
+        # The others end a moment later, and a passport should say what each of them names as the result.
+        while len((view := self.view()).ended) < len(view.members) and time.monotonic() < until:
+            if not {*self.consortium.peer.linked} & ({*view.members} - view.ended.keys()):
+                break
+            time.sleep(LOOK)
+        file, job = self._entries()
+        return _written(Path(path), passport_text(file, self.consortium.signer, job, exported))

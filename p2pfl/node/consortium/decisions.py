@@ -1,0 +1,394 @@
+"""What a member decides about jobs. Each function checks under the ledger's lock, and then adds entries.
+
+Commands, notebooks, the page and the peer all come here, so every rule holds for all of them.
+"""
+
+import hashlib
+import json
+import os
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.config import DEFAULT_DATASET
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import TERMS_FILE, Approve, Content, End, File, Propose, Refuse, Sign, Withdraw
+from p2pfl.core.settings import validate
+from p2pfl.crypto.charter.signatures import sign_charter
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium.entries import commitment_for
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import Duty, State, proposal_of, standing
+from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder, job_in_force, open_job, own_job, with_own_part
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.peer_state import read_peer_state
+from p2pfl.node.disk.home import Dataset, Home
+from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
+from p2pfl.node.jobs.kind import Checked, OwnJob, Request
+from p2pfl.node.jobs.kinds import kind_named
+
+RESERVE = 100
+"""Entries of a day that people cannot use up: the peer needs them for the jobs that are open."""
+
+Confirm = Callable[[OwnJob[Any], Checked], None]
+"""Shows a person what the check of the data found, before anything is signed. It raises to call that off."""
+
+
+@dataclass(frozen=True)
+class Wish:
+    """A job that a member wants to propose.
+
+    Attributes:
+        kind: the kind of job.
+        values: its settings; see `p2pfl.node.jobs.kind.Request`.
+        beside: the folder of the files that they name.
+        title: None for the kind's own.
+        note: the proposer's words for the others.
+        members: whom to invite; None for all.
+        min_members: None for all who are invited.
+        continues: the beginning of the id of a job with whose model to begin.
+        dataset: the proposer's data set; None for its usual one.
+        options: the proposer's options as an approver.
+    """
+
+    kind: str
+    values: Mapping[str, Any]
+    beside: Path = Path()
+    title: str | None = None
+    note: str = ""
+    members: tuple[str, ...] | None = None
+    min_members: int | None = None
+    continues: str | None = None
+    dataset: str | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+
+def propose(file: LedgerFile, signer: Signer, wish: Wish, tell: Callable[[str], None], confirm: Confirm) -> str:
+    """Propose a job, and approve it for this member; return its id. After an error, nothing has changed.
+
+    Raises:
+        InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
+    """
+    home, kind, version = file.home, kind_named(wish.kind), file.ledger.present
+    file.verify_not_restored()
+    invited, dataset = _invited(file, wish.members), home.dataset(wish.dataset or usual_dataset(home))
+    fewest = len(invited) if wish.min_members is None else wish.min_members
+    if not 2 <= fewest <= len(invited):
+        raise InvalidConfig(f"min_members is {fewest}; it must be from 2 to {len(invited)}, the number of the invited")
+    options = validate(kind.options, dict(wish.options), f"the options of a job of the kind {wish.kind}")
+    earlier = None if wish.continues is None else _continued(file, wish.kind, wish.continues)
+    make_folder(home.path / JOBS_FOLDER)
+    with tempfile.TemporaryDirectory(prefix=".draft-", dir=home.path / JOBS_FOLDER) as made:
+        folder = JobFolder(Path(made, "job"))
+        folder.create()
+        request = Request(
+            wish.kind, wish.values, wish.beside, folder.files, home, dataset, options, invited, earlier, tell
+        )
+        title, terms = kind.draft(request)
+        # Members that are not invited see the file's hash, and without the random part could guess the terms.
+        content = json.dumps({"terms": terms, "random": os.urandom(16).hex()}, allow_nan=False)
+        write_atomic(folder.files / TERMS_FILE, content.encode(), KEY_MODE)
+        values = {
+            "kind": wish.kind, "title": title[:200] if wish.title is None else wish.title, "note": wish.note,
+            "invited": invited, "min_members": fewest, "continues": None if earlier is None else earlier.id,
+            "files": {path.name: _described(path) for path in sorted(folder.files.iterdir()) if path.is_file()},
+        }  # fmt: skip
+        proposal = validate(Propose, values, "the proposal")
+        drafted = open_job(file, JobEntries("0" * 64, version, [], proposal, file.me), folder)
+        rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
+        own = with_own_part(file, drafted, dataset.name, wish.options)
+        checked = _check(file, own)
+        confirm(own, checked)
+        folder.keep_options(wish.options)
+        with file.locked():
+            rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
+            _verify_allowance(file)
+            proposed = file.entry(proposal, signer, version)
+            approved = file.entry(_approval(proposed.id, signer, dataset, checked, None), signer, version, proposed)
+            folder.path.rename(JobFolder.of(home, proposed.id).path)
+            sync_folder(home.path / JOBS_FOLDER)
+            file.write(proposed, approved)
+    return proposed.id
+
+
+def _invited(file: LedgerFile, members: tuple[str, ...] | None) -> tuple[str, ...]:
+    names = file.charter.names()
+    invited = names if members is None else tuple(sorted({file.me, *members}))
+    for name in sorted({*invited} - {*names}):
+        raise InvalidConfig(f"{name} is not a member; the members are {', '.join(names)}")
+    if len(invited) < 2:
+        raise InvalidConfig(f"a job needs another member beside {file.me}; the members are {', '.join(names)}")
+    for name in sorted({*invited} & {*read_peer_state(file).without_jobs}):
+        raise InvalidConfig(
+            f"{name} takes no jobs: it runs `p2pfl peer` or an older release; ask it to run `p2pfl serve`, or leave "
+            "it out"
+        )
+    return invited
+
+
+def _continued(file: LedgerFile, kind: str, prefix: str) -> OwnJob[Any]:
+    job = file.find(prefix)
+    if not kind_named(kind).can_continue or proposal_of(job).kind != kind:
+        raise InvalidConfig(f"--continue {prefix}: only a training can begin with the model of another training")
+    return finished_job(file, job)
+
+
+def finished_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
+    """Return a job whose result this member has.
+
+    Raises:
+        InvalidConfig: it has none.
+    """
+    end = job.first(End, file.me)
+    if end is None or end.outcome != "done":
+        seen, problem = standing(file.ledger, job, file.me), JobFolder.of(file.home, job.id).problem
+        is_in = seen.lineup is None or file.me in seen.lineup.members
+        why = f"its state is {seen.state}" if is_in else f"{file.me} takes no part in it"
+        raise InvalidConfig(f"job {job.id[:8]} has no result here: {why}{f': {problem}' if problem else ''}")
+    return job_in_force(file, job)
+
+
+def _described(path: Path) -> File:
+    with path.open("rb") as opened:
+        os.fsync(opened.fileno())
+        return File(sha256=hashlib.file_digest(opened, "sha256").hexdigest(), size=path.stat().st_size)
+
+
+def usual_dataset(home: Home) -> str:
+    """Return the data set that a job gets if nobody names one: `[data]`, or else the only one.
+
+    Raises:
+        InvalidConfig: there are several.
+    """
+    named = home.config.datasets
+    if home.config.data or not named or DEFAULT_DATASET in named:
+        return DEFAULT_DATASET
+    if len(named) > 1:
+        raise InvalidConfig(f"{home.config.name} has the data sets {', '.join(named)}; choose one with --dataset")
+    return next(iter(named))
+
+
+def approve(
+    file: LedgerFile,
+    signer: Signer,
+    job: JobEntries,
+    dataset: str | None,
+    options: Mapping[str, Any],
+    confirm: Confirm,
+    policy: int | None = None,
+) -> None:
+    """Check this member's data, and approve a job. Until this member has signed, a second call changes the options.
+
+    Args:
+        file: the ledger.
+        signer: the member's keys.
+        job: the job.
+        dataset: the data set to give; None for the usual one.
+        options: see `p2pfl.node.jobs.kind.Kind.options`.
+        confirm: see `Confirm`.
+        policy: the number of the policy that approves; None for a person.
+
+    Raises:
+        InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
+    """
+    folder, before = JobFolder.of(file.home, job.id), job.first(Approve, file.me)
+    _verify_may_approve(file, job)
+    if missing := folder.missing(proposal_of(job)):
+        raise InvalidConfig(
+            f"job {job.id[:8]}: {missing[0]} has not arrived; `p2pfl serve` fetches it from a member that is up"
+        )
+    name = dataset or (usual_dataset(file.home) if before is None else before.dataset)
+    own = with_own_part(file, open_job(file, job), name, options)
+    checked = _check(file, own)
+    confirm(own, checked)
+    approval = _approval(job.id, signer, own.dataset, checked, policy)
+    with file.locked():
+        _verify_may_approve(file, job)
+        before = job.first(Approve, file.me)
+        if before is not None and policy is not None:
+            return  # a person was quicker
+        if before is not None and (before.dataset, before.conditions) != (approval.dataset, approval.conditions):
+            raise InvalidConfig(
+                f"{file.me} has approved job {job.id[:8]} with the data set {before.dataset}, and that and its "
+                "conditions cannot change; refuse the job, and have it proposed again"
+            )
+        folder.keep_options(options)
+        folder.note_problem("")
+        if before is None:
+            file.write(file.entry(approval, signer, job.version))
+
+
+def _approval(job: str, signer: Signer, dataset: Dataset, checked: Checked, policy: int | None) -> Approve:
+    conditions = json.loads(json.dumps(dict(checked.conditions)))
+    commitment = commitment_for(job, signer)
+    return Approve(job=job, commitment=commitment, dataset=dataset.name, conditions=conditions, policy=policy)
+
+
+def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
+    seen, me, what = standing(file.ledger, job, file.me), file.me, f"job {job.id[:8]}"
+    file.verify_not_restored()
+    if me not in proposal_of(job).invited:
+        raise InvalidConfig(f"{what}: {me} is not invited")
+    if not seen.state.is_open or job.first(End, me) is not None:
+        state = seen.state if not seen.state.is_open else State.LAPSED
+        raise InvalidConfig(f"{what} takes no approval: its state is {state}; {job.proposer} can propose it again")
+    if seen.lineup is not None and me not in seen.lineup.members:
+        raise InvalidConfig(f"{what} has started without {me}")
+    if job.first(Sign, me) is not None:
+        raise InvalidConfig(f"{what}: {me} has approved and signed it already")
+    if job.first(Approve, me) is None:
+        _verify_allowance(file)
+        _verify_place(file)
+
+
+def _verify_place(file: LedgerFile) -> None:
+    if len(taken := rules.open_jobs(file.ledger, file.me)) >= rules.MAX_OPEN_JOBS:
+        raise InvalidConfig(
+            f"{file.me} has {len(taken)} open jobs, the most allowed: {', '.join(job[:8] for job in taken)}; wait "
+            "until one has ended, or refuse one"
+        )
+
+
+def _verify_allowance(file: LedgerFile) -> None:
+    if rules.allowance(file.ledger, file.ledger.present, file.me, time.time()) <= RESERVE:
+        raise InvalidConfig(
+            f"{file.me} has nearly reached the limit of {rules.ENTRIES_A_DAY} entries a day; go on tomorrow"
+        )
+
+
+def _check(file: LedgerFile, job: OwnJob[Any]) -> Checked:
+    kind = kind_named(job.kind)
+    _verify_budget(file, job.dataset, kind.cost(job.charter))
+    checked = kind.check(job)
+    try:
+        kind.verify_members(job)
+    except InvalidConfig as error:  # fewer may take part in the end, so only the start decides
+        if job.min_members == len(job.charter.members):
+            raise
+        return replace(checked, warnings=(*checked.warnings, f"if all who are invited take part: {error}"))
+    return checked
+
+
+def spent_on(file: LedgerFile, dataset: str, but: str = "") -> list[Mapping[str, float]]:
+    """Return the costs of all that has been signed on a data set: jobs, and the trainings of the charter's versions."""
+    versions = [version.charter for digest, version in file.ledger.versions.items() if digest != but]
+    own = [kind_named("training").cost(each) for each in versions if isinstance(each, Charter) and each.rounds]
+    return [*rules.costs(file.ledger, file.me, dataset), *(filter(None, own) if dataset == DEFAULT_DATASET else ())]
+
+
+def _verify_budget(file: LedgerFile, dataset: Dataset, cost: Mapping[str, float], but: str = "") -> None:
+    if dataset.limits.epsilon is not None:
+        rules.verify_budget(spent_on(file, dataset.name, but), cost, dataset.name, dataset.limits.epsilon)
+
+
+def charge_own_training(file: LedgerFile) -> None:
+    """Charge the training of the present version to the data set `default`, before it runs.
+
+    Raises:
+        InvalidConfig: that data set's privacy budget does not cover it.
+    """
+    charter: BaseCharter = file.charter
+    if isinstance(charter, Charter) and charter.rounds and DEFAULT_DATASET in file.home.config.datasets:
+        cost = kind_named("training").cost(charter)
+        try:
+            _verify_budget(file, file.home.dataset(), cost, but=file.ledger.present)
+        except InvalidConfig as error:
+            reason = str(error).partition(";")[0].replace("this job", "this training")
+            raise InvalidConfig(
+                f"version {charter.version} does not train here: {reason}; agree on more noise"
+            ) from error
+    file.create()
+
+
+def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> None:
+    """Refuse a job. If it runs, this member's peer leaves it; if it is done, the peer answers no more requests.
+
+    Raises:
+        InvalidConfig: there is nothing to refuse.
+    """
+    with file.locked():
+        seen = standing(file.ledger, job, file.me)
+        if file.me not in proposal_of(job).invited or (seen.lineup is not None and file.me not in seen.lineup.members):
+            raise InvalidConfig(f"job {job.id[:8]}: {file.me} takes no part in it, so there is nothing to refuse")
+        if job.first(Refuse, file.me) is not None:
+            return
+        if not seen.state.is_open and not (seen.state is State.DONE and kind_named(proposal_of(job).kind).answers):
+            raise InvalidConfig(f"job {job.id[:8]}: its state is {seen.state}, so there is nothing to refuse")
+        _write(file, signer, job, validate(Refuse, {"job": job.id, "reason": reason}, "the refusal"))
+
+
+def withdraw(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> None:
+    """Take a proposal back.
+
+    Raises:
+        InvalidConfig: it is another member's, or it is too late.
+    """
+    with file.locked():
+        state = _own_proposal(file, job, "withdraw")
+        if state is State.WITHDRAWN:
+            return
+        if state not in (State.WAITING, State.SIGNING):
+            advice = "; `p2pfl refuse` ends this member's part in it" if state is State.RUNNING else ""
+            raise InvalidConfig(f"job {job.id[:8]} cannot be withdrawn: its state is {state}{advice}")
+        _write(file, signer, job, validate(Withdraw, {"job": job.id, "reason": reason}, "the withdrawal"))
+
+
+def start(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
+    """Start a job with those who have approved so far. Does nothing if it has started.
+
+    Raises:
+        InvalidConfig: it is another member's, or too few have approved.
+    """
+    with file.locked():
+        state = _own_proposal(file, job, "start")
+        if state is State.WAITING:
+            _verify_place(file)
+            _write(file, signer, job, rules.start_of(file.ledger, job))
+        elif state not in (State.SIGNING, State.RUNNING, State.DONE):
+            raise InvalidConfig(f"job {job.id[:8]} cannot start: its state is {state}; propose it again")
+
+
+def _own_proposal(file: LedgerFile, job: JobEntries, verb: str) -> State:
+    if job.proposer != file.me:
+        raise InvalidConfig(f"job {job.id[:8]}: only {job.proposer}, who proposed it, can {verb} it")
+    return standing(file.ledger, job, file.me).state
+
+
+def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
+    """Sign a job's charter, if that is this member's duty now.
+
+    Raises:
+        InvalidConfig: the privacy budget does not cover the job, or its members do not do.
+    """
+    with file.locked():
+        lineup = standing(file.ledger, job, file.me).lineup
+        if lineup is None or rules.duty(file.ledger, job, file.me, time.time()) is not Duty.SIGN:
+            return
+        own = own_job(file, job)
+        kind = kind_named(own.kind)
+        cost = kind.cost(own.charter)
+        # Checked here, and not only at the approval: else two jobs that are approved together could each use it all.
+        _verify_budget(file, own.dataset, cost)
+        kind.verify_members(own)
+        signed = sign_charter(own.charter, file.me, signer.identity, signer.sm2_key)
+        values = {
+            "job": job.id, "start": lineup.start, "charter": signed.hash().hex(), "dataset": own.dataset.name,
+            "signature": signed.signatures[file.me], "salt": signed.salts[file.me], "cost": dict(cost),
+        }  # fmt: skip
+        _write(file, signer, job, validate(Sign, values, "the signature"))
+
+
+def end(file: LedgerFile, signer: Signer, job: JobEntries, content: End) -> None:
+    """Write that this member's part in a job is over, unless that is written."""
+    with file.locked():
+        if job.first(End, file.me) is None:
+            _write(file, signer, job, content)
+
+
+def _write(file: LedgerFile, signer: Signer, job: JobEntries, content: Content) -> None:
+    file.write(file.entry(content, signer, job.version))

@@ -1,0 +1,126 @@
+"""How a proposal's files reach the invited members, and a result a member that was away."""
+
+import hashlib
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, ClassVar
+
+import trio
+from pydantic import Field
+
+from p2pfl.core.errors import InvalidConfig, Malformed, StreamReset
+from p2pfl.core.ids import PeerId
+from p2pfl.core.ledger import End
+from p2pfl.core.text import size_text
+from p2pfl.gossip.consortium.rules import proposal_of, standing
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.store import store_failed
+from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.libp2p.lanes import MuxedDuplexStream
+from p2pfl.node.network.requests import Hash, decode, encode, read_answer, write_frame
+from p2pfl.node.network.transport import DuplexStream
+
+PROTOCOL = "/p2pfl/job-files/1"
+RESULT = ""
+"""Stands for a job's shared result in place of a file's name."""
+AT_ONCE = 4
+"""The most files that are fetched at the same time, and sent to one member."""
+PIECE_BYTES, PIECE_SECONDS = 256 * 1024, 60.0
+"""A piece of a file, and the time for it: 35 kbit/s."""
+FREE_BYTES = 256 << 20
+"""What must stay free on the disk after a file has arrived, so that a proposal does not stop the ledger. A guess."""
+
+_MAX_FRAME, _LENGTH_BYTES = 1024, 2
+
+
+@dataclass(frozen=True)
+class JobFileRequest:
+    """Asks for a file of a proposal by its name, or for `RESULT`."""
+
+    kind: ClassVar[int] = 1
+    job: Hash
+    name: Annotated[str, Field(max_length=200)]
+
+
+@dataclass(frozen=True)
+class JobFileSize:
+    """So many bytes follow; -1 if the file is not here, or not for the member that asks."""
+
+    kind: ClassVar[int] = 1
+    size: Annotated[int, Field(ge=-1)]
+
+
+def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | None:
+    """Return the file that a member asks for; None if it may not have it."""
+    asker, job = next((each.name for each in file.charter.members if each.peer_id == peer), ""), file.ledger.job(job_id)
+    if job is None or job.proposal is None:
+        return None
+    member = file.ledger.versions[job.version].charter.member(asker)
+    if member is None or member.peer_id != peer:  # a later member under an earlier one's name
+        return None
+    folder, proposal = JobFolder.of(file.home, job.id), proposal_of(job)
+    if name != RESULT:
+        return folder.files / name if asker in proposal.invited and name in proposal.files else None
+    lineup, end = standing(file.ledger, job, file.me).lineup, job.first(End, file.me)
+    if lineup is None or asker not in lineup.members or end is None or end.outcome != "done":
+        return None
+    shared = kind_named(proposal.kind).shared_result
+    return None if shared is None else folder.path / shared
+
+
+async def serve_file(file: LedgerFile, stream: DuplexStream) -> None:
+    """Answer one request."""
+    with trio.move_on_after(PIECE_SECONDS) as patience:
+        request = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileRequest)
+        path = path_for(file, stream.peer, request.job.hex(), request.name)
+        size = path.stat().st_size if path is not None and path.is_file() else -1
+        await write_frame(stream, encode(JobFileSize(size)), _LENGTH_BYTES)
+        if path is not None and size > 0:
+            with path.open("rb") as opened:
+                while piece := opened.read(PIECE_BYTES):
+                    await stream.write(piece)
+                    patience.deadline = trio.current_time() + PIECE_SECONDS
+        # A reset would discard what is on its way, so the other member ends the stream.
+        patience.deadline += size / PIECE_BYTES * PIECE_SECONDS
+        await stream.read_into(memoryview(bytearray(1)))
+
+
+async def fetch_file(stream: MuxedDuplexStream, job: str, name: str, path: Path, max_bytes: int) -> str:
+    """Write a member's file to `path` durably, and return its SHA-256. The caller checks and renames it.
+
+    Raises:
+        InvalidConfig: the disk has no room.
+        RemoteError: the member's answer is wrong.
+        TransportError: the member does not have the file, or the stream broke.
+    """
+    digest = hashlib.sha256()
+    with trio.move_on_after(PIECE_SECONDS) as patience:
+        await write_frame(stream, encode(JobFileRequest(bytes.fromhex(job), name)), _LENGTH_BYTES)
+        left = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileSize).size
+        if left < 0:
+            raise StreamReset(f"{stream.peer} does not have the file")
+        if left > max_bytes:
+            raise Malformed(f"offered {left} bytes for a file of at most {max_bytes}", stream.peer)
+        if left > PIECE_BYTES:
+            if shutil.disk_usage(path.parent).free < left + FREE_BYTES:
+                raise InvalidConfig(f"{path.parent}: has no room for a file of {size_text(left)}; make room")
+            stream.widen()
+        try:
+            with path.open("wb") as opened:
+                while left:
+                    piece = bytearray(min(left, PIECE_BYTES))
+                    if not await stream.read_into(memoryview(piece)):
+                        raise StreamReset(f"{stream.peer}: the stream ended in the middle of a file")
+                    patience.deadline = trio.current_time() + PIECE_SECONDS
+                    opened.write(piece)
+                    digest.update(piece)
+                    left -= len(piece)
+                opened.flush()
+                await trio.to_thread.run_sync(os.fsync, opened.fileno())
+        except OSError as error:
+            raise store_failed(path, error) from error
+        return digest.hexdigest()
+    raise StreamReset(f"{stream.peer}: sent nothing for {PIECE_SECONDS:g} s")

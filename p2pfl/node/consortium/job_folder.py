@@ -1,0 +1,270 @@
+"""A job's folder at a member, `jobs/ID`, and the job as its kind gets it.
+
+    files/          the proposal's files
+    options.json    what the approver gave beside the data set
+    begun           is there once the job's process has been started
+    progress.json   how far it is
+    result.json     written by that process when it has succeeded
+    problem.txt     why this member's peer does not go on, or why the process failed; it may quote data
+
+All other files there belong to the kind of job.
+"""
+
+import json
+import time
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import TERMS_FILE, Approve, End, Propose, Sign
+from p2pfl.core.settings import validate
+from p2pfl.crypto.charter.signatures import charter_faults
+from p2pfl.gossip.consortium.entries import charter_values
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import Lineup, proposal_of, standing
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
+from p2pfl.node.jobs.kind import EarlierJob, Job, OwnJob, Result
+from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.network.transport import DuplexStream
+
+JOBS_FOLDER = "jobs"
+PROGRESS_SECONDS = 0.5
+"""The shortest time between two writes of the same step's progress."""
+
+
+class Step(NamedTuple):
+    """How far a job's process is; see `p2pfl.node.jobs.kind.Progress`."""
+
+    text: str
+    done: int
+    total: int
+
+
+class JobFolder:
+    """The files of one job at a member."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._written = "", 0.0
+
+    @classmethod
+    def of(cls, home: Home, job: str) -> "JobFolder":
+        """Return the folder of the job with this id. It may not exist yet."""
+        return cls(home.path / JOBS_FOLDER / job)
+
+    @property
+    def files(self) -> Path:
+        """The folder with the proposal's files."""
+        return self.path / "files"
+
+    def create(self) -> None:
+        """Create the folders."""
+        for folder in (self.path.parent, self.path, self.files):
+            make_folder(folder)
+
+    def missing(self, proposal: Propose) -> list[str]:
+        """Return the names of the proposal's files that have not arrived, the terms first."""
+        names = sorted(proposal.files, key=lambda name: name != TERMS_FILE)
+        return [name for name in names if not (self.files / name).exists()]
+
+    def discard_files(self) -> None:
+        """Remove the files of a job that will never run, but for its terms."""
+        for path in self.files.glob("*"):
+            if path.name != TERMS_FILE:
+                path.unlink(missing_ok=True)
+
+    def terms(self) -> dict[str, Any]:
+        """Read the proposal's terms.
+
+        Raises:
+            InvalidConfig: they have not arrived, or are no terms.
+        """
+        path = self.files / TERMS_FILE
+        if not path.exists():
+            raise InvalidConfig("its terms have not arrived; `p2pfl serve` fetches them from a member that is up")
+        return terms_in(read_bytes(path, "the job's terms"))
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """What the approver gave."""
+        return self._read("options.json") or {}
+
+    def keep_options(self, options: Mapping[str, Any]) -> None:
+        """Write what the approver gave."""
+        write_atomic(self.path / "options.json", json.dumps(options).encode(), KEY_MODE)
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the job's process has been started."""
+        return (self.path / "begun").exists()
+
+    def begin(self) -> None:
+        """Note that the job's process is started."""
+        write_atomic(self.path / "begun", b"", KEY_MODE)
+
+    @property
+    def result(self) -> Result | None:
+        """The result of the job's process."""
+        values = self._read("result.json")
+        return None if values is None else Result(**values)
+
+    def keep_result(self, result: Result) -> None:
+        """Write the result durably."""
+        write_atomic(self.path / "result.json", json.dumps(asdict(result)).encode(), KEY_MODE)
+
+    @property
+    def step(self) -> Step | None:
+        """How far the job's process is."""
+        with suppress(InvalidConfig):  # it is not written durably
+            return Step(**values) if (values := self._read("progress.json")) else None
+        return None
+
+    def progress(self, text: str, done: int = 0, total: int = 0) -> None:
+        """See `p2pfl.node.jobs.kind.Progress`."""
+        now = time.monotonic()
+        if text != self._written[0] or now - self._written[1] >= PROGRESS_SECONDS:
+            self._written = text, now
+            write_quickly(self.path / "progress.json", json.dumps(Step(text, int(done), int(total))._asdict()).encode())
+
+    @property
+    def problem(self) -> str:
+        """Why this member's peer does not go on, or why the job's process failed; empty if there is no problem."""
+        try:
+            return (self.path / "problem.txt").read_text(errors="replace")
+        except FileNotFoundError:
+            return ""
+
+    def note_problem(self, text: str) -> bool:
+        """Write the problem, or remove it with an empty text; return whether that is news."""
+        if text == self.problem:
+            return False
+        self.create()
+        if text:
+            write_quickly(self.path / "problem.txt", text.encode(errors="replace"))
+        else:
+            (self.path / "problem.txt").unlink(missing_ok=True)
+        return True
+
+    def _read(self, name: str) -> dict[str, Any] | None:
+        path = self.path / name
+        if not path.exists():
+            return None
+        try:
+            return dict(json.loads(read_bytes(path, "a job's file")))
+        except (ValueError, TypeError) as error:
+            raise InvalidConfig(f"{path}: is damaged; restore it from your backup") from error
+
+
+def terms_in(content: bytes) -> dict[str, Any]:
+    """Return the terms in a proposal's file.
+
+    Raises:
+        InvalidConfig: it has none.
+    """
+    try:
+        return dict(json.loads(content)["terms"])
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise InvalidConfig(f"{TERMS_FILE} of the proposal is not a table of terms; refuse the job") from error
+
+
+def job_charter(version: BaseCharter, job: JobEntries, terms: Mapping[str, Any], lineup: Lineup | None) -> BaseCharter:
+    """Return a job's charter with the signatures so far; before the start, a draft with all who are invited.
+
+    Raises:
+        InvalidConfig: the terms are wrong, or of another kind than the proposal says.
+    """
+    proposal = proposal_of(job)
+    kind = kind_named(proposal.kind)
+    members: Mapping[str, Approve | None] = dict.fromkeys(proposal.invited) if lineup is None else lineup.members
+    conditions = {name: approval.conditions for name, approval in sorted(members.items()) if approval is not None}
+    charter: BaseCharter = kind.charter(charter_values(version, job.id, terms, members), job.proposer, conditions)
+    # Else a policy for one kind would approve the terms of another.
+    if kind.name_of(charter) != proposal.kind:
+        raise InvalidConfig(f"the proposal says {proposal.kind}, but its terms are {kind.name_of(charter)}; refuse it")
+    signs = {} if lineup is None else lineup.signs
+    signatures = {name: sign.signature for name, sign in signs.items()}
+    return charter.model_copy(update={"signatures": signatures, "salts": {name: signs[name].salt for name in signs}})
+
+
+def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None) -> Job[Any]:
+    """Return a job as every invited member sees it.
+
+    Raises:
+        InvalidConfig: its terms are not here, or are wrong.
+    """
+    proposal, folder = proposal_of(job), folder or JobFolder.of(file.home, job.id)
+    if file.me not in proposal.invited:
+        raise InvalidConfig(f"{file.me} is not invited, and only the invited get a job's terms")
+    lineup = standing(file.ledger, job, file.me).lineup
+    charter = job_charter(file.ledger.versions[job.version].charter, job, folder.terms(), lineup)
+    fewest = proposal.min_members if lineup is None else len(lineup.members)
+    return Job(job.id, proposal.kind, charter, job.proposer, fewest, proposal.continues, folder.path)
+
+
+def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mapping[str, Any]) -> OwnJob[Any]:
+    """Return a job with a data set and options of this member.
+
+    Raises:
+        InvalidConfig: there is no such data set, or an option does not fit the kind of job.
+    """
+    chosen = validate(kind_named(job.kind).options, dict(options), f"the options of a job of the kind {job.kind}")
+    earlier, ask = partial(_earlier, file, job.id), partial(_ask, file.home, job.charter)
+    return OwnJob(
+        **vars(job), home=file.home, dataset=file.home.dataset(dataset), options=chosen, earlier=earlier, ask=ask
+    )
+
+
+def own_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
+    """Return a job that this member has approved, with what it gave then.
+
+    Raises:
+        InvalidConfig: it has not approved it, or its terms or the data set are not here.
+    """
+    approval = job.first(Approve, file.me)
+    if approval is None:
+        raise InvalidConfig(f"{file.me} has not approved job {job.id[:8]}")
+    return with_own_part(file, open_job(file, job), approval.dataset, JobFolder.of(file.home, job.id).options)
+
+
+def job_in_force(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
+    """Return a job whose charter this member and all its other members have signed.
+
+    Raises:
+        InvalidConfig: they have not.
+    """
+    own = own_job(file, job)
+    faults = charter_faults(own.charter) if file.me in own.charter.names() else [f"{file.me} takes no part in it"]
+    for fault in faults:
+        raise InvalidConfig(f"job {job.id[:8]} is not in force: {fault}")
+    return own
+
+
+def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
+    found = []
+    for job in file.ledger.proposals():
+        seen = standing(file.ledger, job, file.me)
+        lineup = seen.lineup
+        # A job that never came into force here, and never will, has revealed nothing.
+        if job.id == but or lineup is None or not lineup.signs or not (lineup.is_in_force or seen.state.is_open):
+            continue
+        datasets = {name: approval.dataset for name, approval in lineup.members.items()}
+        results = Counter(end.result for entry, end in job.of(End) if entry.author in datasets and end.result)
+        own = job.first(End, file.me)
+        result = own.result if own is not None and own.result else max(results, key=results.__getitem__, default=None)
+        is_own, folder = job.first(Sign, file.me) is not None, JobFolder.of(file.home, job.id).path
+        found.append(EarlierJob(job.id, proposal_of(job).kind, datasets, is_own, folder, result))
+    return tuple(found)
+
+
+def _ask(home: Home, charter: BaseCharter, member: str) -> AbstractAsyncContextManager[DuplexStream]:
+    from p2pfl.node.consortium.job_transport import ask  # noqa: PLC0415 - `p2pfl jobs` needs no trio
+
+    return ask(home, charter, member)

@@ -1,0 +1,291 @@
+"""The transport of a job's process: each lane or stream is a Unix socket to the standing peer's `Switchboard`.
+
+A socket begins with a request and its answer, each a length in four bytes and JSON. Then it carries the lane's bytes.
+
+    {"do": "open", "job", "name", "peer"}      opens a lane to a member
+    {"do": "accept", "job", "name"}            waits for a member's lane; a second answer names that member
+    {"do": "dial", "job", "peer", "addresses"}
+
+`job` is the hash of the job's charter. Only the member's user can reach the socket.
+"""
+
+import json
+import os
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import InvalidConfig, OutOfTurn, RemoteError, StreamReset, TransportError, Unreachable
+from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER
+from p2pfl.node.disk.home import Home
+from p2pfl.node.network.transport import DuplexStream, LaneHandler, LaneKind, RefusalHandler, StreamHandler, Taker
+
+SOCKET_FILE = "peer.sock"
+ASK = "ask"
+"""The name of the streams to `p2pfl.node.jobs.kind.Kind.answerer`."""
+BUFFER_BYTES = 4 << 20
+"""The size that is asked for a socket's buffer. Linux gives at most twice `net.core.wmem_max`."""
+READ_AHEAD = 16 * 1024
+"""Shorter reads are served from a buffer of this size, so that a small message takes one system call."""
+MAX_REQUEST, MAX_PATH = 64 * 1024, 100
+BROKEN = (OSError, trio.ClosedResourceError)
+
+
+@contextmanager
+def socket_address(home: Home) -> Iterator[str]:
+    """Give an address of the standing peer's socket. That of a Unix socket has at most 104 to 108 bytes."""
+    path = home.path / LEDGER_FOLDER / SOCKET_FILE
+    if len(os.fsencode(path)) <= MAX_PATH:
+        yield str(path)
+        return
+    if not Path("/proc/self/fd").is_dir():
+        raise InvalidConfig(f"{path}: is too long for a socket; run the command in the member's folder")
+    folder = os.open(path.parent, os.O_RDONLY)
+    try:
+        yield f"/proc/self/fd/{folder}/{SOCKET_FILE}"
+    finally:
+        os.close(folder)
+
+
+class SocketLane:
+    """One of these sockets; see `p2pfl.node.network.transport.DuplexStream`. It cannot tell a reset from a clean end.
+
+    Attributes:
+        peer: the member at the other end.
+        traffic: counts [received, sent] bytes.
+    """
+
+    def __init__(self, sock: trio.socket.SocketType, traffic: list[int] | None = None) -> None:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
+        self.socket, self.peer, self.traffic = sock, PeerId(""), traffic or [0, 0]
+        self._ahead = memoryview(b"")
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether this end is closed."""
+        return self.socket.fileno() < 0
+
+    async def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Send all of `data`."""
+        view = memoryview(data).cast("B")
+        try:
+            while view:  # counted piece by piece: the links tell from `bytes_out` whether a write makes progress
+                sent = await self.socket.send(view)
+                self.traffic[1] += sent
+                view = view[sent:]
+        except BaseException as error:
+            self.socket.close()
+            if isinstance(error, BROKEN):
+                raise self._broken() from error
+            raise
+
+    def write_now(self, data: bytes) -> bool:  # noqa: ARG002
+        """Decline: a socket may take a part of the data."""
+        return False
+
+    def divert(self, taker: Taker) -> None:
+        """Ignore it."""
+
+    async def read_into(self, view: memoryview) -> bool:
+        """Fill `view`; return False if the lane has ended before its first byte."""
+        filled = 0
+        try:
+            while filled < len(view) and (size := await self._read_some(view[filled:])):
+                filled += size
+        except BROKEN as error:
+            raise self._broken() from error
+        except BaseException:
+            if filled:
+                self.socket.close()
+            raise
+        self.traffic[0] += filled
+        if 0 < filled < len(view):
+            raise self._broken()
+        return filled > 0
+
+    async def _read_some(self, view: memoryview) -> int:
+        if not self._ahead:
+            if len(view) >= READ_AHEAD:
+                return await self.socket.recv_into(view)
+            self._ahead = memoryview(await self.socket.recv(READ_AHEAD))
+        size = min(len(view), len(self._ahead))
+        view[:size], self._ahead = self._ahead[:size], self._ahead[size:]
+        return size
+
+    async def reset(self) -> None:
+        """Close the socket. What has been written still arrives."""
+        self.socket.close()
+
+    close = reset
+
+    async def say(self, **values: object) -> None:
+        """Send a request or an answer."""
+        body = json.dumps(values).encode()
+        await self.write(len(body).to_bytes(4, "big") + body)
+
+    async def hear(self) -> dict[str, Any]:
+        """Read a request or an answer."""
+        length = bytearray(4)
+        if await self.read_into(memoryview(length)) and 0 < (size := int.from_bytes(length, "big")) <= MAX_REQUEST:
+            body = bytearray(size)
+            if await self.read_into(memoryview(body)):
+                return dict(json.loads(body))
+        raise self._broken()
+
+    def _broken(self) -> StreamReset:
+        return StreamReset(f"{self.peer or 'the standing peer'}: the stream broke")
+
+
+class JobTransport:
+    """See `p2pfl.node.network.transport.PeerTransport`. The standing peer owns the port and the connections."""
+
+    def __init__(self, home: Home, charter: BaseCharter) -> None:
+        own = charter.member(home.config.name)
+        self.identity = PeerId("" if own is None else own.peer_id)
+        self.guests: set[PeerId] = set()
+        self._home, self._job = home, charter.hash().hex()
+        self._traffic = [0, 0]
+        self._lanes: list[SocketLane] = []
+        self._lost: set[PeerId] = set()
+        self._nursery: trio.Nursery | None = None
+
+    @property
+    def bytes_in(self) -> int:
+        """Bytes received on this job's lanes so far."""
+        return self._traffic[0]
+
+    @property
+    def bytes_out(self) -> int:
+        """Bytes sent on this job's lanes so far."""
+        return self._traffic[1]
+
+    @asynccontextmanager
+    async def run(
+        self, listen: Sequence[str], on_lane: LaneHandler, on_refused: RefusalHandler
+    ) -> AsyncIterator[Sequence[str]]:
+        """Accept the lanes of the job's members while the context lasts."""
+        del on_refused
+        failure: BaseException | None = None
+        try:
+            async with trio.open_nursery() as self._nursery:
+                try:
+                    for kind in LaneKind:
+                        await self._nursery.start(self.accept, kind.value, partial(on_lane, kind))
+                    yield listen
+                except trio.Cancelled:
+                    raise
+                except BaseException as error:  # noqa: BLE001 - raised below, and so not in an exception group
+                    failure = error
+                self._nursery.cancel_scope.cancel()
+        finally:
+            self._nursery = None
+            for lane in self._lanes:
+                lane.socket.close()
+        if failure is not None:
+            raise failure
+
+    async def accept(
+        self,
+        name: str,
+        handler: Callable[[SocketLane], Awaitable[None]],
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Serve the lanes or streams that members open under a name, until cancelled or the standing peer is gone."""
+
+        async def serve(lane: SocketLane) -> None:
+            with lane.socket, suppress(RemoteError, TransportError):
+                await handler(lane)
+
+        lane = await self._request("accept", name=name)
+        task_status.started()
+        async with trio.open_nursery() as nursery:
+            with suppress(TransportError):
+                while True:
+                    lane.peer = PeerId((await lane.hear())["peer"])
+                    self._lost.discard(lane.peer)
+                    nursery.start_soon(serve, lane)
+                    lane = await self._request("accept", name=name)
+
+    async def _request(self, what: str, **values: object) -> SocketLane:
+        lane = SocketLane(trio.socket.socket(socket.AF_UNIX), self._traffic)
+        self._lanes = [*(each for each in self._lanes if not each.is_closed), lane]
+        try:
+            with socket_address(self._home) as address:
+                await lane.socket.connect(address)
+            await lane.say(do=what, job=self._job, **values)
+            answer = await lane.hear()
+        except BaseException as error:
+            lane.socket.close()
+            if isinstance(error, (*BROKEN, StreamReset)):
+                raise Unreachable(f"the peer of {self._home.config.name} is not up; run `p2pfl serve`") from error
+            raise
+        if "error" in answer:
+            lane.socket.close()
+            if answer.get("is_lost"):
+                self._lost.add(PeerId(str(values["peer"])))
+            raise Unreachable(answer["error"])
+        return lane
+
+    async def connect(self, peer: PeerId, addresses: Sequence[str], timeout: Seconds) -> None:
+        """Have the standing peer dial a member, unless it has a connection."""
+        del timeout
+        await (await self._request("dial", peer=peer, addresses=list(addresses))).close()
+        self._lost.discard(peer)
+
+    def is_connected(self, peer: PeerId) -> bool:
+        """Return False if the last lane to a member found no connection."""
+        return peer not in self._lost
+
+    async def open(self, peer: PeerId, kind: LaneKind | str) -> SocketLane:
+        """Open a lane."""
+        lane = await self._request("open", peer=peer, name=str(kind))
+        lane.peer = peer
+        return lane
+
+    async def open_stream(self, peer: PeerId, protocol: str) -> DuplexStream:
+        """Open a two-way stream to the same job at another member."""
+        return await self.open(peer, f"stream/{protocol}")
+
+    def set_stream_handler(self, protocol: str, handler: StreamHandler, *, to_guests: bool = False) -> None:
+        """Have `handler` serve the streams that the job's members open under `protocol`, while the transport runs."""
+        if self._nursery is None or to_guests:
+            raise OutOfTurn("a job's transport serves streams only inside run(), and only for its members")
+        self._nursery.start_soon(self.accept, f"stream/{protocol}", handler)
+
+    async def disconnect(self, peer: PeerId) -> None:
+        """End this job's lanes to a member. The connection belongs to all jobs."""
+        for lane in self._lanes:
+            if lane.peer == peer:
+                lane.socket.close()
+
+    async def probe(self, peer: PeerId, address: str, timeout: Seconds) -> None:
+        """Refuse: the standing peer answers doctors."""
+        raise Unreachable(f"a job cannot check {peer} at {address} in {timeout:g} s; run `p2pfl doctor`")
+
+    async def keep_reachable(self, addresses: Sequence[str]) -> None:
+        """Return at once: the standing peer keeps the reservations."""
+
+
+@asynccontextmanager
+async def ask(home: Home, charter: BaseCharter, member: str) -> AsyncIterator[DuplexStream]:
+    """Give a stream to what answers for a finished job at another member.
+
+    Raises:
+        Unreachable: one of the two peers is not up, or that member no longer answers for the job.
+    """
+    other = charter.member(member)
+    if other is None:
+        raise InvalidConfig(f"{member} took no part in this job; its members are {', '.join(charter.names())}")
+    try:
+        stream = await JobTransport(home, charter).open(PeerId(other.peer_id), ASK)
+    except Unreachable as error:
+        raise Unreachable(str(error).replace(other.peer_id, member)) from error
+    with stream.socket:
+        yield stream

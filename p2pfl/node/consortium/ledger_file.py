@@ -1,0 +1,274 @@
+"""The ledger in a member's folder. Commands, notebooks and the peer all read it, and add to it under a file lock.
+
+    ledger/entries          one line for each entry; it only grows
+    ledger/versions/HASH    each version of the consortium's charter under which this member has taken part
+    ledger/not-restored     the marker that backups leave out
+
+One file, not one for each entry: a reader finds what is new from its size, and a copy is always a beginning of it.
+"""
+
+import fcntl
+import json
+import os
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter
+from p2pfl.core.errors import InvalidConfig, RemoteError
+from p2pfl.core.ledger import Body, Content, Entry, read_entry
+from p2pfl.core.settings import validate
+from p2pfl.core.text import quoted
+from p2pfl.crypto.charter.signatures import charter_faults
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium.entries import sign_entry
+from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
+from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.membership import own_membership
+from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, store_failed, write_all, write_atomic
+
+LEDGER_FOLDER, ENTRIES_FILE, VERSIONS_FOLDER, MARKER_FILE = "ledger", "entries", "versions", "not-restored"
+MIN_PREFIX = 4
+"""The fewest digits of an id that name a job."""
+
+
+class LedgerFile:
+    """A member's ledger. Reading it writes nothing.
+
+    Attributes:
+        home: the member.
+        folder: the ledger's folder.
+        ledger: what has been read so far.
+        is_sent: whether this reader passes entries on, and so must read only what a crash cannot lose.
+
+    Raises:
+        InvalidConfig: the member's charter is not in force, or the ledger is damaged.
+    """
+
+    def __init__(self, home: Home, *, is_sent: bool = False) -> None:
+        self.folder = home.path / LEDGER_FOLDER
+        self.ledger, self.is_sent = Ledger(), is_sent
+        self._path, self._offset = self.folder / ENTRIES_FILE, 0
+        self.take_up(home)
+        self.refresh()
+
+    @property
+    def me(self) -> str:
+        """The member's name."""
+        return self.home.config.name
+
+    @property
+    def charter(self) -> BaseCharter:
+        """The present version of the consortium's charter."""
+        return self.ledger.versions[self.ledger.present].charter
+
+    def take_up(self, home: Home) -> None:
+        """Go on under the charter that `home` names.
+
+        Raises:
+            InvalidConfig: it is not in force.
+        """
+        self.home = home
+        self._read_versions()
+        charter = load_any_charter(home.charter_path)
+        digest = charter.hash().hex()
+        if digest not in self.ledger.versions:
+            for fault in charter_faults(charter):
+                raise InvalidConfig(f"{home.charter_path}: not in force: {fault}; every member runs `p2pfl sign` first")
+            self.ledger.versions[digest] = Version(charter, time.time())
+        self.ledger.present = digest
+
+    def use_data_of(self, changed: Home) -> None:
+        """Take the data sets and the policies from newer settings."""
+        values = {key: getattr(changed.config, key) for key in ("data", "datasets", "approve")}
+        self.home = replace(self.home, config=self.home.config.model_copy(update=values))
+
+    def signer(self) -> Signer:
+        """Read the member's keys.
+
+        Raises:
+            InvalidConfig: they cannot be read, or are not those in the charter.
+        """
+        signer = self.home.signer(self.charter.security.suite)
+        own_membership(self.home, self.charter, signer.identity)
+        return signer
+
+    def refresh(self) -> None:
+        """Read the entries that have been added since the last call.
+
+        Raises:
+            InvalidConfig: the file is damaged.
+        """
+        try:
+            if self._path.stat().st_size == self._offset:
+                return
+            with self._path.open("rb") as file:
+                file.seek(self._offset)
+                lines = file.read().split(b"\n")
+                if self.is_sent:  # their writer may still be waiting for the disk, or have died
+                    os.fsync(file.fileno())
+        except FileNotFoundError:
+            return
+        for line in lines[:-1]:  # the rest is being written, or was when a process died
+            try:
+                entry = read_entry(line)
+            except RemoteError as error:
+                raise InvalidConfig(
+                    f"{self._path}: is damaged at byte {self._offset}: {error.reason}; move that file away and run "
+                    "`p2pfl serve`, which fetches the entries from the other members"
+                ) from error
+            if entry.body.version not in self.ledger.versions:
+                self._read_versions()
+            if entry.body.version in self.ledger.versions:
+                self.ledger.add(entry)
+            self._offset += len(line) + 1
+
+    def _read_versions(self) -> None:
+        for path in (self.folder / VERSIONS_FOLDER).glob("[0-9a-f]*"):
+            if path.name not in self.ledger.versions:
+                try:
+                    stored = json.loads(read_bytes(path, "a version of the charter"))
+                    version = Version(read_version(stored["charter"], str(path)), float(stored["since"]))
+                except (ValueError, KeyError, TypeError) as error:
+                    raise InvalidConfig(f"{path}: is damaged; restore it from your backup") from error
+                self.ledger.versions[version.charter.hash().hex()] = version
+
+    def find(self, prefix: str) -> JobEntries:
+        """Return the job whose id begins with `prefix`.
+
+        Raises:
+            InvalidConfig: there is none, or more than one.
+        """
+        wanted = prefix.strip().lower()
+        found = [job for job in self.ledger.proposals() if len(wanted) >= MIN_PREFIX and job.id.startswith(wanted)]
+        if len(found) > 1:
+            raise InvalidConfig(f"{prefix}: several jobs begin so; write one of {', '.join(job.id for job in found)}")
+        if not found:
+            raise InvalidConfig(
+                f"{prefix}: {self.me} knows no such job; `p2pfl jobs {quoted(self.home.path)}` lists the ids, and new "
+                "proposals arrive while `p2pfl serve` runs"
+            )
+        return found[0]
+
+    # Writing
+
+    def create(self) -> None:
+        """Write the folder and the present version, unless they are there."""
+        path = self.folder / VERSIONS_FOLDER / self.ledger.present
+        if path.exists():
+            return
+        make_folder(self.folder)
+        if not self._path.exists():
+            write_atomic(self.folder / MARKER_FILE, b"", KEY_MODE)
+            os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT, KEY_MODE))
+        make_folder(path.parent)
+        version = self.ledger.versions[self.ledger.present]
+        stored = {"since": version.since, "charter": version.charter.model_dump(mode="json", exclude_none=True)}
+        write_atomic(path, json.dumps(stored).encode(), KEY_MODE)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other writers out, with the ledger up to date. What is checked in the context still holds at `write`."""
+        self.create()
+        with self._lock():
+            self.refresh()
+            yield
+
+    @contextmanager
+    def _lock(self) -> Iterator[None]:
+        try:
+            descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, KEY_MODE)
+        except OSError as error:
+            raise store_failed(self._path, error) from error
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def entry(self, content: Content, signer: Signer, version: str, after: Entry | None = None) -> Entry:
+        """Return this member's next entry, signed and not written yet; `after` is one that is not written either."""
+        previous = self.ledger.last.get((version, self.me)) if after is None else after.id
+        body = Body(version=version, author=self.me, at=int(time.time()), previous=previous, content=content)
+        return sign_entry(body, signer)
+
+    def write(self, *entries: Entry) -> None:
+        """Add this member's own entries durably. Call it in `locked`.
+
+        Raises:
+            InvalidConfig: the folder may have been restored from a backup.
+            StoreFailed: the file cannot be written.
+        """
+        self.verify_not_restored()
+        self._append(entry.line for entry in entries)
+        write_atomic(self.folder / MARKER_FILE, entries[-1].id.encode(), KEY_MODE)
+        self.refresh()
+
+    def keep(self, lines: Sequence[bytes]) -> None:
+        """Add entries that other members have sent, durably. Safe in a thread: it does not change `ledger`."""
+        with self._lock():
+            # An own entry that was not here can only be from before a restore, even if the backup had the marker.
+            if any(read_entry(line).author == self.me for line in lines):
+                (self.folder / MARKER_FILE).unlink(missing_ok=True)
+            self._append(lines)
+
+    def _append(self, lines: Iterable[bytes]) -> None:
+        try:
+            with self._path.open("r+b", buffering=0) as file:
+                file.seek(end := _end_of_lines(self._path))
+                file.truncate(end)  # half a line of a writer that died; nobody has seen it
+                write_all(file.fileno(), b"".join(line + b"\n" for line in lines))
+                os.fsync(file.fileno())
+        except OSError as error:
+            raise store_failed(self._path, error) from error
+
+    # Backups
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether this member may have written entries that are not here. Then it must sign and start nothing."""
+        try:
+            newest = (self.folder / MARKER_FILE).read_text()
+        except FileNotFoundError:
+            return self._path.exists()
+        self.refresh()  # the marker is written after its entry
+        return bool(newest) and self.ledger.place(newest) is None
+
+    def verify_not_restored(self) -> None:
+        """Raise `InvalidConfig` if `is_restored`."""
+        if self.is_restored:
+            raise InvalidConfig(
+                f"{self.home.path}: seems to be restored from a backup, and may lack jobs that it has signed; let "
+                f"`p2pfl serve` catch up, then run `p2pfl ledger {quoted(self.home.path)} --confirm`"
+            )
+
+    def confirm(self) -> None:
+        """Note that the operator takes the ledger to be complete."""
+        with self.locked():
+            write_atomic(self.folder / MARKER_FILE, b"", KEY_MODE)
+
+
+def _end_of_lines(path: Path) -> int:
+    """Return the size of a file up to its last line feed."""
+    with path.open("rb") as file:
+        end = file.seek(0, os.SEEK_END)
+        while end:
+            start = file.seek(max(0, end - 4096))
+            if (found := file.read(end - start).rfind(b"\n")) >= 0:
+                return start + found + 1
+            end = start
+    return 0
+
+
+def read_version(values: object, where: str) -> BaseCharter:
+    """Return a consortium's charter from its plain values.
+
+    Raises:
+        InvalidConfig: they are wrong.
+    """
+    if isinstance(values, dict) and "task" in values:
+        return validate(Charter, values, where)
+    return validate(ConsortiumCharter, values, where)

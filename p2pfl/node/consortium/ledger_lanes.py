@@ -1,0 +1,77 @@
+"""The lanes on which standing peers exchange entries: a `Transport` over connections that others own."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+
+import trio
+
+from p2pfl.core.errors import Unreachable
+from p2pfl.core.ids import PeerId
+from p2pfl.node.libp2p.host import OPEN_DEADLINE, Libp2pTransport
+from p2pfl.node.libp2p.lanes import MuxedDuplexStream
+from p2pfl.node.network.transport import LaneHandler, LaneKind, RefusalHandler
+
+PROTOCOL = "/p2pfl/ledger/1"
+
+
+class LedgerLanes:
+    """See `p2pfl.node.network.transport.Transport`. `transport` must run."""
+
+    def __init__(self, transport: Libp2pTransport) -> None:
+        self._transport = transport
+        self._lanes: dict[tuple[PeerId, LaneKind, bool], MuxedDuplexStream] = {}
+        self._declined: set[PeerId] = set()
+        self.identity = transport.identity
+        self.connect, self.is_connected = transport.connect, transport.is_connected
+
+    @property
+    def bytes_in(self) -> int:
+        """Bytes received on all connections."""
+        return self._transport.bytes_in
+
+    @property
+    def bytes_out(self) -> int:
+        """Bytes sent on all connections."""
+        return self._transport.bytes_out
+
+    def without_ledger(self) -> set[PeerId]:
+        """Return the members that are connected, and whose programs do not know these lanes."""
+        self._declined = set(filter(self.is_connected, self._declined))
+        return self._declined
+
+    @asynccontextmanager
+    async def run(
+        self, listen: Sequence[str], on_lane: LaneHandler, on_refused: RefusalHandler
+    ) -> AsyncIterator[Sequence[str]]:
+        """Accept lanes from now on."""
+        del on_refused
+
+        async def accept(kind: LaneKind, lane: MuxedDuplexStream) -> None:
+            self._declined.discard(lane.peer)
+            self._lanes[lane.peer, kind, False] = lane
+            await on_lane(kind, lane)
+
+        for kind in LaneKind:
+            self._transport.set_stream_handler(f"{PROTOCOL}/{kind}", partial(accept, kind))
+        yield listen
+
+    async def open(self, peer: PeerId, kind: LaneKind) -> MuxedDuplexStream:
+        """Open a lane on an existing connection."""
+        began = trio.current_time()
+        try:
+            lane = self._lanes[peer, kind, True] = await self._transport.open_stream(peer, f"{PROTOCOL}/{kind}")
+        except Unreachable:
+            if trio.current_time() - began >= OPEN_DEADLINE:  # the connection is dead, though TCP has not noticed
+                await self._transport.disconnect(peer)
+            elif self.is_connected(peer):
+                self._declined.add(peer)
+            raise
+        self._declined.discard(peer)
+        return lane
+
+    async def disconnect(self, peer: PeerId) -> None:
+        """End these lanes to a member. The connection also carries jobs."""
+        for key in [key for key in self._lanes if key[0] == peer]:
+            if (lane := self._lanes.pop(key, None)) is not None:
+                await lane.reset()

@@ -1,0 +1,105 @@
+"""The standing peer's metrics, and those of its trainings, which it reads from their files."""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.process_collector import ProcessCollector
+from prometheus_client.registry import Collector
+
+from p2pfl.core.errors import P2pflError
+from p2pfl.gossip.consortium.rules import State, total_epsilon
+from p2pfl.node.consortium.decisions import spent_on
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.neighbors import Neighbors
+from p2pfl.node.consortium.views import JobView, job_views
+from p2pfl.node.monitoring.health import Page, Remembered, text_page
+from p2pfl.node.monitoring.status_file import METRICS_FILE
+from p2pfl.node.network.transport import Transport
+
+FRESH_SECONDS = 60.0
+"""A training's file that is older than this is left out: its process has ended."""
+
+
+class StandingMetrics(Collector):
+    """Renders the metrics of `p2pfl serve`. A job's have the label `job`; the charter's own training has none."""
+
+    def __init__(self, file: LedgerFile, neighbors: Neighbors) -> None:
+        self._file, self._neighbors = file, neighbors
+        self._transport: Transport | None = None
+        self._refusals = 0
+
+    def connect(self, transport: Transport | None) -> None:
+        """Note the transport that runs; None between two versions of the charter."""
+        self._transport = transport
+
+    def refused(self, _: str) -> None:
+        """Count a refused connection or message."""
+        self._refusals += 1
+
+    def pages(self) -> Mapping[str, Callable[[], Page]]:
+        """Return the pages of the HTTP endpoint. It is ready when it listens: others can reach it only if it is."""
+        return {
+            "/metrics": Remembered(lambda: Page(200, CONTENT_TYPE_PLAIN_0_0_4, generate_latest(self))),
+            "/healthz": lambda: text_page(200, "ok"),
+            "/readyz": lambda: text_page(503, "connecting") if self._transport is None else text_page(200, "serving"),
+        }
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield all metrics. The Prometheus library calls this."""
+        views, home = job_views(self._file), self._file.home
+        families = {each.name: each for each in (*self._own(views), *ProcessCollector(registry=None).collect())}
+        running = [view.id for view in views if view.state is State.RUNNING]
+        sources = [({"job": job[:8]}, JobFolder.of(home, job).path / "run") for job in running]
+        for labels, run in (({}, home.run_path), *sources):
+            for family in _families_in(run / METRICS_FILE):
+                if labels or not family.name.startswith("process_"):
+                    samples = [each._replace(labels=each.labels | labels) for each in family.samples]
+                    family.samples = []
+                    families.setdefault(family.name, family).samples += samples
+        yield from families.values()
+
+    def _own(self, views: list[JobView]) -> Iterator[Metric]:
+        file, linked = self._file, self._neighbors.linked
+        states = Counter(view.state for view in views)
+        yield _by("p2pfl_jobs", "Number of jobs, by state.", "state", {state.value: states[state] for state in State})
+        waiting = sum(view.waits_for_you for view in views)
+        yield GaugeMetricFamily("p2pfl_jobs_waiting_for_you", "Number of jobs that need a person here.", waiting)
+        steps = {view.id[:8]: view.step for view in views if view.step is not None and view.step.total}
+        shares = {job: step.done / step.total for job, step in steps.items()}
+        yield _by("p2pfl_job_progress_ratio", "How far a running job is.", "job", shares)
+        up = {name: float(name in linked) for name in file.charter.names() if name != file.me}
+        yield _by("p2pfl_member_serving", "1 for members whose standing peers are reached.", "member", up)
+        yield GaugeMetricFamily("p2pfl_ledger_entries", "Number of entries in the ledger.", len(file.ledger.entries))
+        yield GaugeMetricFamily(
+            "p2pfl_ledger_restored", "1 while a restored folder is not confirmed.", file.is_restored
+        )
+        yield CounterMetricFamily("p2pfl_serve_refusals", "Refused connections and messages.", self._refusals)
+        budgets: dict[str, float] = {}
+        with suppress(P2pflError):  # the operator has been told
+            limits = {name: file.home.dataset(name).limits.epsilon for name in file.home.config.datasets}
+            budgets = {name: epsilon for name, epsilon in limits.items() if epsilon is not None}
+        spent = {name: total_epsilon(spent_on(file, name)) for name in budgets}
+        known = {name: float("nan") if epsilon is None else epsilon for name, epsilon in spent.items()}
+        yield _by("p2pfl_dataset_epsilon_budget", "Privacy budget of a data set.", "dataset", budgets)
+        yield _by("p2pfl_dataset_epsilon_spent", "Epsilon of all jobs on a data set.", "dataset", known)
+
+
+def _families_in(path: Path) -> list[Metric]:
+    with suppress(OSError, ValueError):
+        if time.time() - path.stat().st_mtime < FRESH_SECONDS:
+            return list(text_string_to_metric_families(path.read_text()))
+    return []
+
+
+def _by(name: str, what: str, label: str, values: Mapping[str, float]) -> Metric:
+    family = GaugeMetricFamily(name, what, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family

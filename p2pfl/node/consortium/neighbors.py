@@ -1,0 +1,184 @@
+"""A standing peer's dealings with the other standing peers: the exchange of entries, and the files of jobs."""
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+import trio
+
+from p2pfl.core.errors import InvalidConfig, OutOfTurn, RemoteError, TransportError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.ledger import NewEntries
+from p2pfl.core.machine import TimerFired
+from p2pfl.core.trace import Event, Refused
+from p2pfl.core.upload_log import Record
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium.exchange import NEWS, Exchange
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import proposal_of
+from p2pfl.node.consortium import files
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.ledger_lanes import LedgerLanes
+from p2pfl.node.disk.store import make_folder, sync_folder
+from p2pfl.node.driver import Driver, Hooks
+from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.network.discovery import address_signer
+from p2pfl.node.network.transport import DuplexStream
+
+MAX_RESULT_BYTES = 16 << 30
+"""The largest result that is fetched."""
+
+
+class _NoTraining:
+    def train(self, *_: object) -> NoReturn:
+        raise OutOfTurn("the ledger's machine does not train")
+
+
+class Neighbors:
+    """The other members. Between two versions of the charter there are none.
+
+    Args:
+        file: the ledger.
+        on_refused: called with who was refused, and why.
+
+    Attributes:
+        compared: the members whose entries have been fetched since the start.
+    """
+
+    def __init__(self, file: LedgerFile, on_refused: Callable[[str, str], None]) -> None:
+        self._file, self._on_refused = file, on_refused
+        self._now: tuple[Libp2pTransport, LedgerLanes, Exchange, Driver] | None = None
+        self._fetching = trio.CapacityLimiter(files.AT_ONCE)
+        self._compared: set[str] = set()
+
+    async def keep(
+        self, transport: Libp2pTransport, signer: Signer, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Keep links to the members of the present version, and exchange entries, until cancelled."""
+        file, charter = self._file, self._file.charter
+        addresses = {PeerId(each.peer_id): each.addresses for each in charter.members if each.name != file.me}
+        lanes, exchange = LedgerLanes(transport), Exchange(file.ledger, file.me, time.time)
+        moved = address_signer(charter, signer.identity, file.home.config.announce)
+        hooks = Hooks(self._emit, lambda *_: None, self._persist)
+        driver = Driver(exchange, lanes, addresses, charter.hash(), _NoTraining(), hooks, None, moved, int(time.time()))
+        transport.set_stream_handler(files.PROTOCOL, self._serve_file, at_once=files.AT_ONCE)
+
+        def ready(_: Sequence[str]) -> None:
+            self._now = transport, lanes, exchange, driver
+            task_status.started()
+
+        try:
+            await driver.run((), ready)
+        finally:
+            self._compared, self._now = self.compared, None
+
+    def _emit(self, event: Event) -> None:
+        if isinstance(event, Refused):
+            self._on_refused(event.who, event.reason)
+
+    def _persist(self, record: Record) -> None:
+        if isinstance(record, NewEntries):
+            self._file.keep(record.lines)
+
+    async def _serve_file(self, stream: DuplexStream) -> None:
+        await files.serve_file(self._file, stream)
+
+    def spread(self) -> None:
+        """Pass on what has been added to the ledger."""
+        if self._now is not None:
+            self._now[3].feed(TimerFired(NEWS))
+
+    def hint(self, peer: PeerId, address: str) -> None:
+        """Take a member's address from the local network."""
+        if self._now is not None:
+            self._now[3].hint(peer, address)
+
+    @property
+    def linked(self) -> set[str]:
+        """The members whose standing peers are up."""
+        return set() if self._now is None else self._now[2].linked
+
+    @property
+    def compared(self) -> set[str]:
+        """The members whose entries have been fetched since the start."""
+        return self._compared | (set() if self._now is None else self._now[2].compared)
+
+    @property
+    def without_jobs(self) -> set[str]:
+        """The members that are connected, and keep no ledger."""
+        peers = set() if self._now is None else self._now[1].without_ledger()
+        return {each.name for each in self._file.charter.members if each.peer_id in peers}
+
+    def holders(self, entry: str) -> set[str]:
+        """Return the members that are known to have an entry."""
+        return set() if self._now is None else self._now[2].holders(entry)
+
+    async def fetch_files(self, job: JobEntries) -> None:
+        """Try to fetch a proposal's files, from its proposer or from another invited member.
+
+        Raises:
+            P2pflError: they cannot be written.
+        """
+        folder, proposal = JobFolder.of(self._file.home, job.id), proposal_of(job)
+        folder.create()
+        for name in folder.missing(proposal):
+            wanted, holders = proposal.files[name], sorted(proposal.invited, key=lambda each: each != job.proposer)
+            is_right = partial(_has_hash, wanted.sha256)
+            if not await self._fetch(job.id, name, holders, folder.files / name, wanted.size, is_right):
+                return
+
+    async def fetch_result(self, job: OwnJob[Any], digest: str, holders: tuple[str, ...]) -> bool:
+        """Try to fetch a job's shared result; return whether it is here now."""
+        kind = kind_named(job.kind)
+
+        def is_right(path: Path, _: str) -> bool:
+            with suppress(InvalidConfig):
+                return kind.digest_of(path) == digest
+            return False
+
+        path = job.folder / str(kind.shared_result)
+        make_folder(path.parent)
+        return await self._fetch(job.id, files.RESULT, holders, path, MAX_RESULT_BYTES, is_right)
+
+    async def _fetch(
+        self,
+        job: str,
+        name: str,
+        holders: Iterable[str],
+        path: Path,
+        max_bytes: int,
+        is_right: Callable[[Path, str], bool],
+    ) -> bool:
+        part = path.with_name(f".{path.name}.part")
+        for holder in holders:
+            member = self._file.charter.member(holder)
+            if self._now is None or member is None or holder not in self.linked:
+                continue
+            try:
+                async with self._fetching:
+                    if self._now is None:
+                        return False
+                    stream = await self._now[0].open_stream(PeerId(member.peer_id), files.PROTOCOL)
+                    try:
+                        sha256 = await files.fetch_file(stream, job, name, part, max_bytes)
+                    finally:
+                        await stream.reset()
+                if await trio.to_thread.run_sync(is_right, part, sha256):
+                    part.replace(path)
+                    sync_folder(path.parent)
+                    return True
+            except (RemoteError, TransportError):
+                continue
+            finally:
+                part.unlink(missing_ok=True)
+        return False
+
+
+def _has_hash(wanted: str, _: Path, sha256: str) -> bool:
+    return sha256 == wanted

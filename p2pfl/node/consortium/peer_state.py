@@ -1,0 +1,44 @@
+"""What the standing peer knows of the other members, in a file for commands and the page."""
+
+from contextlib import suppress
+
+from pydantic import Field, ValidationError
+
+from p2pfl.core.settings import Settings
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.store import is_held, write_quickly
+
+STATE_FILE, SERVE_LOCK = "peer.json", ".serve"
+
+
+class PeerState(Settings):
+    """The content of that file.
+
+    Attributes:
+        is_serving: whether `p2pfl serve` runs. If not, only `received` is known.
+        linked: the members whose standing peers it reaches.
+        without_jobs: the members that it reaches, and whose programs keep no ledger.
+        compared: the members whose entries it has fetched since its start.
+        received: for each open proposal, the members that are known to have it.
+    """
+
+    is_serving: bool = False
+    linked: tuple[str, ...] = ()
+    without_jobs: tuple[str, ...] = ()
+    compared: tuple[str, ...] = ()
+    received: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+
+
+def read_peer_state(file: LedgerFile) -> PeerState:
+    """Return what a member's standing peer knows."""
+    state = PeerState()
+    with suppress(OSError, ValidationError):  # it is not written durably
+        state = PeerState.model_validate_json((file.folder / STATE_FILE).read_bytes())
+    if is_held(file.folder, SERVE_LOCK):
+        return state.model_copy(update={"is_serving": True})
+    return PeerState(received=state.received)
+
+
+def write_peer_state(file: LedgerFile, state: PeerState) -> None:
+    """Replace the file."""
+    write_quickly(file.folder / STATE_FILE, state.model_dump_json(indent=1).encode())

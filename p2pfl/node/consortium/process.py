@@ -1,0 +1,185 @@
+"""The processes of a standing peer: how it starts one, and what runs in it.
+
+    python -m p2pfl.node.consortium.process WORK CONFIG JOB
+
+The keys come through standard input, which then stays open: when it ends, the standing peer is gone. Such a process
+is no sandbox. A task's file runs in it with the member's rights and keys.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from p2pfl.core.errors import InvalidConfig, LocalError, P2pflError
+from p2pfl.core.extras import missing_extra
+from p2pfl.core.text import printable
+from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.keyring import Signer
+from p2pfl.crypto.sm2.signature import Sm2SigningKey
+from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
+from p2pfl.node.consortium.job_transport import ASK, JobTransport
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.policies import policy_for
+from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.home import Home, open_home
+from p2pfl.node.disk.store import exclusive
+from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Runtime
+from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.network.transport import DuplexStream, StreamHandler
+
+FAILED, FINAL = 1, 3
+"""Exit codes: after an error, and after one that another start would not mend."""
+IDLE_SECONDS = 600.0
+"""How long an answerer stays without a request. A guess."""
+LAST_SECONDS = 5.0
+"""How long a process that was asked twice to stop gets before it is killed."""
+
+
+class Work(StrEnum):
+    """What a process is for."""
+
+    RUN = "run"
+    ANSWER = "answer"
+    APPROVE = "approve"
+    TRAIN = "train"
+    """The charter's own training."""
+
+
+async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: trio.Event, patience: float) -> int:
+    """Run a process to its end, and return its exit code; negative for a signal.
+
+    After `stop` is set it gets SIGTERM, after `patience` seconds a second one, and then it is killed. Cancelling kills
+    it at once.
+    """
+    command = [sys.executable, "-m", "p2pfl.node.consortium.process", work.value, str(home.path / home.file), job]
+    # In a session of its own, Ctrl-C reaches only the standing peer, which keeps the links while its jobs stop.
+    process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, start_new_session=True)
+
+    async def end() -> None:
+        await stop.wait()
+        for seconds in (patience, LAST_SECONDS):
+            process.terminate()
+            await trio.sleep(seconds)
+        process.kill()
+
+    try:
+        keys = [signer.identity.seed().hex(), None if signer.sm2_key is None else signer.sm2_key.private.hex()]
+        with suppress(trio.BrokenResourceError):  # it has died already
+            await process.stdin.send_all(json.dumps(keys).encode() + b"\n")  # type: ignore[union-attr]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(end)
+            await process.wait()
+            nursery.cancel_scope.cancel()
+    finally:
+        with trio.CancelScope(shield=True):
+            process.kill()
+            code = await process.wait()
+            await process.stdin.aclose()  # type: ignore[union-attr]
+    return code
+
+
+def main(work: Work, config: Path, job: str) -> int:
+    """Do the work in this process, and return the exit code."""
+    signer = _adopt()
+    home = open_home(config)
+    folder = JobFolder.of(home, job)
+    try:
+        if work is Work.TRAIN:
+            _train(home, signer)
+        elif work is Work.APPROVE:
+            _approve(LedgerFile(home), job, signer)
+        else:
+            file = LedgerFile(home)
+            own = job_in_force(file, file.find(job))
+            kind, transport = kind_named(own.kind), JobTransport(home, own.charter)
+            runtime = Runtime(transport, signer, folder.progress)
+            with exclusive(folder.path, "the job's last process is still ending"):
+                if work is Work.RUN:
+                    folder.keep_result(kind.run(own, runtime))
+                else:
+                    trio.run(_answer, transport, kind.answerer(own, runtime))
+    except Exception as error:  # noqa: BLE001 - the operator gets one line, and the ledger only that the job failed
+        text = (
+            str(error) if isinstance(error, P2pflError) else missing_extra(error) or f"{type(error).__name__}: {error}"
+        )
+        if not isinstance(error, P2pflError) and work is not Work.TRAIN:
+            import traceback  # noqa: PLC0415
+
+            (folder.path / "traceback.txt").write_text(traceback.format_exc())
+        if work is Work.TRAIN:
+            sys.stderr.write(f"error: {printable(text)}\n")
+            return FINAL if isinstance(error, LocalError) else FAILED
+        folder.note_problem(" ".join(text.splitlines()))
+        return FINAL if isinstance(error, JobFailed) else FAILED
+    return 0
+
+
+def _adopt() -> Signer:
+    """Read the keys, and end this process together with the standing peer."""
+    pipe = os.fdopen(os.dup(0), "rb", buffering=0)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    seed, sm2 = json.loads(pipe.readline())
+
+    def watch() -> None:
+        pipe.read()
+        os._exit(FAILED)  # as after a crash, which every job survives
+
+    threading.Thread(target=watch, daemon=True).start()
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    with suppress(OSError):  # Linux then kills a job that needs too much memory, and not the standing peer
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    return Signer(
+        Identity(bytes.fromhex(seed)), None if sm2 is None else Sm2SigningKey.from_private(bytes.fromhex(sm2))
+    )
+
+
+def _train(home: Home, signer: Signer) -> None:
+    from p2pfl.node.jobs.training import run_charter  # noqa: PLC0415 - loads torch
+    from p2pfl.node.peer import Peer  # noqa: PLC0415 - loads torch
+
+    run_charter(Peer.prepare(home, JobTransport(home, load_charter(home.charter_path)), signer))
+
+
+def _approve(file: LedgerFile, job: str, signer: Signer) -> None:
+    entries = file.find(job)
+    number = policy_for(file, open_job(file, entries))
+
+    def confirm(_: OwnJob[Any], checked: Checked) -> None:
+        for warning in checked.warnings:
+            raise InvalidConfig(f"policy {number} does not approve it: {warning}")
+
+    if number is not None:
+        decisions.approve(file, signer, entries, file.home.config.approve[number - 1].dataset, {}, confirm, number)
+
+
+async def _answer(transport: JobTransport, handler: StreamHandler) -> None:
+    busy = 0
+
+    async def serve(stream: DuplexStream) -> None:
+        nonlocal busy
+        busy, idle.deadline = busy + 1, float("inf")
+        try:
+            await handler(stream)
+        finally:
+            busy -= 1
+            if not busy:
+                idle.deadline = trio.current_time() + IDLE_SECONDS
+
+    with trio.move_on_after(IDLE_SECONDS) as idle:
+        await transport.accept(ASK, serve)
+
+
+if __name__ == "__main__":
+    _code = main(Work(sys.argv[1]), Path(sys.argv[2]), sys.argv[3])
+    sys.stdout.flush()
+    os._exit(_code)  # torch aborts if the interpreter ends while a thread still makes local steps

@@ -1,0 +1,140 @@
+"""Sees a job in force to its end: runs its process, starts that again after a crash, or fetches the result."""
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import trio
+
+from p2pfl.core.ledger import End, Refuse
+from p2pfl.core.settings import validate
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import Lineup, agreed_result
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.process import FAILED, FINAL, Work, run_process
+from p2pfl.node.jobs.kind import OwnJob, Result
+from p2pfl.node.jobs.kinds import kind_named
+
+RESTARTS = 3
+"""How often a job's process is started again after it has died, while the standing peer stays up."""
+GRACE = 60.0
+"""How long a process may go on after the others have ended, in seconds. A guess: it saves and evaluates its model."""
+LOOK = 0.25
+
+
+class Members(Protocol):
+    """The other members, as a runner needs them."""
+
+    @property
+    def linked(self) -> set[str]:
+        """Those whose peers are up."""
+
+    async def fetch_result(self, job: OwnJob[Any], digest: str, holders: tuple[str, ...]) -> bool:
+        """Try to fetch a job's shared result; return whether it is here now."""
+
+
+class Runner:
+    """Runs one job.
+
+    Attributes:
+        stopping: set it to stop the job's process without ending the job, which goes on after the next start.
+    """
+
+    def __init__(
+        self,
+        job: OwnJob[Any],
+        entries: JobEntries,
+        lineup: Lineup,
+        signer: Signer,
+        members: Members,
+        tell: Callable[[str], None],
+    ) -> None:
+        self._job, self._entries, self._lineup = job, entries, lineup
+        self._signer, self._members, self._tell = signer, members, tell
+        self._kind, self._folder = kind_named(job.kind), JobFolder(job.folder)
+        self._others = lineup.members.keys() - {job.member}
+        self.stopping = False
+
+    async def run(self) -> End | None:
+        """Return how the job has ended for this member; None if it was stopped."""
+        deaths = 0
+        while True:
+            if (result := self._folder.result) is not None:
+                return self._end("done", result)
+            if self._has_left:
+                return self._end("left")
+            if self.stopping:
+                return None
+            if (agreed := self._agreed) is not None:
+                await self._fetch(*agreed)
+            elif self._is_deserted:
+                self._folder.note_problem(self._folder.problem or "all other members have ended their part")
+                return self._end("late")
+            elif self._members.linked & self._others:  # else it would use up its starts while the others are away
+                code = await self._run_process()
+                deaths += code is not None and code != 0
+                if code == FINAL or (deaths > RESTARTS and self._agreed is None):
+                    return self._end("failed" if code in (FAILED, FINAL) else "crashed")
+                if code:
+                    self._tell(f"its process has ended: {self._folder.problem}; it is started again")
+                    await trio.sleep(deaths - 1)
+                continue
+            await trio.sleep(LOOK)
+
+    def _end(self, outcome: str, result: Result | None = None) -> End:
+        values: dict[str, Any] = {"job": self._job.id, "outcome": outcome}
+        if result is not None:
+            values |= {"result": result.digest, "rounds": result.rounds, "figures": dict(result.figures)}
+            self._folder.note_problem("")
+        return validate(End, values, "the job's result")
+
+    @property
+    def _has_left(self) -> bool:
+        return self._entries.first(Refuse, self._job.member) is not None
+
+    @property
+    def _agreed(self) -> tuple[End, tuple[str, ...]] | None:
+        """The result that this member can fetch instead of computing it, and who has it."""
+        if self._kind.shared_result is None:
+            return None
+        return agreed_result(self._entries, self._lineup, self._job.member, self._kind.colluders(self._job.charter))
+
+    @property
+    def _is_deserted(self) -> bool:
+        """Whether nobody is left to work with. Without a shared result, those who are done may have done their part."""
+        ends = {entry.author: end.outcome for entry, end in self._entries.of(End) if entry.author in self._others}
+        return ends.keys() == self._others and (self._kind.shared_result is not None or "done" not in ends.values())
+
+    async def _fetch(self, end: End, holders: tuple[str, ...]) -> None:
+        self._folder.progress(f"fetching the result from {' or '.join(holders)}")
+        result = Result(str(end.result), end.rounds)
+        if await self._members.fetch_result(self._job, result.digest, holders):
+            self._kind.fetched(self._job, result)
+            self._folder.keep_result(result)
+        else:
+            await trio.sleep(2)
+
+    async def _run_process(self) -> int | None:
+        """Run the job's process once; return its exit code, or None if it was asked to stop."""
+        stop, home = trio.Event(), self._job.home
+
+        async def watch() -> None:
+            alone_since = float("inf")
+            while not (self.stopping or self._has_left or trio.current_time() - alone_since > GRACE):
+                if self._agreed is not None or self._is_deserted:
+                    alone_since = min(alone_since, trio.current_time())
+                await trio.sleep(LOOK)
+            stop.set()
+
+        self._folder.begin()
+        self._folder.note_problem("")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            code = await run_process(Work.RUN, home, self._job.id, self._signer, stop, home.config.stop_seconds)
+            nursery.cancel_scope.cancel()
+        if stop.is_set():
+            self._folder.note_problem("")
+            return None
+        if self._folder.result is None and not self._folder.problem:
+            self._folder.note_problem(f"signal {-code} ended it" if code < 0 else f"it exited with code {code}")
+        return code or (FAILED if self._folder.result is None else 0)

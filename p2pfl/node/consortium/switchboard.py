@@ -1,0 +1,236 @@
+"""Copies lanes between the processes of jobs and the standing peer's connections. `job_transport` is the other end."""
+
+import mmap
+import socket
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+import trio
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import InvalidConfig, StreamReset, TransportError
+from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.node.consortium.job_transport import ASK, BROKEN, SOCKET_FILE, SocketLane, socket_address
+from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER
+from p2pfl.node.disk.home import Home
+from p2pfl.node.libp2p.host import PROTOCOLS, Libp2pTransport
+from p2pfl.node.libp2p.lanes import MuxedDuplexStream
+from p2pfl.node.network.transport import LaneKind
+
+PIECE = 1 << 20
+"""The most bytes that are copied at once. The memory is taken only when it is used."""
+DIAL_SECONDS = Seconds(10.0)
+ACCEPT_SECONDS, ANSWERER_SECONDS = 5, 120
+"""How long a member's lane waits for a job's process, and a request for an answerer that has to start. Guesses."""
+DRAIN_SECONDS = 60.0
+"""How long the last data of a job that has ended may take to leave."""
+STREAMS_AT_ONCE = 4
+
+_LANES = tuple(LaneKind)
+
+
+@dataclass
+class _Route:
+    """One job.
+
+    Attributes:
+        members: who may open its lanes.
+        is_own: whether it is the charter's own training. That has the lanes of `p2pfl peer`, and so works with it.
+        wake: starts the process that answers requests; None if nothing does.
+        waiting: by the name of a lane, the sockets at which the job's process waits for one.
+        opened: the lanes that the process has opened.
+    """
+
+    members: Collection[PeerId]
+    is_own: bool
+    wake: Callable[[], None] | None
+    waiting: dict[str, tuple[trio.MemorySendChannel[SocketLane], trio.MemoryReceiveChannel[SocketLane]]] = field(
+        default_factory=dict
+    )
+    opened: dict[object, trio.CancelScope] = field(default_factory=dict)
+
+
+class Switchboard:
+    """Joins the jobs to the connections, which change with each version of the charter."""
+
+    def __init__(self) -> None:
+        self._transport: Libp2pTransport | None = None
+        self._routes: dict[str, _Route] = {}
+
+    def connect(self, transport: Libp2pTransport | None) -> None:
+        """Use a transport that runs; None while there is none."""
+        self._transport = transport
+        for job, route in self._routes.items():
+            for name in route.waiting:
+                self._offer(job, route, name)
+
+    def add(self, charter: BaseCharter, *, is_own: bool = False, wake: Callable[[], None] | None = None) -> None:
+        """Carry the lanes of a job; see `_Route`."""
+        self.remove(charter)
+        job = charter.hash().hex()
+        route = self._routes[job] = _Route(frozenset(charter.roster()), is_own, wake)
+        if wake is not None:
+            self._listen(job, route, ASK)
+
+    def remove(self, charter: BaseCharter) -> None:
+        """Carry no more lanes of a job."""
+        job = charter.hash().hex()
+        route = self._routes.pop(job, None)
+        if route is None:
+            return
+        for name, (sender, receiver) in route.waiting.items():
+            if self._transport is not None:
+                self._transport.remove_stream_handler(_protocol(job, route, name))
+            sender.close()
+            with suppress(trio.EndOfChannel):
+                while True:
+                    receiver.receive_nowait().socket.close()
+        for scope in route.opened.values():
+            scope.deadline = trio.current_time() + DRAIN_SECONDS
+
+    async def serve(self, home: Home, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Answer this member's processes, until cancelled.
+
+        Raises:
+            InvalidConfig: the folder cannot have a socket.
+        """
+        path = home.path / LEDGER_FOLDER / SOCKET_FILE
+        path.unlink(missing_ok=True)
+        with trio.socket.socket(socket.AF_UNIX) as listener:
+            try:
+                with socket_address(home) as address:
+                    await listener.bind(address)
+            except OSError as error:
+                raise InvalidConfig(f"{path}: cannot be a socket: {error.strerror}; use a local disk") from error
+            listener.listen(1024)
+            task_status.started()
+            try:
+                async with trio.open_nursery() as nursery:
+                    accepting = trio.SocketListener(listener)
+                    while True:
+                        try:
+                            nursery.start_soon(self._answer, SocketLane((await accepting.accept()).socket))
+                        except OSError:  # too many open files; a lane is opened again
+                            await trio.sleep(1)
+            finally:
+                path.unlink(missing_ok=True)
+
+    async def _answer(self, lane: SocketLane) -> None:
+        is_kept = False
+        try:
+            with suppress(TransportError, ValueError, KeyError, trio.WouldBlock):
+                request = await lane.hear()
+                job, route = request["job"], self._routes.get(request["job"])
+                if route is None:
+                    await lane.say(error="this member's peer does not run that job")
+                elif request["do"] == "accept":
+                    self._listen(job, route, request["name"])
+                    await lane.say()
+                    if self._routes.get(job) is route:
+                        route.waiting[request["name"]][0].send_nowait(lane)
+                        is_kept = True
+                else:
+                    await self._call(job, route, lane, request["peer"], request.get("name"), request.get("addresses"))
+        finally:
+            if not is_kept:
+                lane.socket.close()
+
+    async def _call(
+        self, job: str, route: _Route, lane: SocketLane, peer: PeerId, name: str | None, addresses: list[str] | None
+    ) -> None:
+        """Dial a member if `addresses` are given; else open a lane to it, and copy that until it ends."""
+        transport = self._transport
+        if transport is None or peer not in route.members or not transport.admits(peer):
+            await lane.say(error=f"{peer} is not connected", is_lost=True)
+            return
+        try:
+            if name is None:
+                await transport.connect(peer, addresses or (), DIAL_SECONDS)
+                await lane.say()
+                return
+            stream = await transport.open_stream(peer, _protocol(job, route, name))
+        except TransportError as error:
+            is_lost = not transport.is_connected(peer)
+            why = f"{peer} is not connected" if is_lost else f"{peer} does not run this job now"
+            await lane.say(error=str(error) if name is None else why, is_lost=is_lost)
+            return
+        key = (peer, name) if name in _LANES else object()
+        if key in route.opened:  # the process has given that lane up; a member that reads nothing would keep it open
+            route.opened[key].cancel()
+        try:
+            with trio.CancelScope() as scope:
+                route.opened[key] = scope
+                await lane.say()
+                await _copy(lane, stream, has_written=True)
+        finally:
+            if route.opened.get(key) is scope:
+                del route.opened[key]
+            await stream.reset()
+
+    def _listen(self, job: str, route: _Route, name: str) -> None:
+        if name not in route.waiting:
+            route.waiting[name] = trio.open_memory_channel(64)
+            self._offer(job, route, name)
+
+    def _offer(self, job: str, route: _Route, name: str) -> None:
+        if self._transport is not None:
+            protocol, at_once = _protocol(job, route, name), 1 if name in _LANES else STREAMS_AT_ONCE
+            self._transport.set_stream_handler(protocol, partial(self._receive, route, name), at_once=at_once)
+
+    async def _receive(self, route: _Route, name: str, stream: MuxedDuplexStream) -> None:
+        """Hand a member's lane to the job's process."""
+        if stream.peer not in route.members:  # a member of the consortium, but not of this job
+            return
+        lane = await _waiting(route, name, stream.peer)
+        if lane is not None:
+            with lane.socket:
+                if name == LaneKind.BULK:
+                    stream.widen()
+                await _copy(lane, stream, has_written=name not in _LANES)
+
+
+def _protocol(job: str, route: _Route, name: str) -> str:
+    return str(PROTOCOLS[LaneKind(name)]) if route.is_own and name in _LANES else f"/p2pfl/job/{job}/{name}"
+
+
+async def _waiting(route: _Route, name: str, peer: PeerId) -> SocketLane | None:
+    """Return a socket at which the job's process waits, and that has been told of `peer`; None if there is none."""
+    for _ in range(ANSWERER_SECONDS if name == ASK else ACCEPT_SECONDS):
+        if name == ASK and route.wake is not None:
+            route.wake()
+        with trio.move_on_after(1):
+            async for lane in route.waiting[name][1]:
+                with suppress(StreamReset):  # of a process that has ended
+                    await lane.say(peer=peer)
+                    return lane
+            return None
+    return None
+
+
+async def _copy(lane: SocketLane, stream: MuxedDuplexStream, *, has_written: bool) -> None:
+    """Copy both directions until one side ends. With `has_written`, the process's last data is delivered."""
+
+    async def inward() -> None:
+        view = memoryview(mmap.mmap(-1, PIECE))
+        with suppress(StreamReset):
+            while size := await stream.read_some(view):
+                rest = view[:size]
+                try:
+                    while rest:
+                        rest = rest[await lane.socket.send(rest) :]
+                except BROKEN:
+                    return  # the process has closed the socket, and what it has written is still to be copied
+        nursery.cancel_scope.cancel()
+
+    view, is_over = memoryview(mmap.mmap(-1, PIECE)), False
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(inward)
+        with suppress(StreamReset, *BROKEN):
+            while size := await lane.socket.recv_into(view):
+                await stream.write(view[:size])
+        is_over = True
+        nursery.cancel_scope.cancel()
+    if is_over and has_written:
+        await stream.close()

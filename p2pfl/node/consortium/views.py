@@ -1,0 +1,126 @@
+"""Jobs as commands, notebooks and the page show them. Texts in them come from other members: show them as text."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from p2pfl.core.ledger import Approve, End, Refuse, Sign, Withdraw
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import State, proposal_of, standing
+from p2pfl.node.consortium.job_folder import JobFolder, Step
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
+
+SHORT = 8
+"""The digits of an id that people see."""
+
+
+@dataclass(frozen=True)
+class JobView:
+    """One job at one moment.
+
+    Attributes:
+        id: the hash of its proposal.
+        kind: the kind of job.
+        state: how far it is, for this member.
+        title, note: the proposer's own words.
+        proposer: who proposed it.
+        proposed_at: when, by the proposer's clock, in seconds since 1970.
+        invited: who may take part.
+        min_members: the fewest members with which it may start.
+        members: who takes part; empty before the start.
+        received: the invited members that are known to have the proposal.
+        approved: who has approved.
+        refused: who has refused or withdrawn it, each with its reason.
+        ended: how each member's part has ended, as far as it has.
+        waits_for: who has to answer, to start, to sign or to finish.
+        waits_for_you: whether a person at this member has to do something.
+        result: the digest of this member's result; None if it has none.
+        step: how far this member's process is; None unless it runs.
+        problem: why this member's peer does not go on, or has failed; it may quote this member's data.
+    """
+
+    id: str
+    kind: str
+    state: State
+    title: str
+    note: str
+    proposer: str
+    proposed_at: int
+    invited: tuple[str, ...]
+    min_members: int
+    members: tuple[str, ...]
+    received: tuple[str, ...]
+    approved: tuple[str, ...]
+    refused: dict[str, str]
+    ended: dict[str, str]
+    waits_for: tuple[str, ...]
+    waits_for_you: bool
+    result: str | None
+    step: Step | None
+    problem: str
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the attributes as plain values."""
+        return vars(self) | {"state": self.state.value, "step": None if self.step is None else self.step._asdict()}
+
+    def status(self) -> str:
+        """Return a few words on what the job waits for, or on how it has ended."""
+        names = ", ".join(self.waits_for)
+        if self.state is State.RUNNING and self.step is not None:
+            return self.step.text + (f", {self.step.done} of {self.step.total}" if self.step.total else "")
+        if self.state is State.WAITING:
+            away = [name for name in self.waits_for if name not in self.received]
+            return f"waits for {names}" + (f"; not yet received by {', '.join(away)}" if away else "")
+        if self.state is State.SIGNING:
+            return f"waits for the signature of {names}"
+        if self.state is State.REFUSED:
+            return f"by {', '.join(self.refused)}"
+        return f"with {', '.join(self.members)}" if self.members else ""
+
+
+def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
+    """Return a job as this member sees it now."""
+    me, proposal, seen = file.me, proposal_of(job), standing(file.ledger, job, file.me)
+    members = () if seen.lineup is None else tuple(sorted(seen.lineup.members))
+    is_in, end = me in (members or proposal.invited), job.first(End, me)
+    is_done = end is not None and end.outcome == "done"
+    problem, step = "", None
+    if is_in and (seen.state.is_open or seen.state is State.FAILED):
+        folder = JobFolder.of(file.home, job.id)
+        problem, step = folder.problem, folder.step if seen.state is State.RUNNING else None
+    needs_answer = seen.state is State.WAITING and me in seen.waits_for and job.first(Approve, me) is None
+    is_stuck = seen.state is State.SIGNING and is_in and bool(problem) and job.first(Sign, me) is None
+    refused = {entry.author: each.reason for entry, each in job.of(Refuse) if entry.author in proposal.invited}
+    holders = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
+    return JobView(
+        id=job.id,
+        kind=proposal.kind,
+        state=seen.state,
+        title=proposal.title,
+        note=proposal.note,
+        proposer=job.proposer,
+        proposed_at=next(entry.body.at for entry in job.entries if entry.id == job.id),
+        invited=proposal.invited,
+        min_members=proposal.min_members,
+        members=members,
+        received=tuple(name for name in proposal.invited if name in holders),
+        approved=seen.approved if seen.state is State.WAITING else _approvers(job),
+        refused=refused | {entry.author: each.reason for entry, each in job.of(Withdraw, job.proposer)},
+        ended={entry.author: each.outcome for entry, each in job.of(End) if entry.author in members},
+        waits_for=seen.waits_for,
+        waits_for_you=needs_answer or is_stuck,
+        result=end.result if end is not None and is_done else None,
+        step=step,
+        problem=problem,
+    )
+
+
+def _approvers(job: JobEntries) -> tuple[str, ...]:
+    return tuple(sorted({entry.author for entry, _ in job.of(Approve)} & {*proposal_of(job).invited}))
+
+
+def job_views(file: LedgerFile) -> list[JobView]:
+    """Return all jobs: first those that wait for this member, then other open ones, each the newest first."""
+    peer = read_peer_state(file)
+    views = [job_view(file, job, peer) for job in reversed(file.ledger.proposals())]
+    return sorted(views, key=lambda view: (not view.waits_for_you, not view.state.is_open))

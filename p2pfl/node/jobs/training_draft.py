@@ -1,0 +1,157 @@
+"""Drafts the terms of a training from a job's file. Needs torch, to create the initial model."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import Settings, merged, validate
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import Names, SecurityTerms, Sha256
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.task import load_agreed_task, make_model
+from p2pfl.learning.vector import load_model
+from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.draft import draft_charter
+from p2pfl.node.disk.draft_desk import files_of
+from p2pfl.node.disk.run_files import AVERAGE_FILE
+from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
+from p2pfl.node.disk.tensor_file import overlay
+from p2pfl.node.jobs.kind import Job, Request, Values
+from p2pfl.tables.draft import draft_table
+from p2pfl.tables.read_options import options_of
+
+SECTIONS = ("training", "averaging", "privacy", "deadlines")
+
+
+class _Task(Settings):
+    source: str | None = None
+    sha256: Sha256 | None = None
+    table: dict[str, Any] | None = None
+
+
+class _JobFile(Settings):
+    """A training's own keys. The sections are those of a charter, and are checked as part of it.
+
+    Attributes:
+        target: the column to predict. The table's terms are then drafted from the proposer's data set.
+        columns: the columns to predict it from; None for all that are usable.
+        name: a title.
+        seed: of the initial model.
+        model: `file` names the initial model. Its other keys, if given, must be true of it.
+        security, version: may stand in a charter that serves as a job's file, if they change nothing.
+    """
+
+    target: str | None = None
+    columns: Names | None = None
+    task: _Task = _Task()
+    name: str | None = None
+    seed: int = 0
+    model: dict[str, Any] | None = None
+    training: dict[str, Any] | None = None
+    averaging: dict[str, Any] | None = None
+    privacy: dict[str, Any] | None = None
+    deadlines: dict[str, Any] | None = None
+    security: SecurityTerms | None = None
+    version: int = 1
+
+
+def draft_training(request: Request) -> tuple[str, Values]:
+    """Return a training's title and terms, and write its files.
+
+    Raises:
+        InvalidConfig: a setting is wrong.
+    """
+    values = dict(request.values)
+    if isinstance(values.get("task"), str):
+        values["task"] = {"source": values["task"]}
+    given = validate(_JobFile, values, "the job")
+    if given.version != 1 or given.security not in (None, load_any_charter(request.home.charter_path).security):
+        raise InvalidConfig("the job: version and security belong to the consortium's charter; remove them")
+    sections = {key: values[key] for key in SECTIONS if values.get(key) is not None}
+    draft = (
+        _new(request, given, sections) if request.continues is None else _continued(request, request.continues, given)
+    )
+    table = draft.task.table
+    title = f"predict {table.target.column}" if table is not None else f"train {draft.task.source}"
+    return given.name or title, draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
+
+
+def _new(request: Request, given: _JobFile, sections: Values) -> Charter:
+    source = given.task.source or "tabular"
+    if source not in BUILT_IN and ":" in source:
+        file, _, name = source.rpartition(":")
+        write_atomic(request.files / Path(file).name, read_bytes(request.beside / file, "the task's file"))
+        source = f"{Path(file).name}:{name}"
+    table = _table(request, given, sections)
+    if source == "tabular" and table is None:
+        raise InvalidConfig("the job has no task; name the column to predict with --target, or a task in a job's file")
+    draft = draft_charter(request.files, "job", source, sections, given.seed, table, request.dataset.data)
+    if given.task.sha256 not in (None, draft.task.sha256):
+        raise InvalidConfig(f"the job: task.sha256 is not that of {source}; correct it, or remove it")
+    return draft if given.model is None else _with_model(request, draft, given.model)
+
+
+def _table(request: Request, given: _JobFile, sections: Values) -> TableTerms | None:
+    """Return the table's terms: those in the job's file, over those that are drafted from the proposer's table."""
+    written = given.task.table
+    if given.target is None:
+        if given.columns is not None:
+            raise InvalidConfig("the job names columns, but not the one to predict; add --target")
+        return None if written is None else validate(TableTerms, written, "the job: task.table")
+    path = request.dataset.data.get("path")
+    if not isinstance(path, str):
+        raise InvalidConfig(f"the data set {request.dataset.name} names no table; give it a path in peer.toml")
+    drafted = draft_table(Path(path), given.target, options_of(request.dataset.data))
+    values = drafted.terms.model_dump(exclude_none=True)
+    for name in sorted({*(given.columns or ())} - values["columns"].keys()):
+        raise InvalidConfig(
+            f"{path}: has no usable column {name!r} beside the target; it has {', '.join(values['columns'])}"
+        )
+    unused = {name for name in values["columns"] if given.columns is not None and name not in given.columns}
+    values["columns"] = {name: terms for name, terms in values["columns"].items() if name not in unused}
+    for line in drafted.review:
+        if not any(name in line for name in unused):
+            request.tell(f"- {line}")
+    request.tell("the columns' ranges and values come from your table; all whom you invite will see them")
+    if "privacy" in sections:
+        values = _scaled_by_ranges(values)
+    return validate(TableTerms, merged(values, written or {}), "the job: task.table")
+
+
+def _scaled_by_ranges(table: dict[str, Any]) -> dict[str, Any]:
+    """Return a table's terms with a scaling that needs no sum over rows, which would have no noise."""
+    scales = {
+        name: {"mean": (terms["low"] + terms["high"]) / 2, "deviation": (terms["high"] - terms["low"]) / 4}
+        for name, terms in table["columns"].items()
+        if terms["kind"] == "number"
+    }
+    return merged(table, {"scaling": "charter", "columns": scales})
+
+
+def _with_model(request: Request, draft: Charter, model: Values) -> Charter:
+    """Return the draft with the initial model that the job's file names."""
+    if not isinstance(model.get("file"), str):
+        raise InvalidConfig("the job: model.file must name the initial model; add it, or remove the table model")
+    source, path = request.beside / model["file"], request.files / draft.model.file
+    load_model(source, make_model(load_agreed_task(draft, request.files).task))
+    shutil.copyfile(source, path)
+    found = draft.model.model_dump() | {"sha256": sha256_of(path, "the initial model")}
+    changed = draft.model_dump() | {"model": {**found, **model, "file": draft.model.file}}
+    return validate(Charter, changed, "the job")
+
+
+def _continued(request: Request, earlier: Job[Charter], given: _JobFile) -> Charter:
+    """Return an earlier job's terms with other settings, and with its last average as the initial model."""
+    for key in sorted(given.model_fields_set - {"name", "security", "version", *SECTIONS}):
+        raise InvalidConfig(f"the job: {key} does not apply with --continue, which keeps the task and the model")
+    before = earlier.charter
+    for name in files_of(before):
+        shutil.copyfile(earlier.files / name, request.files / name)
+    path = request.files / before.model.file
+    overlay(earlier.files / before.model.file, earlier.folder / "run" / AVERAGE_FILE, path)
+    values = before.model_dump(exclude={"members", "signatures", "salts"}, exclude_none=True)
+    sections = given.model_dump(include=set(SECTIONS), exclude_none=True)
+    values = merged(values, {**sections, "model": {"sha256": sha256_of(path, "the initial model")}})
+    return validate(Charter, values, "the job")

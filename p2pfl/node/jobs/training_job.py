@@ -1,0 +1,250 @@
+"""A training as a job. It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder."""
+
+import os
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
+from p2pfl.core.text import quoted
+from p2pfl.core.trace import Event, Note, PeerFinished, PeerStarted, RoundEnded, Waiting
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.disk.charter_file import render_charter
+from p2pfl.node.disk.home import CONFIG_FILE, Home, open_home, render_config
+from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
+from p2pfl.node.disk.run_owner import has_finished
+from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
+from p2pfl.node.disk.tensor_file import overlay, tensors_digest, tensors_in
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
+from p2pfl.node.jobs.training_summary import summarize
+from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
+
+RUN_FOLDER = "run"
+
+
+class Training(Kind[Charter]):
+    """See `p2pfl.node.jobs.kind.Kind`."""
+
+    charter_type = Charter
+    can_continue = True
+    # Never the model's own file, which can have a member's unsent update and its personal tensors.
+    shared_result = f"{RUN_FOLDER}/{AVERAGE_FILE}"
+
+    def draft(self, request: Request) -> tuple[str, Values]:
+        """Draft the terms, and write the initial model and the task's file."""
+        from p2pfl.node.jobs.training_draft import draft_training  # noqa: PLC0415 - loads torch
+
+        return draft_training(request)
+
+    def name_of(self, charter: Charter) -> str:  # noqa: ARG002
+        """Return `training`."""
+        return "training"
+
+    def summary(self, job: Job[Charter]) -> Summary:
+        """Return the six lines."""
+        return summarize(job)
+
+    def scope(self, job: Job[Charter]) -> Scope:
+        """Return the columns of a built-in task's table, or the hash of another task's file, which can read all."""
+        task, table = job.charter.task, job.charter.task.table
+        unmasked = "it sends this member's model without masks" if job.charter.averaging.masks == "off" else ""
+        if task.source not in BUILT_IN:
+            return Scope(tasks=(task.sha256,), needs_person=unmasked)
+        is_table = task.source == "tabular" and table is not None
+        return Scope((*table.columns, table.target.column) if is_table and table else None, needs_person=unmasked)
+
+    def cost(self, charter: Charter) -> Mapping[str, float]:
+        """Return the epsilon of all its rounds."""
+        budget, examples, cost = charter.budget, charter.example_budget, {}
+        if budget is not None:
+            cost["member"] = budget.spent(charter.rounds * budget.rho) if charter.rounds else 0.0
+        if examples is not None:
+            cost["example"] = examples.spent(charter.rounds * examples.steps)
+        return cost
+
+    def colluders(self, charter: Charter) -> int:
+        """Return the charter's own number, but at least one: else a single member could hand out a false model."""
+        return max(1, charter.averaging.colluders)
+
+    def check(self, job: OwnJob[Charter]) -> Checked:
+        """Check the files, the topology for each possible number of members, and this member's data."""
+        from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415
+        from p2pfl.node.disk.charter_check import terms_faults  # noqa: PLC0415
+
+        charter = job.charter
+        _verify_files(job)
+        for count in range(job.min_members, len(charter.members)):
+            for fault in topology_faults(charter.model_copy(update={"members": charter.members[:count]})):
+                raise InvalidConfig(f"with {count} members, which min_members allows: {fault}")
+        for fault in terms_faults(job.files / RESERVED_FILE, charter):
+            raise InvalidConfig(fault)
+        examples, notes = _examples(job)
+        return Checked(notes, (*_full_batches(charter, examples), *_unknown_start(job)))
+
+    def verify_members(self, job: OwnJob[Charter]) -> None:
+        """Check the topology for the members that take part."""
+        from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415
+
+        for fault in topology_faults(job.charter):
+            raise InvalidConfig(fault)
+
+    def run(self, job: OwnJob[Charter], runtime: Runtime) -> Result:
+        """Train, from the checkpoint if there is one."""
+        home, charter = home_of(job), job.charter
+
+        def watch(event: Event) -> None:
+            if isinstance(event, PeerStarted):
+                runtime.progress("connecting")
+            elif isinstance(event, Waiting):
+                runtime.progress(f"waits for {', '.join(event.missing)}")
+            elif isinstance(event, RoundEnded) and event.round < charter.rounds:
+                runtime.progress("training", event.round + 1, charter.rounds)
+            elif isinstance(event, RoundEnded):
+                runtime.progress("averaging without training")
+
+        if not has_finished(home.run_path, charter):
+            runtime.progress("loading the data")
+            from p2pfl.node.jobs.training import run_charter  # noqa: PLC0415 - loads torch
+            from p2pfl.node.peer import Peer  # noqa: PLC0415 - loads torch
+
+            run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch)
+        progress = read_progress(home.run_path / STATUS_FILE)
+        if not has_finished(home.run_path, charter):
+            raise RoundFailed("the training was stopped")
+        if not (average := home.run_path / AVERAGE_FILE).exists():
+            raise RoundFailed("no round of the training has given an average")
+        return Result(tensors_digest(average), charter.rounds if progress is None else progress.rounds)
+
+    def digest_of(self, path: Path) -> str:
+        """Return the hash of a file's tensors: each member's file has its own metadata."""
+        return tensors_digest(path)
+
+    def fetched(self, job: OwnJob[Charter], result: Result) -> None:
+        """Write the model, and end the trace, so that the commands for a run's model work."""
+        home = home_of(job)
+        overlay(job.files / job.charter.model.file, home.run_path / AVERAGE_FILE, home.run_path / MODEL_FILE)
+        trace = TraceWriter(home.run_path / TRACE_FILE, lambda: (0, 0))
+        trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
+        trace.write(PeerFinished("done", result.rounds, agreed=True))
+        trace.close()
+
+    def result(self, job: OwnJob[Charter]) -> Any:
+        """Return the trained `torch.nn.Module`, in evaluation mode."""
+        from p2pfl.learning.task import make_model  # noqa: PLC0415 - loads torch
+        from p2pfl.learning.vector import load_model  # noqa: PLC0415 - loads torch
+        from p2pfl.node.disk.federation import open_federation  # noqa: PLC0415 - loads torch
+
+        home = home_of(job)
+        model = make_model(open_federation(home.charter_path).task.task)
+        load_model(home.run_path / MODEL_FILE, model)
+        return model.eval()
+
+    def describe(self, job: OwnJob[Charter]) -> list[str]:
+        """Return the model's metrics on this member's held-out data, and where it is."""
+        run = job.folder / RUN_FOLDER
+        progress = read_progress(run / STATUS_FILE)
+        metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
+        figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
+        measured = [f"on this member's held-out data: {figures}"] if figures else []
+        return [*measured, f"next: p2pfl evaluate {quoted(job.home.path)} --job {job.id[:8]}"]
+
+
+KIND = Training()
+
+
+def home_of(job: OwnJob[Charter]) -> Home:
+    """Write the charter and a `peer.toml` into the folder of a job in force, and return it as a member's folder."""
+    path, config = job.folder / CONFIG_FILE, job.home.config
+    # With a seed that others know or that served before, two trainings from one model, with and without a member,
+    # would reveal that member's first update.
+    seed = open_home(path).config.seed if path.exists() else secrets.randbits(62)
+    log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
+    values = {
+        "charter": f"files/{RESERVED_FILE}", "next": "", "run": RUN_FOLDER, "seed": seed, "logging": log,
+        "identity": os.path.relpath(job.home.identity_path, job.folder), "announce": (), "mdns": False,
+        "datasets": {}, "approve": (), "data": job.dataset.data,
+    }  # fmt: skip
+    own = config.model_copy(update=values)
+    for target, text in ((job.files / RESERVED_FILE, render_charter(job.charter)), (path, render_config(own))):
+        if not target.exists() or target.read_bytes() != text.encode():
+            write_atomic(target, text.encode(), KEY_MODE)
+    return Home(job.folder, own, run=job.folder / RUN_FOLDER)
+
+
+def _verify_files(job: Job[Charter]) -> None:
+    """Check that the proposal has the charter's files and no other: a task could import one that nobody has read."""
+    task, model = job.charter.task, job.charter.model
+    hashes = {model.file: model.sha256} | (
+        {} if task.source in BUILT_IN else {task.source.rpartition(":")[0]: task.sha256}
+    )
+    found = {path.name for path in job.files.iterdir() if path.is_file()} - {TERMS_FILE}
+    for name in sorted(found ^ hashes.keys()):
+        raise InvalidConfig(f"the proposal's files are not those that its terms name: {name}; refuse it")
+    for name, sha256 in hashes.items():
+        if sha256_of(job.files / name, "a file of the proposal") != sha256:
+            raise InvalidConfig(f"the proposal's file {name} is not the one that its terms name; refuse it")
+
+
+def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
+    """Read this member's data as the training will; return the number of training examples, and lines about them."""
+    charter, data = job.charter, job.dataset.data
+    private = None if charter.privacy is None else charter.privacy.examples
+    if charter.task.source == "tabular" and charter.task.table is not None and private is None:
+        return _rows(job)
+    from p2pfl.learning.task import load_agreed_task, read_data  # noqa: PLC0415 - loads torch
+
+    examples = len(read_data(load_agreed_task(charter, job.files).task, data).train)
+    if private is not None and examples < private.samples_min:
+        raise InvalidConfig(
+            f"the data set {job.dataset.name} has {examples} training examples, fewer than "
+            f"privacy.examples.samples_min = {private.samples_min}, so the noise would not protect them; refuse the job"
+        )
+    return examples, (f"the data set {job.dataset.name} has {examples} training examples",)
+
+
+def _rows(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
+    """Check a table without torch."""
+    from p2pfl.tables.check import check_table  # noqa: PLC0415
+    from p2pfl.tables.read_options import reading_of  # noqa: PLC0415
+
+    data, table, rows = job.dataset.data, job.charter.task.table, []
+    if not isinstance(data.get("path"), str) or table is None:
+        raise InvalidConfig(f"the data set {job.dataset.name} names no table; give it a path in peer.toml")
+    for path in (data[key] for key in ("path", "test_path") if key in data):
+        with reading_of(data):
+            found = check_table(Path(path), table, with_inputs=False)
+        if found.faults:
+            more = f" (and {len(found.faults) - 1} more)" if len(found.faults) > 1 else ""
+            raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {found.faults[0]}{more}")
+        rows.append(found.rows)
+    notes = (f"the data set {job.dataset.name} fits: {data['path']}, {rows[0]} rows",)
+    return rows[0] if len(rows) > 1 else rows[0] - rows[0] // 5, notes
+
+
+def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
+    if charter.privacy is not None or charter.training.batch_size < examples:
+        return ()
+    return (
+        f"a batch has all {examples} training examples of this member, so its update has no randomness: two such "
+        "trainings from one model, with and without this member, reveal its first update; a lower training.batch_size "
+        "prevents that",
+    )
+
+
+def _unknown_start(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Check that the initial model is the result of the job that the proposal names."""
+    if job.continues is None:
+        return ()
+    earlier = next((each for each in job.earlier() if each.id == job.continues), None)
+    average = None if earlier is None else earlier.folder / RUN_FOLDER / AVERAGE_FILE
+    if earlier is None or average is None or not average.exists():
+        return (
+            f"this member has no result of job {job.continues[:8]}, and cannot tell whether this one begins with it",
+        )
+    if tensors_digest(job.files / job.charter.model.file, tensors_in(average)) != earlier.result:
+        return (f"the initial model is not this member's result of job {job.continues[:8]}",)
+    return ()

@@ -1,0 +1,193 @@
+"""The standing peer of `p2pfl serve`, version after version of the charter.
+
+It owns the port and keeps the ledger. Each job, and the charter's own training, runs in a process of its own. It never
+imports torch.
+"""
+
+import logging
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import P2pflError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.text import printable
+from p2pfl.node.attendant import Attendant
+from p2pfl.node.consortium.decisions import charge_own_training
+from p2pfl.node.consortium.keeper import Keeper
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.metrics import StandingMetrics
+from p2pfl.node.consortium.neighbors import Neighbors
+from p2pfl.node.consortium.peer_state import SERVE_LOCK
+from p2pfl.node.consortium.process import FINAL, Work, run_process
+from p2pfl.node.consortium.switchboard import Switchboard
+from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.port_lock import RUNNING
+from p2pfl.node.disk.run_owner import has_finished
+from p2pfl.node.disk.store import exclusive
+from p2pfl.node.driver import Refusals
+from p2pfl.node.libp2p.circuits import Needs
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.monitoring.health import Endpoint, listen
+from p2pfl.node.monitoring.logs import logger, logging_to
+from p2pfl.node.network.site import Site
+from p2pfl.node.network.transport import IncomingLane, LaneKind
+from p2pfl.node.startup import Tell, as_peer, take_up_version
+
+LONGEST_PAUSE = 60.0
+"""The longest time before the charter's own training is started again after it has failed, in seconds."""
+LAST_WORDS = 0.3
+"""Seconds for the last entries to leave before the connections are closed. The others can fetch them later, too."""
+
+Beside = Callable[[], Awaitable[None]]
+
+
+def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
+    """Run a member's standing peer until a signal arrives, or the member has left the consortium.
+
+    Args:
+        config: the member's folder, or its `peer.toml`.
+        tell: prints a line.
+        beside: further tasks, which run until they are cancelled.
+
+    Raises:
+        P2pflError: the peer cannot start, or its disk fails.
+    """
+    with as_peer(config, tell) as home, logging_to(home.config.logging, home.path):
+        file = LedgerFile(take_up_version(config, tell, ()), is_sent=True)
+        standing = _StandingPeer(file, tell)
+        file.create()
+        with exclusive(file.folder, RUNNING, SERVE_LOCK):
+            try:
+                trio.run(standing.run, beside)
+            except BaseExceptionGroup as group:
+                raise _first(group) from None
+
+
+def _first(error: BaseException) -> BaseException:
+    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+
+
+class _StandingPeer:
+    def __init__(self, file: LedgerFile, tell: Tell) -> None:
+        self._file, self._print, self._signer = file, tell, file.signer()
+        self._board, self._neighbors = Switchboard(), Neighbors(file, self._on_refused)
+        self._keeper = Keeper(file, self._signer, self._neighbors, self._board, self._tell)
+        self._metrics, self._refusals = StandingMetrics(file, self._neighbors), Refusals()
+        self._is_stopping, self._version_ends = False, trio.Event()
+        self._between_versions = trio.CancelScope()
+
+    def _tell(self, text: str, level: int = logging.INFO) -> None:
+        logger.log(level, "%s", text, extra={"fields": {"event": "consortium"}})
+        self._print(printable(text))
+
+    def _on_refused(self, who: str, reason: str) -> None:
+        self._metrics.refused(reason)
+        name = next((each.name for each in self._file.charter.members if each.peer_id == who), who)
+        if self._refusals.is_news(who, reason, trio.current_time()):
+            self._tell(f"refused {name}: {reason}", logging.WARNING)
+
+    async def run(self, beside: Sequence[Beside]) -> None:
+        home, watched = self._file.home, self._file.home.config.metrics
+        listeners = await listen(watched.address, watched.port) if watched.port else []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._stop_on_signal, nursery.cancel_scope)
+            await nursery.start(self._board.serve, home)
+            if listeners:
+                nursery.start_soon(Endpoint(self._metrics.pages(), watched.address, watched.names).serve, listeners)
+            for task in (self._keeper.keep, *beside):
+                nursery.start_soon(task)
+            while (absent := await self._serve_version()) is not None:
+                with trio.CancelScope() as self._between_versions:
+                    # In a thread, because it waits for other members. Jobs go on, and see a short cut.
+                    following = partial(take_up_version, home.path / home.file, self._print, absent)
+                    self._file.take_up(await trio.to_thread.run_sync(following, abandon_on_cancel=True))  # type: ignore[call-arg]
+                    self._file.create()
+                if self._is_stopping:
+                    await self._keeper.stop()
+                    break
+            nursery.cancel_scope.cancel()
+
+    async def _stop_on_signal(self, everything: trio.CancelScope) -> None:
+        """At a signal let the jobs stop at the end of their rounds; at a second one, kill them."""
+        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+            await anext(signals)
+            self._tell("stopping; the jobs go on after the next start")
+            self._is_stopping = True
+            self._version_ends.set()
+            self._between_versions.cancel()
+            await anext(signals)
+            everything.cancel()
+
+    async def _serve_version(self) -> frozenset[str] | None:
+        """Serve under the present version; return who is away when the next one begins, or None to end."""
+        home, charter, signer = self._file.home, load_any_charter(self._file.home.charter_path), self._signer
+        needs = (
+            Needs(4 * charter.model.parameters, charter.deadlines.round) if isinstance(charter, Charter) else Needs()
+        )
+        site = Site.of(home.config, home.path)
+        transport = Libp2pTransport.under(
+            charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs, is_shared=True
+        )
+        others = {PeerId(each.peer_id) for each in charter.members} - {signer.identity.peer_id}
+        ends = self._version_ends = trio.Event()
+        if self._is_stopping:
+            ends.set()
+        attendant = Attendant(home, charter, signer, transport, others, ends.set, self._tell)
+        async with transport.run(home.config.listen, _no_lane, self._on_refused) as bound:
+            self._board.connect(transport)
+            self._metrics.connect(transport)
+            try:
+                async with trio.open_nursery() as nursery:
+                    await nursery.start(self._neighbors.keep, transport, signer)
+                    attendant.start(nursery, bound, self._neighbors.hint)
+                    self._tell(
+                        f"{self._file.me} serves {charter.name}, version {charter.version}, at {', '.join(bound)}"
+                    )
+                    async with trio.open_nursery() as working:
+                        if isinstance(charter, Charter):
+                            working.start_soon(self._train, home, charter, ends)
+                        await ends.wait()
+                        goes_on = attendant.watcher.has_next_charter and not self._is_stopping
+                        if not goes_on:
+                            await self._keeper.stop()
+                    await trio.sleep(LAST_WORDS)
+                    nursery.cancel_scope.cancel()
+            finally:
+                self._board.connect(None)
+                self._metrics.connect(None)
+        return attendant.watcher.absent if goes_on else None
+
+    async def _train(self, home: Home, charter: Charter, stop: trio.Event) -> None:
+        """Run the charter's own training until it is done, as a service manager would run `p2pfl peer`."""
+        pause = 1.0
+        while not stop.is_set() and not has_finished(home.run_path, charter):
+            try:
+                charge_own_training(self._file)
+            except P2pflError as error:
+                self._tell(str(error), logging.ERROR)
+                return
+            self._board.add(charter, is_own=True)
+            try:
+                code = await run_process(Work.TRAIN, home, "", self._signer, stop, home.config.stop_seconds)
+            finally:
+                self._board.remove(charter)
+            if code == FINAL:
+                self._tell("the charter's own training cannot run; mend that, and start this peer again", logging.ERROR)
+                return
+            if has_finished(home.run_path, charter):
+                self._tell(f"the charter's own training is done; its model is in {home.run_path}")
+                return
+            with trio.move_on_after(pause):
+                await stop.wait()
+            pause = min(2 * pause, LONGEST_PAUSE)
+
+
+async def _no_lane(_: LaneKind, lane: IncomingLane) -> None:
+    """Turn a member's training away while the charter's own training does not run here."""
+    await lane.reset()
