@@ -129,7 +129,7 @@ class PeerConfig(Settings):
             encrypted end to end.
         mdns: whether this peer announces itself on the local network, and looks for other members there. Everybody on
             that network then learns the peer id and the address.
-        seed: the seed for the order of the training examples.
+        seed: the seed for the order of the training examples; 0 for a secret one in each training.
         threads: how many threads local steps and evaluations use. More than one is slower for small models, and if
             several peers share a machine. The last bits of the results depend on it.
         device: where local steps and evaluations compute. `auto` takes a GPU if there is one, and `cuda:1` the second.

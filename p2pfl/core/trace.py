@@ -200,10 +200,10 @@ class PeerFinished:
     """The last line of a trace.
 
     Attributes:
-        outcome: `done`, `stopped` by the operator, or `failed`.
+        outcome: `done`; `stopped` by the operator, or without the last average; or `failed`.
         round: the last round.
         agreed: whether all members' models are known to agree within the charter's tolerance.
-        reason: why the run failed.
+        reason: why the run failed; else a warning about the model, if there is one.
     """
 
     name: ClassVar[str] = "finished"

@@ -35,6 +35,7 @@ from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.home import Home, create_home
 from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.run_files import HISTORY_BYTES, PEERS_FOLDER
+from p2pfl.node.disk.seed_file import keep_seed
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 
 PRELOADED = [
@@ -113,6 +114,8 @@ def create_federation(
         signer = home.signer(charter.security.suite)
         charter = sign_charter(charter, home.config.name, signer.identity, signer.sm2_key, salt)
     save_charter(path / CHARTER_FILE, charter)
+    for home in homes:  # A demo is to be repeatable, also with the seed 0, and has no secrets.
+        keep_seed(home.run_path, home.config.seed, 0)
     return LocalFederation(path, tuple(homes))
 
 

@@ -27,7 +27,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import CONFIG_FILE, Home, open_home
 from p2pfl.node.disk.run_files import HISTORY_BYTES, HISTORY_FILE, MODEL_FILE, PEERS_FOLDER
-from p2pfl.node.disk.store import read_text
+from p2pfl.node.disk.store import is_held, read_text
 from p2pfl.node.disk.tracefile import TRACE_FILE, first_round, read_trace
 
 SETTINGS_FILE = "settings.toml"
@@ -40,11 +40,11 @@ class Outcome:
     """How a peer ended.
 
     Attributes:
-        kind: `done`, `stopped` or `failed`; `killed` if its trace has no end, or it is still running; `missing` if
-            there is no trace.
+        kind: `done`, `stopped` or `failed`; `running`; `killed` if its trace has no end, and it does not run;
+            `missing` if there is no trace.
         rounds: number of completed rounds.
         agreed: whether its model is known to be within the charter's tolerance of the others.
-        reason: why it failed.
+        reason: why it failed; else a warning about its model, if there is one.
     """
 
     kind: str
@@ -179,6 +179,8 @@ def _read_settings(path: Path) -> Mapping[str, Any]:
 def _read_peer(home: Home, federation: Federation) -> PeerRun:
     entries = _read_entries(home.run_path / TRACE_FILE, federation.charter)
     outcome = outcome_of(entries)
+    if outcome.kind == "killed" and is_held(home.run_path):
+        outcome = Outcome("running", outcome.rounds)
     model_path = home.run_path / MODEL_FILE
     # A peer that failed or was killed saves no model; a file there is from an earlier run.
     left_model = outcome.kind in ("done", "stopped") and model_path.exists()

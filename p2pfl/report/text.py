@@ -96,6 +96,9 @@ def final_lines(summary: Summary) -> list[str]:
 
 
 def _facts(summary: Summary) -> Iterator[tuple[str, str]]:
+    for peer in summary.peers:
+        if peer.reason and peer.outcome != "failed":
+            yield "warning", f"{peer.name}: {printable(peer.reason)}"
     yield from _reference_facts(summary)
     if summary.privacy is not None:
         yield from _privacy_facts(summary.privacy, summary.metric)

@@ -1,7 +1,7 @@
 """The trained model of a run: chosen among the members' models, and loaded."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from torch import nn
@@ -27,12 +27,14 @@ class TrainedModel:
         peer: the member.
         task: the charter's task.
         model: the model, with its trained parameters.
+        origin: the metadata of its file.
     """
 
     run: Run
     peer: PeerRun
     task: Task
     model: nn.Module
+    origin: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def table(self) -> TableTerms | None:
@@ -89,7 +91,7 @@ def open_model(path: Path, member: str | None, *, finetuned: bool = False) -> Tr
     origin = load_model(file, model) if file.exists() or not finetuned else {}
     if finetuned and origin.get("charter") != run.charter.hash().hex():
         raise InvalidConfig(f"{run.path}: {peer.name} has no fine-tuned model under this charter; run p2pfl finetune")
-    return TrainedModel(run, peer, task, model)
+    return TrainedModel(run, peer, task, model, origin)
 
 
 def metadata_of(trained: TrainedModel) -> dict[str, str]:
@@ -100,4 +102,4 @@ def metadata_of(trained: TrainedModel) -> dict[str, str]:
         "task": charter.task.source,
         "member": trained.peer.name,
         "rounds": str(trained.peer.outcome.rounds),
-    }
+    } | {key: trained.origin[key] for key in ("contributors", "best_rounds", "warning") if key in trained.origin}

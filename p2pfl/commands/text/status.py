@@ -41,6 +41,8 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
     if status.model is not None:
         after = "" if status.model.rounds is None else f", after {status.model.rounds} rounds"
         yield f"model     {status.model.path}: {size_text(status.model.bytes)}{after}"
+        if status.model.contributors:
+            yield f"data of   {printable(', '.join(status.model.contributors))}, as far as this peer saw"
     elif charter is None or charter.has_task:
         yield "model     none yet; the peer writes it when it stops"
     for what, spent in () if status.privacy is None else _budgets(status.privacy):
@@ -88,7 +90,7 @@ def _describe_peer(status: Status, peer: Progress, now: float) -> Iterator[str]:
     done = f"{min(peer.rounds, rounds)} of {rounds} completed{further}"
     yield f"round     {done}; {_state(status, peer)}; updated {ago} ago"
     if peer.reason:
-        yield f"failed    {printable(peer.reason)}"
+        yield f"{'failed ' if peer.outcome == 'failed' else 'warning'}   {printable(peer.reason)}"
     if peer.last is not None:
         yield f"last      {_record(peer.last)}"
     metrics = ", ".join(f"{name} {value:.4g}" for name, value in peer.metrics.items() if value is not None)

@@ -358,7 +358,7 @@ def render_config(config: PeerConfig) -> str:
         "threads": "of local steps; as many as this machine has cores to give, for large models",
         "evaluate_every": "rounds",
         "history_every": "rounds between copies of the model for plots; 0: none",
-        "seed": "draws the order of the training examples",
+        "seed": "draws the order of the training examples; 0 for a secret seed in each training",
         "stop_seconds": "for a round to end in, once the peer was asked to stop",
         "logging": "level is off, error, warning, info or debug; no file: stderr",
         "metrics": "port 0: nothing listens",

@@ -82,7 +82,7 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
         case Note(text):
             return logging.INFO, text, {}
         case PeerFinished(outcome, round, agreed, reason):
-            level = logging.ERROR if outcome == "failed" else logging.INFO
+            level = logging.ERROR if outcome == "failed" else logging.WARNING if reason else logging.INFO
             text = f"{outcome} after {round} rounds{f': {reason}' if reason else ''}"
             return level, text, {"outcome": outcome, "round": round, "agreed": agreed, "reason": reason}
     return None

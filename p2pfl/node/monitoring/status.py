@@ -63,11 +63,12 @@ class CharterStatus:
 
 @dataclass(frozen=True)
 class ModelStatus:
-    """The model that a peer saved: its file, its size in bytes, and the number of rounds it was trained for."""
+    """The model that a peer saved: its file, its size in bytes, its rounds, and whose data it has seen go in."""
 
     path: str
     bytes: int
     rounds: int | None
+    contributors: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -342,10 +343,11 @@ def _model_status(path: Path) -> ModelStatus | None:
 
     try:
         with safe_open(path, framework="np") as file:
-            rounds = (file.metadata() or {}).get("rounds", "")
+            about = file.metadata() or {}
     except (OSError, SafetensorError):
-        rounds = ""
-    return ModelStatus(str(path), path.stat().st_size, int(rounds) if rounds.isdecimal() else None)
+        about = {}
+    rounds, contributors = about.get("rounds", ""), tuple(filter(None, about.get("contributors", "").split(",")))
+    return ModelStatus(str(path), path.stat().st_size, int(rounds) if rounds.isdecimal() else None, contributors)
 
 
 def bytes_in(run: Path) -> int:
