@@ -1,7 +1,9 @@
 # make demo   eight peers train together on this machine
-# make test   everything that is checked before a change lands; see below for how many random cases it runs
-# make test-long  tests that take minutes each: the handbook's commands, the rehearsal, many more random cases
+# make test   everything that is checked before a change lands, in ten minutes on two cores
 # make check  the fast part of that: format, lint, types, imports
+# make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
+# make test-long  all that `make test` leaves out: the handbook's commands, the rehearsal, many more random cases
+# make guards switch off one guard of the protocol after another, and name those that no quick test misses
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
 # make soak   run the simulated network under drawn faults, until stopped or for SOAK_SECONDS; keep what fails
 # make matrix what befalls members at every stage of a masked round: 1000 cases of four, 200 of eight
@@ -17,7 +19,7 @@ STAMP := $(VENV)/.installed
 export PIP_EXTRA_INDEX_URL
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo rehearsal test test-long test-gpu check fuzz soak matrix bench venv clean interop-packages
+.PHONY: demo rehearsal test test-side-by-side test-protocol test-long test-gpu guards check fuzz soak matrix bench venv clean interop-packages
 .DEFAULT_GOAL := demo
 
 venv: $(STAMP)
@@ -42,31 +44,24 @@ check: venv
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-# Which guarantee is checked in how many random cases:
-#                                                               make test             make test-long
-#   networks that once failed (tests/simulation/regressions)    all                   -
-#   random faults, sums without masks                           100 seeds             1000
-#     the same on a network worse than any TCP                  10                    100
-#   random faults, masked sums in groups of 4; of 8             20; 10                400; 100
-#     in groups of 8, changes in words of 16 bits               10                    120
-#     with averaging.protection; on a network worse than TCP    20; 10                100; 50
-#     on a torus; an exponential graph; a ring                  10; 10; 10            25; 20; 15
-#   members lost at the stages of a masked round, of 4 members  each, and each pair   1000 cases
-#     of 8 members                                              each                  200 cases, with each pair
-#   a member of 4 killed between any two effects of a round     one; 3 taking turns   each; and members of 8
-#   a member that lies, for each kind of lie, among 4; among 8  3 seeds; 1            -; 3
-#     while another one dies                                    one role of 4         each role of 4 and 8, 3 seeds
-#   three in ten members away, in turn; for good                28 rounds; -          70; 70
-#   real processes that are killed, frozen and cut off          one at a time         many, for minutes
-# Tests marked `alone` run one after the other, the rest in two processes.
+# tests/README.md says which tests run where.
 # Tests start dozens of processes. Without stored bytecode, each of them compiles the package again.
-test test-long: export PYTHONDONTWRITEBYTECODE =
-test: check interop-packages
-	$(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal
+test test-protocol test-long: export PYTHONDONTWRITEBYTECODE =
+test: venv
+	@$(MAKE) --no-print-directory -j 2 check test-side-by-side
 	$(BIN)/python -m pytest -m "alone and not long" $$(grep -rl --include='test_*.py' mark.alone tests)
 
-test-long: venv
+test-side-by-side: venv
+	$(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal
+
+test-protocol: venv
+	$(BIN)/python -m pytest -m "not alone" -n 2 --dist worksteal --timeout 900 tests/gossip tests/crypto tests/simulation
+
+test-long: venv interop-packages
 	$(BIN)/python -m pytest -m long
+
+guards: venv
+	$(BIN)/python -m tests.guards $(ARGS)
 
 # Elsewhere these tests are skipped, and tests/learning/test_devices.py runs on a stand-in.
 test-gpu: venv

@@ -3,6 +3,10 @@
 import os
 import signal
 
+from hypothesis import HealthCheck, settings
+
+from tests.budget import Budget
+
 # Read when numpy and torch are loaded: many threads on few cores make small arithmetic slow.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -12,3 +16,13 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 for _number, _usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(_number) is signal.SIG_IGN:
         signal.signal(_number, _usual)
+
+# Each run draws the same examples, and none fails for the machine's speed. `--hypothesis-seed N` draws others.
+settings.register_profile(
+    "seeded", derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("seeded")
+
+
+def pytest_configure(config):
+    config.pluginmanager.register(Budget())

@@ -31,7 +31,10 @@ from p2pfl.node.disk.upload_log import Spent, read_spent
 from p2pfl.report.quality import evaluate_run
 from p2pfl.report.run_folder import read_history
 
-pytestmark = [pytest.mark.alone, pytest.mark.slow, pytest.mark.timeout(300)]
+
+def with_peers(test):
+    """Mark a test that runs a whole demo."""
+    return pytest.mark.alone(pytest.mark.slow(pytest.mark.timeout(300)(test)))
 
 
 class Demo:
@@ -121,6 +124,7 @@ def pid_of(run: Path, peer: str) -> int:
 
 
 @pytest.mark.parametrize("topology", ["groups", pytest.param("exponential", marks=pytest.mark.long)])
+@with_peers
 def test_every_peer_is_better_together_than_alone_and_equal_seeds_give_equal_models(
     tmp_path: Path, start: Callable[..., Demo], topology: str
 ) -> None:
@@ -138,6 +142,7 @@ def test_every_peer_is_better_together_than_alone_and_equal_seeds_give_equal_mod
     np.testing.assert_array_equal(models_of(runs[0], peers), models_of(runs[1], peers))
 
 
+@with_peers
 def test_noise_is_paid_for_in_every_peer_s_ledger_and_training_ends_with_the_budget(
     tmp_path: Path, start: Callable[..., Demo]
 ) -> None:
@@ -184,6 +189,7 @@ def spent_by(run: Path, name: str) -> Spent:
 @pytest.mark.long
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="finds the peers' processes through /proc")
 @pytest.mark.parametrize("moment", ["between rounds", "in a round"])
+@with_peers
 def test_no_kill_makes_a_ledger_show_less_than_what_left(
     tmp_path: Path, start: Callable[..., Demo], moment: str
 ) -> None:
@@ -221,6 +227,7 @@ def test_no_kill_makes_a_ledger_show_less_than_what_left(
     assert examples.allows(spent_by(run, name).steps)
 
 
+@with_peers
 def test_noise_in_gradients_is_paid_for_and_nobody_is_told_the_loss(tmp_path: Path, start: Callable[..., Demo]) -> None:
     pytest.importorskip("opacus", reason="noise for examples needs it: pip install 'p2pfl-mesh[opacus]'")
     run = tmp_path / "run"
@@ -256,6 +263,7 @@ def test_noise_that_a_demo_cannot_add_is_told_in_one_line(tmp_path: Path, change
     assert len(str(raised.value).splitlines()) == 1
 
 
+@with_peers
 def test_tables_of_four_banks_agree_on_the_scaling_and_are_better_together(
     tmp_path: Path, start: Callable[..., Demo]
 ) -> None:
@@ -282,6 +290,7 @@ def test_tables_of_four_banks_agree_on_the_scaling_and_are_better_together(
 
 
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="finds the peers' processes through /proc")
+@with_peers
 def test_killing_one_peer_leaves_the_rest_finishing_their_rounds(tmp_path: Path, start: Callable[..., Demo]) -> None:
     run = tmp_path / "run"
     demo = start(run, "--peers", "4", "--rounds", "300", "--topology", "ring", "--no-masks")
@@ -304,6 +313,7 @@ def test_killing_one_peer_leaves_the_rest_finishing_their_rounds(tmp_path: Path,
 
 
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="finds the peers' processes through /proc")
+@with_peers
 def test_a_peer_killed_in_a_masked_round_costs_at_most_that_round_in_its_group(
     tmp_path: Path, start: Callable[..., Demo]
 ) -> None:
@@ -327,6 +337,7 @@ def test_a_peer_killed_in_a_masked_round_costs_at_most_that_round_in_its_group(
     assert lost <= killed_in
 
 
+@with_peers
 def test_ctrl_c_stops_every_peer_and_leaves_no_process(tmp_path: Path, start: Callable[..., Demo]) -> None:
     run = tmp_path / "run"
     demo = start(run, "--peers", "3", "--rounds", "1000000")
@@ -339,6 +350,7 @@ def test_ctrl_c_stops_every_peer_and_leaves_no_process(tmp_path: Path, start: Ca
         assert finished.outcome == "stopped"
 
 
+@with_peers
 def test_peers_finish_without_their_launcher(tmp_path: Path, start: Callable[..., Demo]) -> None:
     run = tmp_path / "run"
     demo = start(run, "--peers", "3", "--rounds", "100")
@@ -353,6 +365,7 @@ def test_peers_finish_without_their_launcher(tmp_path: Path, start: Callable[...
 
 
 @pytest.mark.parametrize(("seen", "sent"), [("training", signal.SIGTERM), ("masked", signal.SIGINT)])
+@with_peers
 def test_what_a_terminal_sends_to_all_processes_stops_them_in_order(
     tmp_path: Path, start: Callable[..., Demo], seen: str, sent: signal.Signals
 ) -> None:

@@ -28,6 +28,6 @@ def test_the_files_for_a_cryptographer_are_as_long_as_the_page_says() -> None:
     text = (ROOT / "docs" / "architecture.md").read_text("utf-8")
     said = re.search(r"about ([\d,]+) lines together\.\n\n(.*?)\n\n", text, re.DOTALL)
     assert said is not None
-    names = re.findall(r"^\| `(\w+\.py)`", said[2], re.MULTILINE)
+    names = re.findall(r"^\| `([\w/]+\.py)`", said[2], re.MULTILINE)
     lengths = [len((ROOT / "p2pfl/gossip/round" / name).read_text("utf-8").splitlines()) for name in names]
     assert sum(lengths) == pytest.approx(int(said[1].replace(",", "")), rel=TOLERANCE)

@@ -57,16 +57,16 @@ def excused(verdicts: list[Verdict]) -> float:
 # Stage x stage x role
 
 
-@pytest.mark.alone
+@pytest.mark.long
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("members", "seeds", "outcomes"),
     [
         (4, 152, {"full", "partial", "void"}),
         # The same stages with other roles, moments and fates; and each pair in a group of eight: minutes.
-        pytest.param(4, 1000, {"full", "partial", "void"}, marks=pytest.mark.long),
-        pytest.param(8, 200, {"full", "partial"}, marks=pytest.mark.long),
+        pytest.param(4, 1000, {"full", "partial", "void"}, marks=pytest.mark.alone),
+        pytest.param(8, 200, {"full", "partial"}, marks=pytest.mark.alone),
     ],
 )
 def test_the_matrix(members: int, seeds: int, outcomes: set[str]) -> None:
@@ -225,6 +225,7 @@ def test_a_peer_that_is_killed_between_any_two_effects_never_uploads_votes_or_re
     assert all(verdict.hit == 1 for verdict in verdicts)
 
 
+@pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(600)

@@ -43,6 +43,7 @@ def test_an_exclusion_beside_a_death_costs_no_sum_of_the_others(lie: str, role: 
     assert not verdict.reason, verdict
 
 
+@pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(900)

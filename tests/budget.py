@@ -1,0 +1,82 @@
+"""Keeps `make test` short: marks the cases in `budget.toml` as `long`, and prints the processor time by folder.
+
+No test fails for its time, because machines differ.
+"""
+
+import os
+import time
+import tomllib
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+BUDGET = tomllib.loads((HERE / "budget.toml").read_text("utf-8"))
+NOTABLE = 2.0
+"""Processor seconds from which a case is named: twice what it may take, for slower machines."""
+
+
+def processor_seconds():
+    """Return the time of this process, and of the child processes that it has waited for."""
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
+
+
+class Budget:
+    """A plugin of pytest. With xdist, workers measure, and the controller adds up."""
+
+    def __init__(self):
+        self._before = 0.0
+        self._folders, self._cases = Counter(), Counter()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_pycollect_makeitem(self, collector, name):
+        """Mark the cases of a listed test, before any are selected."""
+        made = yield
+        if not isinstance(made, list) or not collector.path.is_relative_to(HERE):
+            return made
+        listed = BUDGET["long"].get(collector.path.relative_to(HERE).as_posix(), {})
+        quick = listed.get(name, listed.get("*", True))
+        if quick is not True:
+            cases = {item.name.removeprefix(name)[1:-1]: item for item in made}
+            if unknown := set(quick) - cases.keys():
+                pytest.fail(f"tests/budget.toml: {name} has no case {unknown.pop()!r}; name another", pytrace=False)
+            for case in cases.keys() - quick:
+                cases[case].add_marker(pytest.mark.long)
+        return made
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_setup(self):
+        """Begin to measure."""
+        self._before = processor_seconds()
+        return (yield)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self):
+        """Put the time of a test's setup, call or teardown into its report."""
+        report, now = (yield), processor_seconds()
+        report.processor_seconds, self._before = now - self._before, now
+        return report
+
+    def pytest_runtest_logreport(self, report):
+        """Add up the time of a report."""
+        name, seconds = report.nodeid.removeprefix("tests/"), getattr(report, "processor_seconds", 0.0)
+        self._folders[name.partition("/")[0] if "/" in name.partition("::")[0] else "."] += seconds
+        if "long" not in report.keywords and not {name.partition("[")[0], name.partition("::")[0]} & set(
+            BUDGET["slow"]
+        ):
+            self._cases[name] += seconds
+
+    def pytest_terminal_summary(self, terminalreporter):
+        """Print the time of each folder beside its budget, and the cases that take too long."""
+        if len(self._folders) < 2:
+            return
+        terminalreporter.section("processor seconds")
+        terminalreporter.line(f"{'folder':12}{'used':>6}{'budget':>8}")
+        for folder, seconds in self._folders.most_common():
+            terminalreporter.line(f"{folder:12}{seconds:6.0f}{BUDGET['seconds'].get(folder, '-'):>8}")
+        terminalreporter.line(f"{'all':12}{self._folders.total():6.0f}{sum(BUDGET['seconds'].values()):8}")
+        for name, seconds in self._cases.most_common(5):
+            if seconds > NOTABLE:
+                terminalreporter.line(f"{seconds:.1f} s, and not listed as slow in tests/budget.toml: {name}")
