@@ -1,6 +1,6 @@
 """A living consortium: four banks whose `p2pfl serve` are real processes. All tests of real jobs share one.
 
-    from tests.living import living  # the fixture; tests/conftest.py has it too
+    from tests.living import living  # the fixture
 
     def test_a_job(living):
         living.add_dataset("bank-a", "visits", path)
@@ -162,7 +162,14 @@ class Living:
         return job
 
 
+_SHARED = pytest.StashKey[Living]()
+
+
 @pytest.fixture(scope="session")
-def living(tmp_path_factory):
-    with Living(make_consortium(tmp_path_factory.mktemp("living"))) as consortium:
-        yield consortium.start()
+def living(tmp_path_factory, pytestconfig):
+    # pytest makes a fixture anew for each file that imports it, so the one consortium is kept here.
+    if _SHARED not in pytestconfig.stash:
+        consortium = pytestconfig.stash[_SHARED] = Living(make_consortium(tmp_path_factory.mktemp("living")))
+        pytestconfig.add_cleanup(consortium.__exit__)
+        consortium.start()
+    return pytestconfig.stash[_SHARED]

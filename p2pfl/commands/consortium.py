@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -13,10 +13,14 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.node.consortium.client import JobHandle
+    from p2pfl.node.consortium.client import Consortium, JobHandle
+    from p2pfl.node.disk.drafts import Change
     from p2pfl.node.jobs.kind import Checked, OwnJob
 
 consortium_app = typer.Typer()
+
+PATIENCE = 3.0
+"""Seconds for which a command waits for a proposal that has only just been made."""
 
 Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="This member's folder, or the peer.toml in it.")]
 JobId = Annotated[str, typer.Argument(metavar="JOB", help="The job's id, or its beginning, from p2pfl jobs.")]
@@ -133,7 +137,7 @@ def jobs(
 
     Reads only the member's folder, and never runs a job's code.
     """
-    from p2pfl.commands.text.jobs import describe_job, job_json, list_jobs
+    from p2pfl.commands.text.jobs import change_json, describe_job, job_json, list_jobs
     from p2pfl.node.consortium.client import Consortium
 
     consortium = Consortium(folder)
@@ -143,11 +147,15 @@ def jobs(
         if as_json:
             # Not by `emit`: with indentation, Python's encoder takes ten times as long.
             rows = ",".join(f"\n {json.dumps(view.to_json())}" for view in consortium.views())
-            typer.echo(f'{{"member": {json.dumps(consortium.name)}, "jobs": [{rows}\n]}}')
+            changes = json.dumps([change_json(change) for change in consortium.changes()])
+            typer.echo(f'{{"member": {json.dumps(consortium.name)}, "changes": {changes}, "jobs": [{rows}\n]}}')
         else:
             say_all(list_jobs(consortium, every=every))
         return
-    found = _job(folder, job, consortium)
+    if (change := consortium.change(job)) is not None:
+        _show_change(consortium, change, as_json=as_json)
+        return
+    found = consortium.job(job, PATIENCE)
     if wait:
         found.wait(tell=_aside)
     if as_json:
@@ -165,11 +173,40 @@ def say_all(lines: Sequence[str]) -> None:
     typer.echo("\n".join(map(printable, lines)))
 
 
-def _job(folder: Path, prefix: str, consortium: Any = None) -> "JobHandle":
+def _show_change(consortium: "Consortium", change: "Change", *, as_json: bool) -> None:
+    from p2pfl.commands.text.change import change_line, describe_change
+    from p2pfl.commands.text.jobs import change_json
+
+    if as_json:
+        emit(change_json(change))
+        return
+    say_all([change_line(change), *describe_change(consortium.file.charter, change)])
+    if change.state == "open":
+        say(f"next: p2pfl sign {quoted(consortium.file.home.path)}, or p2pfl refuse with its id")
+
+
+def _job(folder: Path, prefix: str) -> "JobHandle":
     from p2pfl.node.consortium.client import Consortium
 
-    job: JobHandle = (consortium or Consortium(folder)).job(prefix, patience=3.0)
-    return job
+    consortium = Consortium(folder)
+    if consortium.change(prefix) is not None:
+        raise InvalidConfig(
+            f"{prefix}: is a change of the consortium's charter, not a job; compare its code by telephone, and run "
+            f"`p2pfl sign {quoted(folder)}`"
+        )
+    return consortium.job(prefix, PATIENCE)
+
+
+def _closes_change(folder: Path, prefix: str, verb: Literal["withdraw", "refuse"], reason: str) -> bool:
+    """Withdraw or refuse the draft of a change with this id; return whether there is one."""
+    from p2pfl.commands.agreeing import close_change
+    from p2pfl.node.consortium.client import Consortium
+
+    consortium = Consortium(folder)
+    change = consortium.change(prefix)
+    if change is not None:
+        close_change(consortium.file.home, change, verb, reason)
+    return change is not None
 
 
 @consortium_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
@@ -217,7 +254,9 @@ def approve(
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
 def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
-    """Refuse a job, for good. If it runs, this member's peer leaves it."""
+    """Refuse a job, for good. If it runs, this member's peer leaves it. Also for a change of the charter."""
+    if _closes_change(folder, job, "refuse", reason):
+        return
     found = _job(folder, job).refuse(reason)
     say(f"refused job {found.id[:8]}")
     _remind(found)
@@ -225,7 +264,9 @@ def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
 def withdraw(folder: Folder, job: JobId, reason: Reason = "") -> None:
-    """Take this member's proposal back, as long as it is not in force."""
+    """Take this member's proposal or change back, as long as it is not in force."""
+    if _closes_change(folder, job, "withdraw", reason):
+        return
     found = _job(folder, job).withdraw(reason)
     say(f"withdrew job {found.id[:8]}")
     _remind(found)

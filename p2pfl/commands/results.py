@@ -7,6 +7,17 @@ from typing import Annotated
 import typer
 
 from p2pfl.commands.common import NOT_AGREED, RunFolder, counted, say, show
+from p2pfl.commands.job_models import (
+    ChosenJob,
+    chosen_job,
+    evaluate_job,
+    other_kind,
+    predict_job,
+    run_folder,
+    say_written,
+    write_passport,
+)
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 from p2pfl.lab.progress_bar import progress_bar
 
@@ -36,6 +47,7 @@ def alone(
     member: Annotated[
         str | None, typer.Option("--member", help="Whose data to train on. Default: the first member's.")
     ] = None,
+    job: ChosenJob = None,
 ) -> None:
     """Train this member's own model on its data alone, as the charter says, to compare the common model with.
 
@@ -44,7 +56,7 @@ def alone(
     from p2pfl.report.own_model import train_own
 
     with progress_bar("rounds") as watch:
-        own = train_own(run, member, watch)
+        own = train_own(run_folder(run, job), member, watch)
     figures = "  ".join(f"{name} {value:.4g}" for name, value in own.metrics.items())
     say(f"{own.path}: {own.member}'s own model after {counted(own.rounds, 'round')}; on held-out data: {figures}")
 
@@ -59,6 +71,7 @@ def finetune(
     only: Annotated[
         list[str] | None, typer.Option(metavar="LAYER", help="Train only this layer, such as the head. Repeatable.")
     ] = None,
+    job: ChosenJob = None,
 ) -> None:
     """Adapt the common model to this member's data, and show it beside the common one and the one trained alone.
 
@@ -67,7 +80,7 @@ def finetune(
     from p2pfl.report import finetuning
 
     with progress_bar("rounds") as watch:
-        found = finetuning.finetune(run, member, rounds, only or (), watch)
+        found = finetuning.finetune(run_folder(run, job), member, rounds, only or (), watch)
     say(f"{found.path}: the common model after {counted(found.rounds, 'more round')} on {found.member}'s data")
     say("on its held-out data:")
     show(finetuning.render_finetuned(found))
@@ -82,15 +95,20 @@ def evaluate(
         Path | None,
         typer.Option("--output", "-o", help="Write curves of calibration and gains, and their table, to this folder."),
     ] = None,
+    job: ChosenJob = None,
 ) -> None:
     """Measure a run's model: accuracy, AUC, KS, the confusion matrix, and for two classes calibration and gains.
 
     After p2pfl alone, it also shows how good the member's own model is on the same rows.
     """
+    chosen = chosen_job(run, job)
+    if other := other_kind(chosen, member=member, output=output):
+        evaluate_job(other, data)
+        return
     from p2pfl.report.quality import evaluate_run
     from p2pfl.report.quality_text import render_quality
 
-    measured = evaluate_run(run, member, data)
+    measured = evaluate_run(run_folder(run, chosen), member, data)
     _show_notes(measured.notes)
     _show_left_out(measured.left_out)
     show(render_quality(measured))
@@ -101,12 +119,12 @@ def evaluate(
 
 
 @results_app.command(epilog="Next: p2pfl predict RUN FILE --reasons 3, for the reasons of each score.")
-def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember = None) -> None:
+def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember = None, job: ChosenJob = None) -> None:
     """Show how much a table's model needs each column: how far its AUC falls if the column's cells are shuffled."""
     from p2pfl.report.importance import importance_of, render_importances
 
     with progress_bar("columns") as watch:
-        found = importance_of(run, member, data, watch)
+        found = importance_of(run_folder(run, job), member, data, watch)
     _show_notes(found.notes)
     _show_left_out(found.left_out)
     show(render_importances(found))
@@ -134,12 +152,17 @@ def predict(
     reasons: Annotated[
         int, typer.Option(min=0, help="Name so many columns that speak most for each label, with their effects.")
     ] = 0,
+    job: ChosenJob = None,
 ) -> None:
     """Classify examples with a run's model. Prints CSV with the label and the probability of each class.
 
     Columns of a table that the charter does not name, such as ids, come first. A row that the charter refuses has no
     label; the column `problem` says why.
     """
+    named = chosen_job(run, job)
+    if other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons):
+        predict_job(other, data, output)
+        return
     from p2pfl.report.cutoffs import choose_cutoff
     from p2pfl.report.predictions import predict_file
     from p2pfl.report.reasons import Reasons
@@ -148,7 +171,7 @@ def predict(
 
     if output is not None:
         verify_output(output, data)
-    trained = open_model(run, member)
+    trained = open_model(run_folder(run, named), member)
     chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
     found = predict_file(trained, data, keep or (), chosen, Reasons(trained, reasons) if reasons else None)
     _show_notes(found.notes)
@@ -186,17 +209,32 @@ def export(
     ],
     member: ChosenMember = None,
     finetuned: Annotated[bool, typer.Option("--finetuned", help="Write the model from p2pfl finetune.")] = False,
+    job: ChosenJob = None,
+    passport: Annotated[
+        bool, typer.Option("--passport", help="With --job: also write who approved the job, and who names this model.")
+    ] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
+    named = chosen_job(run, job)
+    if passport and (named is None or finetuned):
+        raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
+    if other := other_kind(named, member=member, finetuned=finetuned):
+        files = other.implementation.export(other.finished(), output, None)
+        say_written(files)
+        if passport:
+            write_passport(other, output, files)
+        return
     from p2pfl.report.export import export_run
 
-    chosen, agreed = export_run(run, output, member, finetuned=finetuned)
+    chosen, agreed = export_run(run_folder(run, named), output, member, finetuned=finetuned)
     if finetuned:
         say(f"{output}: the fine-tuned model of {chosen}")
         return
     say(f"{output}: the model of {chosen}{', within the tolerance of all others' if agreed else ''}")
     if not agreed:
         say(NOT_AGREED)
+    if passport and named is not None:
+        write_passport(named, output, [output])
 
 
 class _Comparison:
@@ -218,10 +256,15 @@ class _Comparison:
 
 
 @results_app.command(epilog="Next: p2pfl evaluate RUN.")
-def report(run: RunFolder) -> None:
+def report(run: RunFolder, job: ChosenJob = None) -> None:
     """Compute a run's tables and plots again. Needs the extra `report`."""
     from p2pfl.lab.results.runs import is_complete
 
+    named = chosen_job(run, job)
+    if other := other_kind(named):
+        say_written(other.implementation.report(other.finished(), None))
+        return
+    run = run_folder(run, named)
     if is_complete(run):
         from p2pfl.lab.results.comparison import compare, draw_run
         from p2pfl.lab.results.runs import open_simulated

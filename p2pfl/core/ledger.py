@@ -240,10 +240,3 @@ def read_entry(line: bytes) -> Entry:
         return Entry(name, Body.model_validate_json(found[3]), line)
     except ValidationError as error:  # its text is not passed on: it quotes what was sent
         raise Malformed(f"entry {name[:8]} has a content that this release does not allow") from error
-
-
-@dataclass(frozen=True, slots=True)
-class NewEntries:
-    """The lines of entries that other members have sent, as a record for `p2pfl.core.machine.Persist`."""
-
-    lines: tuple[bytes, ...]

@@ -85,7 +85,14 @@ class Answered:
     answer: bytes
 
 
-Record = Uploading | Stepped | Voted | Checkpoint | Answered
+@dataclass(frozen=True, slots=True)
+class NewEntries:
+    """The lines of entries that other members have sent, for the consortium's ledger."""
+
+    lines: tuple[bytes, ...]
+
+
+Record = Uploading | Stepped | Voted | Checkpoint | Answered | NewEntries
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from p2pfl.core.errors import BadSignature, P2pflError
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Machine, Payload, Vector
 from p2pfl.core.trace import Event
-from p2pfl.core.upload_log import Answered, Checkpoint, Record, Stepped, Uploading, Voted
+from p2pfl.core.upload_log import Answered, Checkpoint, NewEntries, Record, Stepped, Uploading, Voted
 from p2pfl.core.wire import MAX_WEIGHT, Message
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import Sign
@@ -59,12 +59,14 @@ class Disk:
         checkpoint: the latest checkpoint; None before the first.
         records: the other records that are still needed, in the order in which they were written.
         answers: those of a study.
+        entries: the lines of a consortium's ledger.
     """
 
     def __init__(self) -> None:
         self.checkpoint: Checkpoint | None = None
         self.records: list[Uploading | Stepped | Voted] = []
         self.answers: list[Answered] = []
+        self.entries: list[bytes] = []
 
     def write(self, record: Record) -> None:
         """Keep a record. A checkpoint replaces the previous one, and all records of earlier rounds."""
@@ -74,6 +76,8 @@ class Disk:
             self.records = [kept for kept in self.records if kept.round >= record.round]
         elif isinstance(record, Answered):
             self.answers.append(record)
+        elif isinstance(record, NewEntries):
+            self.entries += record.lines
         else:
             self.records.append(record)
 

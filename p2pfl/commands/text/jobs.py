@@ -3,11 +3,13 @@
 from datetime import UTC, datetime
 from typing import Any
 
+from p2pfl.commands.text.change import change_line
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.rules import State
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.views import SHORT, JobView
+from p2pfl.node.disk.drafts import Change
 from p2pfl.node.jobs.kind import Summary
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
@@ -54,6 +56,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
     if len(shown) < len(views):
         lines.append(f"and {len(views) - len(shown)} earlier jobs; --all lists them")
+    lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
     lines += _about_the_peer(consortium)
     if views and views[0].waits_for_you:
         return [*lines, f"next: p2pfl jobs {folder} {views[0].id[:SHORT]}, which shows what that job does"]
@@ -122,3 +125,9 @@ def job_json(job: JobHandle) -> dict[str, Any]:
         return values | {"summary": job.summary()._asdict(), "terms": terms}
     except P2pflError as error:
         return values | {"problem": values["problem"] or str(error)}
+
+
+def change_json(change: Change) -> dict[str, Any]:
+    """Return the draft of a change of the charter for programs."""
+    about = {"id": change.id, "kind": "change", "state": change.state, "version": change.charter.version}
+    return about | {"proposers": change.proposers, "members": sorted(change.members), "waits_for": change.waits_for}

@@ -20,7 +20,7 @@ import numpy as np
 
 from p2pfl.core.errors import Malformed, RemoteError, TooLarge, WrongCharter
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import MAX_ENTRY_BYTES, End, Entry, NewEntries, Sign, read_entry
+from p2pfl.core.ledger import MAX_ENTRY_BYTES, End, Entry, Sign, read_entry
 from p2pfl.core.machine import (
     AcceptBulk,
     BulkOffered,
@@ -43,6 +43,7 @@ from p2pfl.core.machine import (
     StopRequested,
     TimerFired,
 )
+from p2pfl.core.upload_log import NewEntries
 from p2pfl.core.wire import Hello, JobMessage, Message
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import Ledger
@@ -321,7 +322,7 @@ class Exchange:
         if payload.count(b"\n") > MAX_BATCH:
             raise TooLarge(f"sent more than {MAX_BATCH} entries at once")
         writing = [entry for entries in self._writing.values() for entry in entries]
-        ids, now, new = {entry.id for entry in writing}, self._clock(), []
+        ids, now, new = {entry.id for entry in writing}, self._clock(), list[Entry]()
         for entry in map(read_entry, payload.removesuffix(b"\n").split(b"\n")):
             if entry.body.version != version or not self._is_exchanged(entry):
                 raise Malformed("sent an entry that does not belong to the version that it named")

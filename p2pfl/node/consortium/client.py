@@ -18,9 +18,10 @@ from p2pfl.gossip.consortium.rules import State, proposal_of
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
 from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
-from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
+from p2pfl.node.disk.drafts import Change, Drafts
 from p2pfl.node.disk.home import Home, open_home, upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.store import read_text, write_atomic
@@ -132,6 +133,15 @@ class Consortium:
                 if time.monotonic() >= until or not self.peer.is_serving:
                     raise
             time.sleep(LOOK)
+
+    def changes(self) -> list[Change]:
+        """Return the drafts of the charter's next version. People sign them with `p2pfl sign`."""
+        return Drafts(self.file.home, self.file.charter).all()
+
+    def change(self, prefix: str) -> Change | None:
+        """Return the draft whose id begins with `prefix`, unless a job's id does."""
+        is_job = any(job.id.startswith(prefix.lower()) for job in self.file.ledger.proposals())
+        return None if is_job or len(prefix) < MIN_PREFIX else Drafts(self.file.home, self.file.charter).find(prefix)
 
     def export_ledger(self, path: str | os.PathLike[str]) -> Path:
         """Write the whole ledger to a file for `p2pfl verify`, and return its path."""

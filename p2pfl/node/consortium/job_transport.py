@@ -195,7 +195,7 @@ class JobTransport:
         self,
         name: str,
         handler: Callable[[SocketLane], Awaitable[None]],
-        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+        task_status: Any = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve the lanes or streams that members open under a name, until cancelled or the standing peer is gone."""
 

@@ -11,10 +11,9 @@ import trio
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn, RemoteError, TransportError
 from p2pfl.core.ids import PeerId
-from p2pfl.core.ledger import NewEntries
 from p2pfl.core.machine import TimerFired
 from p2pfl.core.trace import Event, Refused
-from p2pfl.core.upload_log import Record
+from p2pfl.core.upload_log import NewEntries, Record
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.exchange import NEWS, Exchange
 from p2pfl.gossip.consortium.ledger import JobEntries
@@ -58,7 +57,7 @@ class Neighbors:
         self._compared: set[str] = set()
 
     async def keep(
-        self, transport: Libp2pTransport, signer: Signer, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, transport: Libp2pTransport, signer: Signer, task_status: Any = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Keep links to the members of the present version, and exchange entries, until cancelled."""
         file, charter = self._file, self._file.charter

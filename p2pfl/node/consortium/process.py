@@ -73,7 +73,7 @@ async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: tr
         process.kill()
 
     try:
-        keys = [signer.identity.seed().hex(), None if signer.sm2_key is None else signer.sm2_key.private.hex()]
+        keys = [signer.identity.seed().hex(), None if signer.sm2_key is None else signer.sm2_key.private().hex()]
         with suppress(trio.BrokenResourceError):  # it has died already
             await process.stdin.send_all(json.dumps(keys).encode() + b"\n")  # type: ignore[union-attr]
         async with trio.open_nursery() as nursery:

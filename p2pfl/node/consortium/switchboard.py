@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 import trio
 
@@ -90,7 +91,7 @@ class Switchboard:
         for scope in route.opened.values():
             scope.deadline = trio.current_time() + DRAIN_SECONDS
 
-    async def serve(self, home: Home, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def serve(self, home: Home, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Answer this member's processes, until cancelled.
 
         Raises:

@@ -28,7 +28,17 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.upload_log import SESSION_BYTES, Answered, Checkpoint, Record, Resume, Stepped, Uploading, resume
+from p2pfl.core.upload_log import (
+    SESSION_BYTES,
+    Answered,
+    Checkpoint,
+    NewEntries,
+    Record,
+    Resume,
+    Stepped,
+    Uploading,
+    resume,
+)
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint, encode_checkpoint, map_checkpoint, read_checkpoint
 from p2pfl.node.disk.state_file import Foreign, Owner, Unusable, checkpoint_path, checkpoint_paths, recovery_advice
 from p2pfl.node.disk.store import make_folder, replace_durably, store_failed
@@ -165,8 +175,8 @@ class Checkpoints:
         if isinstance(record, Checkpoint):
             with self._writing:
                 return self._write_checkpoint(record, trainer)
-        if isinstance(record, Answered):
-            raise OutOfTurn("a training has no answer to keep")
+        if isinstance(record, Answered | NewEntries):
+            raise OutOfTurn("a training has no such record")
         self._ledger.append(record)
         return None
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from p2pfl.core.canonical import canonical
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Input, Persist, Send, SendBulk
+from p2pfl.core.upload_log import NewEntries
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.simulation.faults import Crash, Fault
 from p2pfl.simulation.hosts import Host
@@ -115,8 +116,7 @@ def _find_stage(stage: str, place: int, round: int, effects: Sequence[Effect]) -
 
 def stage_of(effect: Effect, place: int) -> tuple[str, int] | None:
     """Return the stage and the round to which an effect of the peer at `place` belongs; None if it has no stage."""
-    if isinstance(effect, Persist):
-        record = effect.record
+    if isinstance(effect, Persist) and not isinstance(record := effect.record, NewEntries):
         ended = type(record).__name__ == "Checkpoint"  # A checkpoint names the round that follows.
         return type(record).__name__, record.round - ended
     if isinstance(effect, SendBulk) and isinstance(effect.message, Chunk):

@@ -1,15 +1,87 @@
-"""Real standing peers run a training as a job."""
+"""Real standing peers run a training as a job, from its proposal to its passport."""
+
+import json
+import os
+import re
+import signal
+from pathlib import Path
 
 import pytest
 
+from p2pfl import cli
 from tests.living import living  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
+MEMBERS = ("bank-a", "bank-b", "bank-c")
 
-def test_three_of_four_train(living):  # noqa: F811
-    job = living["bank-a"].propose(target="default", min_members=3, training={"rounds": 3, "batch_size": 32})
+
+@pytest.fixture
+def p2pfl(capsys):
+    def run(*arguments, code=0):
+        with pytest.raises(SystemExit) as ended:
+            cli.main([str(each) for each in arguments])
+        out, error = capsys.readouterr()
+        assert ended.value.code == code, error
+        return out if code == 0 else error
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def trained(living):  # noqa: F811
+    """Three of four banks train, and one's process is killed when it has begun."""
+    job = living["bank-a"].propose(
+        target="default", dataset="loans", min_members=3, training={"rounds": 12, "batch_size": 32}
+    )
     living.approve(job, "bank-b", "bank-c")
     living.job("bank-d", job).refuse("not this quarter")
-    assert living.finish(job).state == "done"
-    assert job.members == ("bank-a", "bank-b", "bank-c")
+    os.kill(living.until(lambda: living.children("bank-c"))[0], signal.SIGKILL)
+    return living.finish(job)
+
+
+def test_a_job_outlives_its_process_and_all_name_one_result(living, trained):  # noqa: F811
+    assert (trained.state, trained.members) == ("done", MEMBERS)
+    assert len({living[name].job(trained.id).view().result for name in MEMBERS}) == 1
+    assert "signal 9 ended it; it is started again" in living.log("bank-c")
+    assert living["bank-d"].job(trained.id).state == "refused"
+    assert not (living.folders["bank-d"] / "jobs" / trained.id / "run").exists()
+
+
+def test_each_job_has_a_secret_seed_of_its_own(living, trained):  # noqa: F811
+    settings = [(living.folders[name] / "jobs" / trained.id / "peer.toml").read_text() for name in MEMBERS]
+    seeds = {int(re.search(r"^seed = (\d+)", text, re.MULTILINE)[1]) for text in settings}
+    assert len(seeds - {0}) == 3
+
+
+@pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="reads /proc")
+def test_the_standing_peer_has_no_torch_and_stays_small(living, trained):  # noqa: F811
+    process = Path(f"/proc/{living.processes['bank-b'].pid}")
+    assert "libtorch" not in (process / "maps").read_text()
+    assert int(re.search(r"VmRSS:\s+(\d+)", (process / "status").read_text())[1]) * 1024 < 150e6
+
+
+def test_the_commands_show_the_job_and_use_its_model(living, trained, p2pfl, tmp_path):  # noqa: F811
+    folder, short = living.folders["bank-b"], trained.id[:8]
+    listed = {job["id"]: job for job in json.loads(p2pfl("jobs", folder, "--json"))["jobs"]}[trained.id]
+    assert (listed["kind"], listed["state"]) == ("training", "done")
+    shown = p2pfl("jobs", folder, short)
+    assert 'refused: "not this quarter"' in shown
+    assert "on this member's held-out data" in shown
+    assert "AUC" in p2pfl("evaluate", folder, "--job", short)
+    assert len(p2pfl("predict", folder, folder / "loans.csv", "--job", short).splitlines()) == 201
+    assert "has no result: refused" in p2pfl("evaluate", living.folders["bank-d"], "--job", short, code=1)
+    assert trained.result().training is False
+
+    model = tmp_path / "model.safetensors"
+    p2pfl("export", folder, model, "--job", short, "--passport")
+    verified = p2pfl("verify", f"{model}.passport")
+    assert "that bank-a, bank-b, bank-c name as the result" in verified
+    assert verified.endswith("verified\n")
+    content = bytearray(model.read_bytes())
+    content[-1] ^= 1
+    model.write_bytes(content)
+    assert "has been changed" in p2pfl("verify", model, code=1)
+
+    p2pfl("ledger", folder, "--output", tmp_path / "ledger.txt")
+    assert json.loads(p2pfl("verify", tmp_path / "ledger.txt", "--json"))["verified"]
