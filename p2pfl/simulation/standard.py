@@ -160,7 +160,7 @@ def plans_of(case: Case) -> tuple[tuple[GroupPlan, ...], tuple[Plan, ...], tuple
     if case.topology not in known:
         raise InvalidConfig(f"no topology is named {case.topology}; there are {', '.join(known)}")
     if case.topology != "groups" and not case.masked:
-        raise InvalidConfig(f"the topology {case.topology} averages in stars, which need masks; add --masks")
+        raise InvalidConfig(f"the topology {case.topology} averages in stars, which need masks; drop --no-masks")
     return _plans(replace(case, seed=0, mix="none", faults=None, bits=32, says=""))
 
 

@@ -129,9 +129,9 @@ def test_an_equal_seed_gives_an_equal_run() -> None:
 
 @pytest.mark.parametrize(
     ("topology", "words"),
-    [("exponential", "exponential averages in stars, which need masks; add --masks"), ("moon", "no topology is named")],
+    [("exponential", "in stars, which need masks; drop --no-masks"), ("moon", "no topology is named")],
 )
 def test_an_overlay_without_masks_and_an_unknown_one_are_refused_in_one_line(topology: str, words: str) -> None:
     with pytest.raises(InvalidConfig, match=words) as raised:
-        run_mix(22, "standard", topology=topology)
+        run_mix(22, "standard", topology=topology, masked=False)
     assert "\n" not in str(raised.value)
