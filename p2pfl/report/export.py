@@ -32,6 +32,12 @@ def export_run(
             cannot be written as ONNX.
     """
     trained = open_model(path, member, finetuned=finetuned)
+    export_model(trained, output, every_name)
+    return trained.peer.name, trained.peer.outcome.agreed
+
+
+def export_model(trained: TrainedModel, output: Path, every_name: bool = True) -> None:
+    """Write a model that is loaded already; see `export_run`."""
     if output.suffix.lower() == ".onnx":
         from p2pfl.report.onnx_model import save_onnx  # noqa: PLC0415 - needs the extra `onnx`
 
@@ -42,7 +48,6 @@ def export_run(
         charter = trained.run.charter
         purpose = purpose_of(charter.task, charter.model.parameters)
         save_model(output, trained.model, metadata_of(trained) | {CREATED_FOR: purpose}, every_name)
-    return trained.peer.name, trained.peer.outcome.agreed
 
 
 def _save_pretrained(folder: Path, trained: TrainedModel) -> None:
