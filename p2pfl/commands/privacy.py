@@ -30,7 +30,8 @@ def privacy(
     if charter is not None and config != Path(CONFIG_FILE):
         raise InvalidConfig(f"--config {config}: does not apply beside {charter}; name one of them")
     if charter is not None and (charter.name == CONFIG_FILE or (charter / CONFIG_FILE).exists()):
-        charter, config = None, charter
+        config = charter
+        charter = None
     home = open_home(config) if charter is None else None
     path = home.charter_path if home is not None else charter_file(charter or Path())
     known = load_charter(path)

@@ -11,6 +11,7 @@ import hashlib
 import html
 import re
 from dataclasses import astuple, dataclass, field
+from typing import Any
 
 import msgpack
 
@@ -89,7 +90,7 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
     raise InvalidConfig(f"{where}: was made by another version of p2pfl; all members need the same version")
 
 
-def _values(line: str) -> list[object]:
+def _values(line: str) -> list[Any]:
     """Return the values of the invitation with which a text begins; none if it is damaged. msgpack knows its end."""
     letters = re.split(r"[^A-Za-z0-9_-]", line[:MAX_LINE], maxsplit=1)[0]
     content, reader = (

@@ -1,5 +1,6 @@
 """`p2pfl change` and `p2pfl sign` on a charter in force, before and after the others answer."""
 
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,9 @@ from p2pfl.demo.launcher import free_ports
 from p2pfl.node.disk.change import pending
 from p2pfl.node.disk.drafts import Drafts
 from p2pfl.node.disk.home import change_settings, open_home
+from p2pfl.node.disk.port_lock import peers_turn
 from tests.node.homes import Folders, make_folders, propose
+from tests.node.jobs.peers import found
 
 NEW = "/ip4/127.0.0.1/tcp/{}"
 
@@ -105,3 +108,39 @@ def test_only_the_draft_whose_code_was_compared_is_signed(
     run("sign", ant.path, "--wait", "0", code=2)
     assert "the draft has changed meanwhile" in capsys.readouterr().err
     assert not desk.read().signatures
+
+
+@pytest.mark.parametrize("words", ["sign", "change --announce 127.0.0.1:4999", "charter sign"])
+def test_whatever_signs_shows_first_what_differs_and_gets_weaker(tmp_path, capsys, monkeypatch, words) -> None:
+    *_, own, liar = homes = found(tmp_path, 4, "quadratics")
+    weaker = Drafts(liar).present.averaging.model_dump() | {"masks": "off", "protection": None, "colluders": 0}
+    desk = propose(liar, 60, terms={"averaging": weaker})
+    for home in homes:
+        join_draft(home, desk)
+    record = Drafts(liar).open()[0].record
+    kept = Drafts(own).take(desk.read(), liar.identity().peer_id, record.kept, record.stances).desk
+    monkeypatch.setattr("typer.confirm", lambda _: True)
+    with peers_turn(own, print), suppress(SystemExit):
+        where = [kept.path, "--config", own.path] if words == "charter sign" else [own.path, "--wait", "0"]
+        cli.main([*words.split(), *map(str, where)])
+    if words.startswith("change"):
+        assert not kept.read().signatures, "its own change is another draft"
+        return
+    shown = capsys.readouterr().out.partition("m2 has signed")[0]
+    assert "m2" in kept.read().signatures
+    for line in (
+        "proposed by m3",
+        "averaging.protection: 4 -> not there",
+        "averaging.colluders: 1 -> 0",
+        "WEAKER    without masks",
+    ):
+        assert line in shown
+
+
+def test_a_change_after_the_last_round_trains_none_unless_it_asks(folders: Folders) -> None:
+    ant = folders.homes["ant"]
+    ant.run_path.mkdir()
+    (ant.run_path / "finished").write_text(folders.charter().hash().hex())
+    for words, rounds in ((("--remove", "bee"), 0), (("--rounds", "3"), 3)):
+        run("change", ant.path, *words, "--wait", "0", code=1)
+        assert Drafts(ant).open()[0].charter.rounds == rounds

@@ -36,10 +36,10 @@ def sign_draft(home: Home, path: Path, draft: BaseCharter) -> BaseCharter:
     verify_terms(path, draft)
     if draft.continues is not None and home.charter_path.exists() and not home.charter_path.samefile(path):
         # With two signed drafts of one number, one member could bring each into force at some of the others.
-        signed = Drafts(home).highest_signed([home.config.name], beside=path)
-        if draft.version <= signed:
+        highest = Drafts(home).highest_signed([home.config.name], beside=path)
+        if draft.version <= highest:
             raise InvalidConfig(
-                f"not signed: {home.config.name} has signed another version {signed}, and signs only higher ones; ask "
+                f"not signed: {home.config.name} has signed another version {highest}, and signs only higher ones; ask "
                 "the member who proposed this change to run its command again, which gives it a higher number"
             )
     signer = home.signer(draft.security.suite)

@@ -104,12 +104,14 @@ def write_over(
 
 def _parts(path: Path) -> tuple[dict[str, Any], memoryview]:
     """Return the tensors' entries and their bytes. A safetensors file has the length of a JSON header in 8 bytes."""
-    if not metadata_in(path):  # the library has then checked all lengths
-        raise InvalidConfig(f"{path}: is missing, or no model of p2pfl; restore it from your backup")
-    content = read_bytes(path, "a model")
+    try:
+        with safe_open(path, "numpy"):  # checks all lengths
+            content = read_bytes(path, "a model")
+    except (OSError, SafetensorError) as error:
+        raise InvalidConfig(f"{path}: is missing, or no model; restore it from your backup") from error
     end = 8 + int.from_bytes(content[:8], "little")
     header = json.loads(content[8:end])
-    del header["__metadata__"]
+    header.pop("__metadata__", None)
     return header, memoryview(content)[end:]
 
 

@@ -33,9 +33,9 @@ from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, 
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.doctor.messages import RELEASE
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.jobs.last_average import save_average
 from p2pfl.node.jobs.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.model_keeper import ModelKeeper, open_history
+from p2pfl.node.joining.last_average import save_average
 from p2pfl.node.memory import mapped, return_large_blocks, reusing_chunks
 from p2pfl.node.monitoring.health import Endpoint, listen
 from p2pfl.node.monitoring.logs import log_event, logging_to

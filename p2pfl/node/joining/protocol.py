@@ -115,7 +115,7 @@ class DraftServer:
                 await send(stream, DraftText(render_charter(charter)))
             case DraftRequest(known):
                 self.states[peer] = known
-                desk = self._desks and self._desks.desk_for(peer, known)
+                desk = self._desk_for(peer, known)
                 draft = None if desk is None else desk.read()
                 await send(
                     stream, DraftText("" if draft is None or state_of(draft) == known else render_charter(draft))
@@ -125,7 +125,7 @@ class DraftServer:
                 reason = await trio.to_thread.run_sync(self._take, text, peer)
                 await send(stream, Verdict(reason[:LONGEST_REASON]))
             case FileRequest(name):
-                average, desk = self._average(name, peer), self._desks and self._desks.desk_for(peer)
+                average, desk = self._average(name, peer), self._desk_for(peer)
                 await _send_file(stream, average or (None if desk is None else desk.file_for(name, peer)), allowance)
                 self.were_sent |= {peer} if average else set()
             case StartRequest():
@@ -138,12 +138,15 @@ class DraftServer:
                     stream, StartAnswer(await trio.to_thread.run_sync(start_in, self._average(AVERAGE_FILE, peer)))
                 )
 
+    def _desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftDesk | None:
+        return None if self._desks is None else self._desks.desk_for(peer, known)
+
     def _average(self, name: str, peer: PeerId) -> Path | None:
         return None if self._averages is None else self._averages.file_for(name, peer)
 
     def _take(self, text: str, sender: PeerId) -> str:
         """Add a copy to its draft; return why that was refused, or an empty text."""
-        desk = self._desks and self._desks.desk_for(sender)
+        desk = self._desk_for(sender)
         if self._desks is None:
             return "there is no draft here"
         try:

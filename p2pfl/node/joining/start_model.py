@@ -202,7 +202,7 @@ class _Handover:
                     proof.unlink(missing_ok=True)
 
     def _verify(self, proof: Path) -> None:
-        from p2pfl.node.jobs.last_average import write_proven  # noqa: PLC0415 - loads torch
+        from p2pfl.node.joining.last_average import write_proven  # noqa: PLC0415 - loads torch
         from p2pfl.node.peer import Peer  # noqa: PLC0415
 
         runs = [run for run in earlier_runs(self._home) if owner_of(run) == self._charter.continues]

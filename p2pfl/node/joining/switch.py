@@ -67,7 +67,7 @@ def save_last_average(home: Home) -> None:
     """
     average, checkpoints = home.run_path / AVERAGE_FILE, [*checkpoint_paths(home.run_path / STATE_FOLDER)]
     if checkpoints and (not average.exists() or average.stat().st_mtime < checkpoints[0][1].stat().st_mtime):
-        from p2pfl.node.jobs.last_average import write_from_state  # noqa: PLC0415
+        from p2pfl.node.joining.last_average import write_from_state  # noqa: PLC0415
         from p2pfl.node.peer import Peer  # noqa: PLC0415
 
         write_from_state(Peer.prepare(home))
