@@ -1,15 +1,18 @@
-# Four banks train together on one machine, each in a container of its own that sees only its own folder:
-#   podman build --format docker -f packaging/Containerfile -t p2pfl .
+# A consortium of four banks on one machine, each in a container of its own that sees only its own folder:
+#   podman build --format docker -f packaging/Containerfile -t p2pfl:0.2.0 .
 #   podman-compose -f packaging/compose.yaml up
-# `setup` creates the folders and the charter once. In a real federation each bank runs its own container, as in
-# docs/operator.md.
+#   podman-compose -f packaging/compose.yaml exec bank-a p2pfl propose /peer --task digits
+#   podman-compose -f packaging/compose.yaml exec bank-b p2pfl jobs /peer
+# `setup` creates the folders and the charter once. The banks run the charter's own training, and then stay up for jobs.
+# In a real consortium each bank runs its own container, as in docs/operate.md.
 
 x-bank: &bank
-  image: p2pfl
+  image: p2pfl:0.2.0
   depends_on:
     setup:
       condition: service_completed_successfully
   restart: on-failure
+  init: true  # reaps what a killed job leaves behind
   stop_grace_period: 2m
   read_only: true
   tmpfs: [/tmp]
@@ -18,7 +21,7 @@ x-bank: &bank
 
 services:
   setup:
-    image: p2pfl
+    image: p2pfl:0.2.0
     user: "0:0"
     entrypoint: [/bin/sh, /setup.sh]
     volumes:

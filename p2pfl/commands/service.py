@@ -2,8 +2,10 @@
 
 import getpass
 import os
+import re
 import shutil
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,6 +23,8 @@ service_app = typer.Typer(
 )
 
 SYSTEM_UNITS = Path("/etc/systemd/system")
+_SPECIAL = re.compile(r'["\\`$]')
+"""What needs a backslash between double quotes; see EnvironmentFile in systemd.exec(5)."""
 
 UNIT = """\
 # Written by p2pfl service install. Run that again after the folder or the program has moved.
@@ -33,13 +37,13 @@ After=network-online.target time-sync.target
 Type=exec
 {user}UMask=0077
 WorkingDirectory={folder}
-ExecStart={program} peer --quiet --config {config}
-# Without a file in [logging], the log goes to stderr, and from there to the journal.
+ExecStart={program} {command} {config}
+{environment}# Without a file in [logging], the log goes to stderr, and from there to the journal.
 StandardOutput=null
 StandardError=journal
 
 # After a failure the peer restarts from its last checkpoint. It does not restart if its settings are wrong (exit code
-# 2), or when it has completed all rounds (exit code 0).
+# 2), or when it has completed all rounds or left the consortium (exit code 0).
 Restart=on-failure
 RestartSec=30
 RestartPreventExitStatus=2
@@ -49,7 +53,7 @@ KillSignal=SIGTERM
 KillMode=mixed
 TimeoutStopSec={patience:.0f}
 LimitNOFILE=8192
-
+{jobs}
 NoNewPrivileges=yes
 {hardening}
 [Install]
@@ -66,8 +70,7 @@ ProtectKernelTunables=yes
 ProtectKernelModules=yes
 ProtectKernelLogs=yes
 ProtectControlGroups=yes
-ProtectClock=yes
-ProtectHostname=yes
+{clock}ProtectHostname=yes
 ProtectProc=invisible
 RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
 RestrictNamespaces=yes
@@ -81,6 +84,15 @@ SystemCallErrorNumber=EPERM
 # MemoryDenyWriteExecute cannot be set, because torch compiles machine code at run time.
 """
 """What only the system's own systemd can do: a user's has no right to it."""
+JOBS = (
+    "# A job that needs too much memory is killed and started again. That must not end the peer.\nOOMPolicy=continue\n"
+)
+VARIABLES = (
+    "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR",
+    "P2PFL_DATABASE", "P2PFL_PASSPHRASE_FILE", "CUDA_VISIBLE_DEVICES", "LD_LIBRARY_PATH", "PYTHONPATH", "HF_HOME",
+    "HF_HUB_OFFLINE",
+)  # fmt: skip
+"""What a peer reads from its environment. A service has none of them unless it is given them."""
 
 
 @service_app.callback()
@@ -94,17 +106,26 @@ def install(
     output: Annotated[
         Path | None, typer.Option("--output", "-o", help="Write the unit to this file instead of systemd's folder.")
     ] = None,
+    serve: Annotated[
+        bool, typer.Option("--serve", help="Run p2pfl serve, which stays up and takes jobs, instead of p2pfl peer.")
+    ] = False,
 ) -> None:
     """Write a systemd unit that runs this member's peer: at boot as root's, else while this user is logged in.
 
     The peer runs as the folder's owner, with the settings in its peer.toml. Key, passphrase, charter and table stay
-    where they are.
+    where they are. Variables for proxies, certificates, the database and the GPU go into a file beside the unit.
     """
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.store import is_under_passphrase
+    from p2pfl.node.disk.store import KEY_MODE, PASSPHRASE_FILE_VARIABLE, is_under_passphrase, write_atomic
 
     home = open_home(folder)
-    if is_under_passphrase(home.identity_path) and not home.config.passphrase_file:
+    variables = {name: os.environ[name] for name in VARIABLES if os.environ.get(name)}
+    if PASSPHRASE_FILE_VARIABLE in variables:
+        variables[PASSPHRASE_FILE_VARIABLE] = str(Path(variables[PASSPHRASE_FILE_VARIABLE]).absolute())
+    if not serve and _has_no_task(home):
+        raise InvalidConfig(f"{home.charter_path}: has no task, so `p2pfl peer` has nothing to train; add --serve")
+    has_passphrase = home.config.passphrase_file or PASSPHRASE_FILE_VARIABLE in variables
+    if is_under_passphrase(home.identity_path) and not has_passphrase:
         raise InvalidConfig(
             f"{home.path / home.file}: the key has a passphrase, and a service cannot ask for it; write it into a file "
             "that only you can read, and name that as passphrase_file"
@@ -112,26 +133,64 @@ def install(
     is_system = os.geteuid() == 0
     name = f"p2pfl-{home.config.name}.service"
     path = output or (SYSTEM_UNITS if is_system else Path.home() / ".config/systemd/user") / name
-    text = unit_for(home, is_system=is_system)
+    environment = path.absolute().with_name(f"{path.name}.env")
+    text = unit_for(home, is_system=is_system, serve=serve, environment=environment, variables=variables)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
     except OSError as error:
         raise InvalidConfig(f"{path}: cannot be written: {error.strerror}") from error
     say(f"{path}: runs the peer of {home.config.name}")
+    if variables:  # not in the unit, which all users can read: they may hold passwords
+        lines = (f'{name}="{_SPECIAL.sub(_backslashed, value)}"\n' for name, value in variables.items())
+        write_atomic(environment, "".join(lines).encode(), KEY_MODE)
+        say(f"{environment}: gives it {', '.join(variables)}")
+    if "P2PFL_DATABASE" not in variables and any(name.endswith(".sql") for name in _data_files(home)):
+        say(f"warning: a data set is a query, and P2PFL_DATABASE is not set here; write it into {environment}")
     control = "systemctl" if is_system else "systemctl --user"
     if not is_system:
         say(f"to keep it running after you log out: loginctl enable-linger {quoted(getpass.getuser())}")
     say(f"next: {control} daemon-reload && {control} enable --now {quoted(path.absolute()) if output else name}")
 
 
-def unit_for(home: "Home", *, is_system: bool) -> str:
-    """Return the unit for a member; `is_system` says whether the system's systemd runs it, and not the user's."""
+def _backslashed(found: re.Match[str]) -> str:
+    return f"\\{found[0]}"
+
+
+def _has_no_task(home: "Home") -> bool:
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.disk.charter_file import load_any_charter
+
+    return home.charter_path.exists() and not isinstance(load_any_charter(home.charter_path), Charter)
+
+
+def _data_files(home: "Home") -> list[str]:
+    tables = [home.data, *(home.dataset(name).data for name in home.config.datasets)]
+    return [str(data[key]) for data in tables for key in ("path", "test_path") if key in data]
+
+
+def unit_for(
+    home: "Home",
+    *,
+    is_system: bool,
+    serve: bool = False,
+    environment: Path | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> str:
+    """Return the unit for a member.
+
+    Args:
+        home: the member.
+        is_system: whether the system's systemd runs it, and not the user's.
+        serve: whether it runs `p2pfl serve`.
+        environment: the file with its variables, which need not exist.
+        variables: those in it; some name files that the peer must see.
+    """
     folder = home.path.resolve()
     files = [name for name in (home.config.run, home.config.logging.file) if name]
     written = {folder, *((folder / name).parent.resolve() for name in files)}
     read = [home.config.identity, home.config.charter, home.config.passphrase_file, _program()[0]]
-    read += [str(home.data[key]) for key in ("path", "test_path") if key in home.data]
+    read += [*_data_files(home), *(value for value in (variables or {}).values() if value.startswith("/"))]
     used = [*written, *((folder / name).resolve() for name in read if name)]
     # Its own /tmp would hide what lies there.
     has_own_tmp = not any(path.is_relative_to(tmp) for path in used for tmp in ("/tmp", "/var/tmp"))  # noqa: S108
@@ -139,12 +198,17 @@ def unit_for(home: "Home", *, is_system: bool) -> str:
         written=" ".join(map(_word, sorted(written))),
         tmp="PrivateTmp=yes\n" if has_own_tmp else "",
         no_devices="yes" if home.config.device == "cpu" else "no",  # it would hide the GPU
+        # In older systemd it allows the clock's device, and by that forbids all others (systemd issue 18142).
+        clock="ProtectClock=yes\n" if home.config.device == "cpu" else "",
     )
     return UNIT.format(
         member=home.config.name,
         user=f"User={folder.owner()}\nGroup={folder.group()}\n" if is_system else "",
         folder=_escaped(folder),
         program=" ".join(map(_word, _program())),
+        command="serve --quiet" if serve else "peer --quiet --config",
+        environment="" if environment is None else f"EnvironmentFile=-{_escaped(environment)}\n",
+        jobs=JOBS if serve else "",
         config=_word(folder / home.file),
         patience=home.config.stop_seconds + 45,
         hardening=hardening if is_system else "",

@@ -1,5 +1,8 @@
-# The peer of the member bank-a, whose folder folder.yaml has made. If its key has a passphrase, first run
+# The standing peer of the member bank-a, whose folder folder.yaml has made. If its key has a passphrase, first run
 #   kubectl create secret generic bank-a --from-file=p2pfl-passphrase=FILE
+# It stays up after a training, so a Deployment suits it. To decide about jobs:
+#   kubectl exec deployment/bank-a -- p2pfl jobs /peer
+# Under cgroup v2, a job beyond the memory limit ends the whole container; its jobs go on after the restart.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -26,7 +29,8 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: peer
-          image: p2pfl
+          image: p2pfl:0.2.0
+          args: [serve, --quiet, /peer]  # `peer` would end with its training, and be restarted for ever
           env:
             - {name: CREDENTIALS_DIRECTORY, value: /run/credentials}  # where the peer looks for p2pfl-passphrase
           ports:
@@ -47,7 +51,7 @@ spec:
             capabilities: {drop: [ALL]}
           resources:
             requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 4Gi}
+            limits: {memory: 4Gi}  # up to four jobs run at once
           volumeMounts:
             - {name: folder, mountPath: /peer}
             - {name: temporary, mountPath: /tmp}

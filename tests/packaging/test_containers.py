@@ -5,11 +5,13 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from p2pfl import __version__
 from p2pfl.core.config import PeerConfig
 from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.node.disk.charter_file import load_charter
@@ -20,6 +22,7 @@ yaml = pytest.importorskip("yaml")
 
 PACKAGING = ROOT / "packaging"
 COMPOSE, MANIFESTS = PACKAGING / "compose.yaml", sorted((PACKAGING / "kubernetes").glob("*.yaml"))
+IMAGE = f"p2pfl:{__version__}"
 BIN = Path(sys.executable).parent
 BANKS = ("bank-a", "bank-b", "bank-c", "bank-d")
 
@@ -90,6 +93,9 @@ def test_the_manifests_fit_the_image_and_the_peer() -> None:
     assert {each["mountPath"] for each in container["volumeMounts"]} >= {words["VOLUME"], "/tmp"}  # noqa: S108
     assert pod["terminationGracePeriodSeconds"] > PeerConfig(name="ant").stop_seconds + LEAVING
     assert found["Deployment/bank-a"]["spec"]["strategy"] == {"type": "Recreate"}
+    assert container["args"][0] == "serve", "a Deployment would restart a peer that has finished"
+    assert container["image"] == IMAGE == yaml.safe_load(COMPOSE.read_text())["services"]["bank-a"]["image"]
+    assert "HOME=/tmp" in words["ENV"]
     ports = {each["name"]: each["containerPort"] for each in container["ports"]}
     assert f"{ports['p2pfl']}/tcp" == words["EXPOSE"]
     for service in ("Service/bank-a", "Service/bank-a-websocket"):
@@ -125,17 +131,20 @@ def said(*command: str) -> str:
 @pytest.mark.timeout(3600)
 def test_the_image_is_built_and_the_banks_of_the_compose_file_train_in_it() -> None:
     name = engine()
-    said(name, "build", "-f", str(PACKAGING / "Containerfile"), "-t", "p2pfl", str(ROOT))
-    assert said(name, "run", "--rm", "p2pfl", "--version").startswith("p2pfl ")
+    said(name, "build", "-f", str(PACKAGING / "Containerfile"), "-t", IMAGE, str(ROOT))
+    assert said(name, "run", "--rm", IMAGE, "--version").startswith("p2pfl ")
     program = next(filter(shutil.which, (f"{name}-compose", "docker-compose")), None)
     if program is None:
         pytest.skip(f"the image works, but no {name}-compose is here to start four banks in it")
     compose = (program, "-p", "p2pfl-test", "-f", str(COMPOSE))
     try:
         said(*compose, "up", "setup")  # some versions do not wait for it
-        said(*compose, "up")
+        said(*compose, "up", "--detach")
         for bank in BANKS:
-            status = said(name, "run", "--rm", "-v", f"p2pfl-test_{bank}:/peer", "p2pfl", "status", "/peer", "--json")
-            assert json.loads(status)["peer"]["outcome"] == "done"
+            status = (*compose, "exec", "-T", bank, "p2pfl", "status", "/peer", "--json")
+            while not (outcome := (json.loads(said(*status))["peer"] or {}).get("outcome")):
+                time.sleep(5)
+            assert outcome == "done"
+            assert json.loads(said(*compose, "exec", "-T", bank, "p2pfl", "jobs", "/peer", "--json"))["jobs"] == []
     finally:
         said(*compose, "down", "--volumes")

@@ -102,7 +102,7 @@ def test_the_image_runs_without_privileges_and_without_what_it_was_built_with() 
     assert words["USER"] == "10001:10001"
     assert words["VOLUME"] == words["WORKDIR"] == "/peer"
     assert words["STOPSIGNAL"] == "SIGTERM"
-    assert json.loads(words["ENTRYPOINT"]) + json.loads(words["CMD"])[:2] == ["p2pfl", "peer", "--quiet"]
+    assert json.loads(words["ENTRYPOINT"]) + json.loads(words["CMD"])[:2] == ["p2pfl", "serve", "--quiet"]
     assert not re.search(r"gcc|-dev\b|pip ", " ".join(rest for name, rest in final if name == "RUN"))
     assert [rest for name, rest in final if name == "COPY"] == ["--from=build /opt/p2pfl /opt/p2pfl"]
 
@@ -148,3 +148,22 @@ def test_a_unit_outside_systemds_folder_is_enabled_by_its_path(home: Home, tmp_p
     unit = tmp_path / "my units" / "ant.service"
     ended = CliRunner().invoke(app, ["service", "install", str(home.path), "--output", str(unit)])
     assert shlex.split(ended.output.splitlines()[-1])[-1] == str(unit)
+
+
+def test_the_unit_does_not_forbid_the_gpu_by_protecting_the_clock(home):
+    changed = Home(home.path, home.config.model_copy(update={"device": "cuda"}))
+    assert "ProtectClock" not in service(unit_for(changed, is_system=True))
+    assert service(unit_for(home, is_system=True))["ProtectClock"] == "yes"
+
+
+def test_a_standing_peer_gets_its_variables_from_a_private_file_and_outlives_a_job(home, tmp_path, monkeypatch):
+    monkeypatch.setenv("P2PFL_DATABASE", 'postgresql://ant:se$a"me@db/loans')
+    unit = tmp_path / "ant.service"
+    ended = CliRunner().invoke(app, ["service", "install", str(home.path), "--serve", "--output", str(unit)])
+    keys = service(unit.read_text())
+    assert shlex.split(keys["ExecStart"])[-3:] == ["serve", "--quiet", str(home.path / "peer.toml")]
+    assert keys["OOMPolicy"] == "continue"
+    environment = Path(keys["EnvironmentFile"].removeprefix("-"))
+    assert r'P2PFL_DATABASE="postgresql://ant:se\$a\"me@db/loans"' in environment.read_text().splitlines()
+    assert not environment.stat().st_mode & 0o077
+    assert "postgresql" not in unit.read_text() + ended.output
