@@ -44,7 +44,6 @@ from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.trainers.trial import constant_buffers, verify_copies
 from p2pfl.learning.vector import layout, untrained
 from p2pfl.node.disk.store import read_text
-from p2pfl.tables.draft import training_for
 
 
 class Setup:
@@ -106,9 +105,9 @@ class Setup:
             self.shared = np.flatnonzero(np.repeat(np.logical_not(stays), sizes))
         if isinstance(algorithm, ChocoSgd):
             algorithm = dataclasses.replace(algorithm, compress=EachSeed(self.compress, scenario.seeds))
-        rate = training.learning_rate or (0.0 if table is None else training_for(table).get("learning_rate", 0.0))
-        self.lr, self.own = (rate, False) if rate else _rate(algorithm, self.task)
         self._schedule = _rate_schedule(scenario)
+        rate = training.learning_rate or _plain_rate(self.task, algorithm, self._schedule)
+        self.lr, self.own = (rate, False) if rate else _rate(algorithm, self.task)
         if self.own and not isinstance(self._schedule, Constant):
             raise InvalidConfig("training.schedule changes the rate of plain SGD; set training.learning_rate")
         self.algorithm = with_noise(algorithm, scenario)
@@ -326,6 +325,11 @@ def _rate_schedule(scenario: Scenario) -> RateSchedule:
         return own
     kind = RATES[training.schedule]
     return kind(**options_for(kind, training.schedule_options, "training.schedule_options", training.schedule))
+
+
+def _plain_rate(task: Task, algorithm: Algorithm, schedule: object) -> float:
+    """Return a built-in task's rate of plain SGD, if the algorithm or the schedule needs that; else 0."""
+    return getattr(task, "plain_rate", 0.0) if algorithm.plain or not isinstance(schedule, Constant) else 0.0
 
 
 def _rate(algorithm: Algorithm, task: Task) -> tuple[float, bool]:

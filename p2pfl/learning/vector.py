@@ -24,10 +24,6 @@ from p2pfl.learning.task import Task, make_model
 
 Vector = NDArray[np.float32]
 
-FIRST_LAYER = 0.1
-"""The size of the first random weights of the task `tabular`, as a share of torch's. Measured on members' held-out rows
-of six tables: it gains 0.012 AUC with 85 inputs and 220 positive rows, and a product of two inputs is still learned."""
-
 
 @dataclass(frozen=True)
 class Layout:
@@ -123,11 +119,11 @@ def lost_by_rounding(model: nn.Module, vector: Vector) -> Vector | None:
 
 
 def untrained(task: Task, seed: int, tell: Callable[[str], None] = lambda _: None) -> nn.Module:
-    """Return the model that training starts with: as the task makes it, but that of a table with less noise.
+    """Return the model that training starts with: as the task makes it, but a table's linear model is zero.
 
     Random weights of the inputs are noise, which stays in all directions that the examples hardly show: with 2,000
-    inputs it costs 0.03 AUC. So a linear model of tables starts at zero. Hidden layers need random weights to break
-    their symmetry, and small ones do that, too. Other tasks may have given their layers weights that must stay.
+    inputs it costs 0.03 AUC. So a linear model of tables starts at zero. Other tasks may have given their layers
+    weights that must stay.
 
     If the task starts from a checkpoint, the model has its weights, and `tell` hears how far they fit.
 
@@ -146,9 +142,6 @@ def untrained(task: Task, seed: int, tell: Callable[[str], None] = lambda _: Non
         with torch.no_grad():
             for parameter in trained[0].parameters():
                 parameter.zero_()
-    elif reads_tables and type(task).__module__ == "p2pfl.learning.tasks.tabular":
-        with torch.no_grad():
-            trained[0].get_parameter("weight").mul_(FIRST_LAYER)
     return model
 
 

@@ -43,9 +43,8 @@ class TableDraft:
 
 def training_for(terms: TableTerms) -> dict[str, Any]:
     """Return the settings of `[training]` that suit a table."""
-    width = InputLayout.of(terms).width
-    rate = {"learning_rate": 10.0 / width} if width > MANY_INPUTS else {}
-    return {"patience": PATIENCE, "local_steps": STEPS, "batch_size": BATCH, **rate}
+    del terms  # The task scales its steps to the table.
+    return {"patience": PATIENCE, "local_steps": STEPS, "batch_size": BATCH}
 
 
 def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS) -> TableDraft:

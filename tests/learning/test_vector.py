@@ -230,13 +230,12 @@ def test_a_failed_write_leaves_the_old_file(tmp_path, monkeypatch):
     assert [p.name for p in tmp_path.iterdir()] == ["m.safetensors"]
 
 
-@pytest.mark.parametrize(("source", "share"), [("tabular", 0.1), ("credit", 1.0), ("own.py:Tabular", 1.0)])
+@pytest.mark.parametrize(("source", "share"), [("tabular", 0.1), ("credit", 1.0)])
 def test_only_the_task_tabular_starts_with_small_weights_of_its_inputs(
     tmp_path: Path, source: str, share: float
 ) -> None:
-    (tmp_path / "own.py").write_bytes(load_task("tabular", tmp_path).path.read_bytes())
     task = load_task(source, tmp_path, table=None if source == "credit" else TABLE).task
+    found = untrained(task, 3).get_parameter("layers.0.weight")
     with seeded(3):
-        expected = task.model().state_dict()
-    expected["layers.0.weight"] *= share
-    torch.testing.assert_close(untrained(task, 3).state_dict(), expected, rtol=0, atol=0)
+        expected = nn.Linear(*reversed(found.shape)).weight * share
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)

@@ -9,7 +9,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.summary_file import load_summary, save_summary
 from p2pfl.tables.check import check_table
-from p2pfl.tables.draft import TableDraft, draft_columns, training_for
+from p2pfl.tables.draft import TableDraft, draft_columns
 from p2pfl.tables.summary import MIN_COUNT, Described, describe_table
 
 
@@ -119,18 +119,16 @@ def test_rare_classes_are_told_only_if_the_target_is_named(tmp_path: Path) -> No
     assert draft_columns({"a": described}, "default").terms.target.classes == ("0", "1")
 
 
-def test_a_table_with_many_inputs_gets_a_linear_model_and_short_steps(tmp_path: Path) -> None:
+def test_a_table_with_many_inputs_gets_a_linear_model(tmp_path: Path) -> None:
     row = np.arange(300)
     columns = {f"x{number}": [f"kind {kind}" for kind in (row + number) % 30] for number in range(18)}
     path = written(tmp_path, pd.DataFrame({**columns, "default": row % 2}))
     draft = draft_columns({"a": describe_table(path)}, "default")
     assert draft.terms.hidden == ()
     assert "540 inputs: the model is linear" in "\n".join(draft.review)
-    assert training_for(draft.terms)["learning_rate"] == pytest.approx(10 / 540)
     path = written(tmp_path, bank(0))
     draft = draft_columns({"a": describe_table(path)}, "default")
     assert draft.terms.hidden == (32,)
-    assert "learning_rate" not in training_for(draft.terms)
 
 
 def test_a_summary_replaces_only_a_summary(tmp_path: Path) -> None:

@@ -10,7 +10,10 @@ BUILT_IN: dict[str, dict[str, str]] = {
     "breast-cancer": {"7789ce9cbcbf44828e67df94a640eed39c377a79f6ba0861e72051c88468442f": "breast_cancer:BreastCancer"},
     "quadratics": {"4b09b56b1818b2915142edfadb2640bf9a84293181cd164eac709369fed96eaf": "quadratics:Quadratics"},
     "synthetic": {"9339e03e5dcec0b37547dbf93d093e23177d5f69000ecfdbad8515e5feba913c": "synthetic:Synthetic"},
-    "tabular": {"e749ae592f50dddae71f34fbfaf97806bda84b4d1328dfcff18b23b49ea71ef8": "tabular:Tabular"},
+    "tabular": {
+        "e749ae592f50dddae71f34fbfaf97806bda84b4d1328dfcff18b23b49ea71ef8": "tabular:Tabular",
+        "95d2943209894d1dd2bc9dcb2f020449fffb1fecfe5470cbeef4ebffafd40241": "tabular_2:Tabular2",
+    },
     "credit": {"42d77c52d00bac87e96c06a9e3f58a06fab8a64a5553ed5053ff612ab7d36d5a": "credit:Credit"},
     "cifar10": {"b2f6d6d64f2dc40bc2ffaea9127e34894292ba159f44cfc5e5ce2720832d97a3": "images:Cifar10"},
     "cifar10-resnet": {"bf943e9e0220fe981d9103b76c4b97a5d18ab07e88f35fe8200371f57214bcfc": "resnet:Cifar10Resnet"},

@@ -122,7 +122,7 @@ class Within(nn.Module):
 class Tabular(Task):
     """Classes or a number from a table's row: `Scaling`, then an MLP with the charter's hidden layers."""
 
-    first_layer = 1.0
+    first_layer = 0.1
     """The size of the first random weights, as a share of torch's. They are noise that stays in all directions which
     the examples hardly show: small ones gain 0.012 AUC with 85 inputs and 220 positive rows."""
 

@@ -12,7 +12,7 @@ from p2pfl.learning.algorithms import Algorithm, DiLoCo, LocalSgd, PartialSharin
 from p2pfl.learning.devices import CPU
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.loop_task import LoopTask
-from p2pfl.learning.task import Data, Task, blame, make_model
+from p2pfl.learning.task import Data, Task, blame, make_model, with_learning_rate
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
 from p2pfl.learning.trainers.loop_steps import refusal
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
@@ -35,7 +35,7 @@ def verify_task(algorithm: Algorithm | None, task: Task) -> None:
     if algorithm is not None:
         AlgorithmTrainer.verify(algorithm, task)
         if algorithm.plain:
-            learning_rate(task)
+            learning_rate(with_plain_steps(task))
 
 
 def verify_terms(task: Task, training: TrainingTerms, averaging: AveragingTerms, has_example_noise: bool) -> None:
@@ -81,6 +81,8 @@ def make_trainer(
     """
     algorithm = algorithm_of(training, averaging)
     verify_terms(task, training, averaging, example_noise is not None)
+    if algorithm is not None and algorithm.plain:
+        task = with_plain_steps(task)
     if averaging.weights == "samples" and not len(data.train):
         raise refusal(
             task, 'averaging.weights = "samples" needs its number of examples',
@@ -117,6 +119,12 @@ def largest_step(task: Task, charter: Charter) -> float:
     is_elsewhere = algorithm is not None and algorithm.outer
     has_more = charter.training.patience is not None or charter.averaging.bits == 8
     return 0.0 if writes_statistics or is_elsewhere or has_more else charter.training.clip_norm
+
+
+def with_plain_steps(task: Task) -> Task:
+    """Return a built-in task with plain SGD at its `plain_rate`, if it has one and nobody chose another rate."""
+    has_rate = "optimizer" in vars(task)  # from `with_learning_rate`
+    return task if has_rate else with_learning_rate(task, getattr(task, "plain_rate", None))
 
 
 def learning_rate(task: Task) -> float:
