@@ -23,6 +23,7 @@ from p2pfl.commands.results import results_app
 from p2pfl.commands.service import service_app
 from p2pfl.commands.suites import suites_app
 from p2pfl.commands.topology.command import topology_app
+from p2pfl.commands.vertical import vertical_app
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.extras import missing_extra
 
@@ -54,6 +55,7 @@ GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (privacy_app, None, MEMBER),
     (service_app, "service", MEMBER),
     (consortium_app, None, JOBS),
+    (vertical_app, "vertical", JOBS),
     (ledger_app, None, JOBS),
     (results_app, None, MODEL),
     (curves_app, None, MODEL),

@@ -87,12 +87,18 @@ def demo(
         ),
     ] = "",
     run: Annotated[Path | None, typer.Option(help="The run's folder. Default: a new one in runs/.")] = None,
+    vertical: Annotated[
+        bool, typer.Option("--vertical", help="Show a bank and a shop with different columns about the same people.")
+    ] = False,
 ) -> None:
     """Train one model with several real peers on this machine, and show what each peer gained."""
     from p2pfl.demo.launcher import interrupted_by_signals, preload
 
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
     with interrupted_by_signals():
+        if vertical:
+            _run_vertical(context, path, run is None, suite, seed)
+            return
         # Peers load torch and libp2p while the charter is made here.
         preload()
         (_run_liars if liar else _run)(
@@ -120,6 +126,20 @@ def demo(
             chaos=chaos,
             liar=liar,
         )
+
+
+def _run_vertical(context: typer.Context, path: Path, numbered: bool, suite: str, seed: int) -> None:
+    from p2pfl.core.errors import InvalidConfig
+    from p2pfl.demo.run import first_free
+    from p2pfl.demo.vertical import run_demo
+
+    for each in context.command.params:
+        if each.name not in ("vertical", "run", "suite", "seed") and context.params[str(each.name)] != each.default:
+            raise InvalidConfig(f"{each.opts[0]} does not apply to --vertical; leave it out")
+    if seed < 0 or (not numbered and path.exists() and any(path.iterdir())):
+        raise InvalidConfig("--seed must not be negative" if seed < 0 else f"{path}: is not empty; name a new folder")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    run_demo(first_free(path) if numbered else path, suite, seed, say)
 
 
 def _run(path: Path, numbered: bool, *, debug: bool, **settings: Any) -> None:

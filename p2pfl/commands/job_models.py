@@ -1,7 +1,8 @@
 """`--job` of the commands for a model. A training's folder is a run's folder; other kinds of job answer themselves."""
 
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -67,6 +68,31 @@ def _figures(value: Any) -> str:
     if isinstance(value, Mapping):
         return "  ".join(f"{name} {_figures(each)}" for name, each in value.items())
     return f"{value:.4g}" if isinstance(value, float) else str(value)
+
+
+@contextmanager
+def rows_to_score(data: Path | None, applicant: Sequence[str] | None) -> Iterator[Path]:
+    """Yield the file to score: `data`, or one that holds the row of `--applicant` as text.
+
+    Raises:
+        InvalidConfig: both or neither are given, or a value has no column.
+    """
+    if (data is None) == (not applicant):
+        raise InvalidConfig("name either a file to score, or one row with --applicant COLUMN=VALUE for each column")
+    if data is not None:
+        yield data
+        return
+    from p2pfl.node.disk.table_files import write_table
+
+    cells = {name.strip(): [value] for name, sign, value in (each.partition("=") for each in applicant or ()) if sign}
+    if len(cells) != len(applicant or ()):
+        raise InvalidConfig("--applicant takes COLUMN=VALUE, once for each column")
+    with tempfile.TemporaryDirectory() as made:
+        write_table(path := Path(made, "applicant.parquet"), cells)
+        try:
+            yield path
+        except InvalidConfig as error:
+            raise InvalidConfig(str(error).replace(str(path), "--applicant")) from None
 
 
 def predict_job(job: "JobHandle", table: Path, output: Path | None) -> None:

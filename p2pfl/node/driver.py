@@ -108,6 +108,7 @@ class Driver:
             `p2pfl.node.network.discovery.Directory`.
         sequence: the sequence number of the first such record.
         versions: the protocol versions that this peer understands.
+        threads: the most computations at a time; None for `THREADS`.
     """
 
     def __init__(
@@ -122,6 +123,7 @@ class Driver:
         moved: Callable[[int], Whereabouts] | None = None,
         sequence: int = 1,
         versions: Versions = SPOKEN,
+        threads: int | None = None,
     ) -> None:
         self._machine = machine
         self._transport = transport
@@ -142,7 +144,7 @@ class Driver:
         self._finished = trio.Event()
         self._error: BaseException | None = None
         self._thread, self._disk = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
-        self._computing = trio.CapacityLimiter(THREADS)
+        self._computing = trio.CapacityLimiter(threads or THREADS)
         self._nursery: trio.Nursery
 
     async def run(self, listen: Sequence[str], ready: Callable[[Sequence[str]], None] = lambda _: None) -> None:

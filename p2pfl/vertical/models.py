@@ -79,6 +79,11 @@ class Part(_Kept):
     unit: float = 1.0
     questions: tuple[Question, ...] = ()
 
+    @property
+    def words(self) -> int:
+        """The words for a person in a table for scoring: one of zeros, and then the score, or 64 answers in each."""
+        return 1 + (-(-len(self.questions) // 64) if self.score is None else 1)
+
     def of(self, x: Array) -> Array:
         """Return all that the label holder gets about these rows: [1, rows] scores, or [questions, rows] answers."""
         if self.score is not None:

@@ -138,6 +138,7 @@ def follow(side: Side, sample: Sample) -> Script[tuple[Linear, float, int]]:
     matrix = yield from computed(matrix_of, inputs, x, text="preparing the columns")
     white, integers = yield from computed(label_limits.whitened, matrix, side)
     answerer = ANSWERERS[side.terms.scheme](side, integers)
+    yield from computed(side.before_scores)
     yield from answerer.begin()
 
     directions = np.empty((0, len(inputs)))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pfl.core.errors import Malformed
+from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.crypto.draws import Array, Entropy
 from p2pfl.crypto.matching import table
 from p2pfl.crypto.matching.tags import Key
@@ -19,6 +19,7 @@ from p2pfl.vertical.models import Model, Part, Trees
 from p2pfl.vertical.people import People
 
 TOGETHER, ALONE = "together", "alone"
+MAX_TABLE_BYTES = 2 << 30
 
 
 @dataclass(frozen=True)
@@ -37,20 +38,17 @@ class ScoringTable:
 
 
 def words_of(model: Model, partner: str) -> int:
-    """Return the words of a partner's table: one of zeros, and then its score or 64 answers in each."""
+    """Return `Part.words` of a partner."""
     return 1 + (-(-model.widths[partner] // 64) if isinstance(model.together, Trees) else 1)
 
 
 def scoring_table(suite: Suite, part: Part, people: People, entropy: Entropy, progress: Progress) -> ScoringTable:
     """Return a new table. `people` has one row for each person."""
-    given = part.of(people.x)[:, np.argsort(people.person)].T
-    if part.score is None:
-        given = np.packbits(np.pad(given, ((0, 0), (0, -given.shape[1] % 64))), 1)
-    values = (
-        np.pad(np.ascontiguousarray(given).view("<u8"), ((0, 0), (1, 0)))
-        if given.size
-        else np.zeros((len(given), 1), "<u8")
-    )
+    if 8 * table.table_cells(len(people.ids)) * part.words >= MAX_TABLE_BYTES:
+        raise InvalidConfig(f"{len(people.ids):,} people are too many for trees that ask so many questions")
+    given, values = part.of(people.x).T, np.zeros((len(people.ids), part.words), "<u8")
+    data = np.packbits(given, 1) if part.score is None else np.ascontiguousarray(given, "<f8").view(np.uint8)
+    values.view(np.uint8)[people.person, 8 : 8 + data.shape[1]] = data
     salt, secret = entropy(32), entropy(Key.SECRET_BYTES)
     key, parts, tags = Key(suite, salt, secret), pieces(suite.name, len(people.ids)), []
     for done, some in enumerate(parts):

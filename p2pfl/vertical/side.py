@@ -1,6 +1,7 @@
 """One member's side of an attempt: who takes part, the salt, and how arrays and small messages travel."""
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -27,6 +28,7 @@ class Side:
         name: of this member.
         partners: all members but the label holder, sorted.
         salt: the hash of the job's charter; after the greeting, that of the attempt, to which all have contributed.
+        before_scores: called before a partner gives scores; raises if it must not.
     """
 
     terms: VerticalTerms
@@ -35,6 +37,7 @@ class Side:
     suite: Suite
     entropy: Entropy
     salt: bytes
+    before_scores: Callable[[], None] = lambda: None
 
     @property
     def is_holder(self) -> bool:

@@ -8,6 +8,7 @@ from p2pfl.node.jobs.kind import Kind
 
 KINDS = {
     "training": "training_job",
+    "vertical": "vertical.job",
 }
 """The names in proposals and policies, each with the file in this folder whose `KIND` implements it."""
 

@@ -19,7 +19,11 @@ class _NoTraining:
 
 
 def run_machine(
-    job: OwnJob[Any], runtime: Runtime, machine: Machine, persist: Callable[[Record], None] = lambda _: None
+    job: OwnJob[Any],
+    runtime: Runtime,
+    machine: Machine,
+    persist: Callable[[Record], None] = lambda _: None,
+    threads: int | None = None,
 ) -> None:
     """Run `machine` with links to all other members until it finishes. Its notes and waits show as the job's progress.
 
@@ -28,6 +32,7 @@ def run_machine(
         runtime: of its process.
         machine: the protocol.
         persist: writes the record of a `Persist` durably; called in a worker thread.
+        threads: see `Driver`.
 
     Raises:
         P2pflError: the machine ended with this error.
@@ -40,4 +45,7 @@ def run_machine(
             runtime.progress(event.text)
 
     hooks = Hooks(emit, lambda *_: None, persist)
-    trio.run(Driver(machine, runtime.transport, job.addresses(), job.charter.hash(), _NoTraining(), hooks).run, ())
+    driver = Driver(
+        machine, runtime.transport, job.addresses(), job.charter.hash(), _NoTraining(), hooks, threads=threads
+    )
+    trio.run(driver.run, ())

@@ -1,0 +1,211 @@
+"""`p2pfl vertical`: jobs between members that hold different columns about the same people."""
+
+# The commands that propose pass their parameters on as a whole.
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from p2pfl.commands.common import SUITES_HELP, AsJson, Changes, ReadingConfig, emit, page, read_options, say
+from p2pfl.commands.consortium import DatasetName, Folder, Invited, show_proposed
+from p2pfl.core.text import printable
+
+vertical_app = typer.Typer(
+    help="Learn from different columns about the same people. Whoever proposes is the label holder.",
+    epilog="Next: p2pfl vertical rehearse on two files, or p2pfl demo --vertical.",
+    no_args_is_help=True,
+)
+NEXT = f"Next: each partner runs p2pfl approve FOLDER JOB --id COLUMN; {page('vertical.md')} says what each learns."
+
+Ids = Annotated[list[str], typer.Option("--id", help="The column that names people. Repeat it for an id of several.")]
+Target = Annotated[str, typer.Option(help="The column to predict: two classes, or a number.")]
+Keep = Annotated[list[str] | None, typer.Option(help="What counts in ids: spaces, case or zeros. Repeatable.")]
+Columns = Annotated[str | None, typer.Option(help="Use only these columns of this member: a,b,c.")]
+ModelName = Annotated[str | None, typer.Option(help="scorecard (the default), regression, or trees.")]
+Scheme = Annotated[str | None, typer.Option(help="The encryption: ring-lwe (the default), or paillier.")]
+Steps = Annotated[int | None, typer.Option(help="Steps of a scorecard or regression. Default: 4.")]
+TreeCount = Annotated[int | None, typer.Option(help="The most trees. Default: 100.")]
+Depth = Annotated[int | None, typer.Option(help="Of a tree. Default: 4.")]
+Rate = Annotated[float | None, typer.Option(help="The learning rate of trees. Default: 0.1.")]
+HeldOut = Annotated[float | None, typer.Option(help="The share of people on whom models are measured. Default: 0.2.")]
+Seed = Annotated[int | None, typer.Option(help="Chooses the held-out people. Default: 0.")]
+Waive = Annotated[
+    bool, typer.Option("--waive-label-limits", help="Allow so many sums that partners may compute your labels.")
+]
+Wait = Annotated[bool, typer.Option("--wait", help="Wait for the job's end, and print its result.")]
+_OWN = ("folder", "ids", "columns", "dataset", "member", "changes", "wait", "as_json")
+"""Parameters of the commands that are no terms of a job."""
+
+
+def _aside(line: str) -> None:
+    typer.echo(printable(line), err=True)
+
+
+def _now_and_then() -> Callable[[str, int, int], None]:
+    """Return what prints the progress of long steps, every few seconds."""
+    last = time.monotonic()
+
+    def progress(text: str, done: int, total: int) -> None:
+        nonlocal last
+        if time.monotonic() - last > 5:
+            last = time.monotonic()
+            _aside(f"{text}: {100 * done // total} %" if total else text)
+
+    return progress
+
+
+def _terms(action: str, given: dict[str, Any]) -> dict[str, Any]:
+    from p2pfl.core.settings import settings_from
+
+    named = {key: value for key, value in given.items() if key not in _OWN and value is not None}
+    return {**named, **settings_from(given["changes"] or ()), "action": action}
+
+
+def _propose(action: str, given: dict[str, Any]) -> None:
+    from p2pfl.node.consortium.client import Consortium
+
+    tell = _aside if given["as_json"] else say
+    job = Consortium(given["folder"]).propose(
+        {"kind": "vertical", **_terms(action, given)},
+        dataset=given["dataset"],
+        members=given["member"],
+        options={"id": given["ids"], "columns": given.get("columns") or ()},
+        tell=tell,
+    )
+    if not given["as_json"]:
+        show_proposed(job)
+        say(f"each adds --id COLUMN{', and --consent trees' * (given.get('model') == 'trees')}")
+    found = job.wait(tell=tell).finished() if given["wait"] else None
+    if given["as_json"]:
+        emit({**job.view().to_json(), **({} if found is None else job.result().report.model_dump(exclude_none=True))})
+    elif found is not None:
+        for line in job.implementation.describe(found):
+            say(line)
+
+
+@vertical_app.command(epilog=NEXT)
+def count(
+    folder: Folder,
+    *,
+    ids: Ids,
+    keep: Keep = None,
+    dataset: DatasetName = None,
+    member: Invited = None,
+    changes: Changes = None,
+    wait: Wait = False,
+    as_json: AsJson = False,
+) -> None:
+    """Propose to count the people whom all members have. Nobody learns who they are."""
+    _propose("count", locals())
+
+
+@vertical_app.command(epilog=NEXT)
+def match(
+    folder: Folder,
+    *,
+    ids: Ids,
+    keep: Keep = None,
+    dataset: DatasetName = None,
+    member: Invited = None,
+    changes: Changes = None,
+    wait: Wait = False,
+    as_json: AsJson = False,
+) -> None:
+    """Propose to find the people whom all members have. Each member gets a file of their ids."""
+    _propose("match", locals())
+
+
+@vertical_app.command(epilog=NEXT)
+def train(
+    folder: Folder,
+    *,
+    ids: Ids,
+    target: Target,
+    model: ModelName = None,
+    columns: Columns = None,
+    scheme: Scheme = None,
+    steps: Steps = None,
+    trees: TreeCount = None,
+    depth: Depth = None,
+    rate: Rate = None,
+    held_out: HeldOut = None,
+    seed: Seed = None,
+    waive_label_limits: Waive = False,
+    keep: Keep = None,
+    dataset: DatasetName = None,
+    member: Invited = None,
+    changes: Changes = None,
+    wait: Wait = False,
+    as_json: AsJson = False,
+) -> None:
+    """Propose to train one model on all members' columns. Each keeps its part; p2pfl predict --job scores with all.
+
+    Trees show this member nearly the order of each partner's column, so they need that partner's consent.
+    """
+    _propose("train", locals())
+
+
+@vertical_app.command(epilog=NEXT)
+def transfer(
+    folder: Folder,
+    *,
+    ids: Ids,
+    target: Target,
+    columns: Columns = None,
+    scheme: Scheme = None,
+    waive_label_limits: Waive = False,
+    keep: Keep = None,
+    dataset: DatasetName = None,
+    member: Invited = None,
+    changes: Changes = None,
+    wait: Wait = False,
+    as_json: AsJson = False,
+) -> None:
+    """Propose to give each partner a model of its own for this member's target, from the people in common."""
+    _propose("transfer", locals())
+
+
+@vertical_app.command(epilog="Next: p2pfl vertical train, in a consortium; p2pfl demo --vertical shows one.")
+def rehearse(
+    files: Annotated[list[Path], typer.Argument(help="The label holder's table, and then each partner's.")],
+    *,
+    ids: Ids,
+    target: Annotated[str | None, typer.Option(help="The column to predict. Without it, ids are only counted.")] = None,
+    partner_id: Annotated[list[str] | None, typer.Option(help="Like --id, if the partners' has another name.")] = None,
+    action: Annotated[str | None, typer.Option(help="count, match, train (the default), or transfer.")] = None,
+    model: ModelName = None,
+    columns: Annotated[str | None, typer.Option(help="Use only these columns of the label holder: a,b,c.")] = None,
+    scheme: Scheme = None,
+    steps: Steps = None,
+    trees: TreeCount = None,
+    depth: Depth = None,
+    rate: Rate = None,
+    held_out: HeldOut = None,
+    seed: Seed = None,
+    waive_label_limits: Waive = False,
+    keep: Keep = None,
+    suite: Annotated[str, typer.Option(help=SUITES_HELP)] = "aes",
+    output: Annotated[Path | None, typer.Option("--output", "-o", help="Write each member's files below here.")] = None,
+    config: ReadingConfig = None,
+    changes: Changes = None,
+    as_json: AsJson = False,
+) -> None:
+    """Run a job on files in one process, with the code and the encryption of real members."""
+    given = dict(locals())
+    from p2pfl.node.jobs.vertical.rehearse import rehearse_files
+
+    for key in ("files", "partner_id", "suite", "output", "config", "action"):
+        del given[key]
+    terms = _terms(action or ("train" if target else "count"), given)
+    report = rehearse_files(
+        files, terms, {"id": ids, "columns": columns or ()}, {"id": partner_id or ids},
+        suite=suite, options=read_options(config), output=output, progress=_now_and_then(),
+    )  # fmt: skip
+    if as_json:
+        emit(report.model_dump(exclude_none=True))
+    else:
+        for line in [*report.lines(), *([] if output is None else [f"each member's files are in {output}"])]:
+            say(line)

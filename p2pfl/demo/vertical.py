@@ -1,0 +1,141 @@
+"""`p2pfl demo --vertical`: a bank and a shop as real peers, from counting their common people to a scored applicant."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.charter import ConsortiumCharter
+from p2pfl.core.config import PeerConfig
+from p2pfl.core.errors import RoundFailed
+from p2pfl.core.settings import validate
+from p2pfl.core.text import quoted
+from p2pfl.crypto.charter.signatures import sign_charter
+from p2pfl.demo.launcher import free_ports
+from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.disk.charter_file import save_charter
+from p2pfl.node.disk.home import create_home
+from p2pfl.node.disk.table_files import Table, write_table
+
+PEOPLE, BOTH = 6000, range(1000, 5000)
+"""The bank has the people up to the end of `BOTH`, and the shop those from its start."""
+TABLES = {"bank": "loans", "shop": "orders"}
+PATIENCE = 600.0
+
+
+def made_up_tables(seed: int) -> dict[str, Table]:
+    """Return the members' tables. Both see traces of a risk that neither knows, and write telephone numbers unlike."""
+    rng = np.random.default_rng(seed)
+    risk, phones = rng.normal(size=PEOPLE), 1_510_000_000 + rng.choice(9_000_000, PEOPLE, replace=False)
+
+    def trace(strength: float) -> Any:
+        return strength * risk + rng.normal(size=PEOPLE)
+
+    loans = {
+        "customer": np.array([f"0{each}" for each in phones]),
+        "age": np.rint(45 - 9 * trace(0.2)).clip(18, 90),
+        "income": np.round(42_000 * np.exp(-0.3 * trace(0.3)), -2),
+        "debt": np.round(0.3 * np.exp(0.4 * trace(0.4)), 2),
+        "default": np.where(1.6 * risk + rng.logistic(size=PEOPLE) > 1.8, "yes", "no"),
+    }
+    strengths = {"late_payments": 0.9, "returns": 0.5, "night_orders": 0.4, "orders": 0.0, "complaints": 0.1}
+    orders = {
+        "phone": np.array([f"{each // 10**7} {each % 10**7:07}" for each in phones]),
+        **{name: np.floor(2 * np.exp(0.6 * trace(strength))) for name, strength in strengths.items()},
+        "basket": np.round(60 * np.exp(-0.4 * trace(0.2)), 2),
+        "months": np.rint(40 - 12 * trace(0.4)).clip(0),
+        "pays_by": np.array(["card", "invoice", "installments"])[np.digitize(trace(0.6), [0, 1])],
+    }
+    rows = {"bank": np.arange(BOTH.stop), "shop": rng.permutation(np.arange(BOTH.start, PEOPLE))}
+    return {
+        name: {
+            key: each[rows[name]] if each.dtype == float else each[rows[name]].tolist() for key, each in table.items()
+        }
+        for name, table in (("bank", loans), ("shop", orders))
+    }
+
+
+def _found(path: Path, suite: str, tables: dict[str, Table]) -> None:
+    """Write both members' folders, with a charter that they have signed."""
+    charter, homes = validate(ConsortiumCharter, {"name": "demo", "security": {"suite": suite}}, "the demo"), {}
+    for (name, dataset), port in zip(TABLES.items(), free_ports(2), strict=True):
+        address = [f"/ip4/127.0.0.1/tcp/{port}"]
+        settings = {"name": name, "listen": address, "announce": address, "proxy": "none"}
+        config = validate(PeerConfig, {**settings, "datasets": {dataset: {"path": f"{dataset}.csv"}}}, "the demo")
+        homes[name] = create_home(path / name, config)[0]
+        write_table(path / name / f"{dataset}.csv", tables[name])
+    charter = charter.model_copy(update={"members": tuple(home.member(charter) for home in homes.values())})
+    for name, home in homes.items():
+        signer = home.signer(suite)
+        charter = sign_charter(charter, name, signer.identity, signer.sm2_key)
+    for home in homes.values():
+        save_charter(home.charter_path, charter)
+
+
+@contextmanager
+def _serving(folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    command = [sys.executable, "-m", "p2pfl", "serve", str(folder)]
+    with folder.with_suffix(".log").open("wb") as log:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)  # noqa: S603 - ourselves
+    try:
+        yield process
+    finally:
+        process.kill()  # Its jobs end with it, and a peer survives a crash at any moment.
+        process.wait()
+
+
+def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> None:
+    """Run the demo in the empty folder `path`, and tell each step with the command that does it.
+
+    Raises:
+        P2pflError: a peer or a job has failed.
+    """
+    tables = made_up_tables(seed)
+    _found(path, suite, tables)
+    bank, shop = (Consortium(path / name) for name in TABLES)
+    say(f"A bank has {BOTH.stop:,} loans, and a shop {PEOPLE - BOTH.start:,} customers. All of them are made up.")
+    say("$ p2pfl serve bank & p2pfl serve shop &")
+    with _serving(path / "bank") as first, _serving(path / "shop") as second:
+
+        def until(condition: Callable[[], object]) -> None:
+            end = time.monotonic() + PATIENCE
+            while not condition():
+                if first.poll() is not None or second.poll() is not None or time.monotonic() > end:
+                    raise RoundFailed(f"a peer has ended, or does not answer; see bank.log and shop.log in {path}")
+                time.sleep(0.1)
+
+        def run(action: str, **terms: str) -> JobHandle:
+            say("")
+            say(f"$ p2pfl vertical {action} bank --id customer{''.join(f' --{k} {v}' for k, v in terms.items())}")
+            job = bank.propose({"kind": "vertical", "action": action, **terms}, options={"id": "customer"})
+            until(lambda: shop.file.ledger.job(job.id))
+            say(f"$ p2pfl approve shop {job.id[:8]} --id phone")
+            theirs = shop.job(job.id)
+            say(f"others learn: {theirs.summary().others_learn}")
+            theirs.approve(id="phone")
+            until(lambda: not job.state.is_open and not theirs.state.is_open)
+            say(f"$ p2pfl jobs bank {job.id[:8]}")
+            for line in job.result().report.lines():
+                say(line)
+            return job
+
+        until(lambda: "shop" in bank.peer.linked)
+        run("count")
+        job = run("train", target="default")
+        for row in (BOTH.start, 0):
+            cells = {name: each[row] for name, each in tables["bank"].items() if name != "default"}
+            applicant = {name: each if isinstance(each, str) else f"{each:g}" for name, each in cells.items()}
+            say("")
+            given = " ".join(f"--applicant {name}={value}" for name, value in applicant.items())
+            say(f"$ p2pfl predict bank --job {job.id[:8]} {given}")
+            score = job.result().predict_one(applicant)
+            say(f"probability of a default: {score.value:.3f}, scored {score.model}{score.note and f': {score.note}'}")
+            if row == BOTH.start and score.model != "together":
+                raise RoundFailed(f"the shop has not answered; see shop.log in {path}")
+    say("")
+    say(f"both members' folders are in {quoted(path)}; the commands above work there")

@@ -1,0 +1,1 @@
+"""Vertical learning as a kind of job: its files, its process, and joint scoring afterwards."""

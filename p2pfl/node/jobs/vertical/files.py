@@ -1,0 +1,64 @@
+"""What a member keeps of a vertical job, in the job's folder. Only its owner can read the files."""
+
+import json
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+import numpy as np
+from pydantic import Field, TypeAdapter, ValidationError
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.disk.store import read_bytes, replace_durably
+from p2pfl.node.disk.table_files import as_csv
+from p2pfl.vertical.models import Model, Part
+from p2pfl.vertical.people import People
+from p2pfl.vertical.protocol import Outcome
+from p2pfl.vertical.report import Report
+
+REPORT, MODEL, COMMON, RUN = "report.json", "model.json", "common.csv", "run.json"
+T = TypeVar("T")
+
+
+def keep(folder: Path, people: People, outcome: Outcome | None) -> None:
+    """Store an outcome durably, or remove one. `RUN` comes last and goes first, so it proves that all is there."""
+    if outcome is None:
+        for name in (RUN, REPORT, MODEL, COMMON):
+            (folder / name).unlink(missing_ok=True)
+        return
+    if outcome.common is not None:
+        rows = np.flatnonzero(np.isin(people.person, outcome.common))
+        first = rows[np.unique(people.person[rows], return_index=True)[1]].tolist()
+        ids = {name: [cells[row] for row in first] for name, cells in people.written.items()}
+        replace_durably(folder / COMMON, [as_csv(ids).encode()])
+    if outcome.model is not None:
+        replace_durably(folder / MODEL, [outcome.model.model_dump_json().encode()])
+    replace_durably(folder / REPORT, [outcome.report.model_dump_json(indent=1).encode()])
+    replace_durably(folder / RUN, [json.dumps(outcome.run.hex()).encode()])
+
+
+def kept_run(folder: Path) -> bytes | None:
+    """Return `Outcome.run` of what is stored; None if nothing is."""
+    return bytes.fromhex(loaded(folder / RUN, TypeAdapter(str))) if (folder / RUN).exists() else None
+
+
+def load_report(folder: Path) -> Report:
+    """Return the stored report."""
+    return loaded(folder / REPORT, TypeAdapter(Report))
+
+
+def load_model(folder: Path) -> Model | Part | None:
+    """Return the stored model or part; None if the job has left this member none."""
+    kinds: TypeAdapter[Model | Part] = TypeAdapter(Annotated[Model | Part, Field(discriminator="kind")])
+    return loaded(folder / MODEL, kinds) if (folder / MODEL).exists() else None
+
+
+def loaded(path: Path, kind: TypeAdapter[T]) -> T:
+    """Return the content of a JSON file.
+
+    Raises:
+        InvalidConfig: it is missing, damaged, or of a later release.
+    """
+    try:
+        return kind.validate_json(read_bytes(path, "a job's result"))
+    except ValidationError:
+        raise InvalidConfig(f"{path}: is damaged, or was written by a later release; restore it, or update") from None

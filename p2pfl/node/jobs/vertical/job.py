@@ -1,0 +1,258 @@
+"""The kind of job `vertical`. The standing peer imports this file, so all that is large is imported when it is used."""
+
+# ruff: noqa: PLC0415
+
+import hashlib
+import json
+import math
+import os
+import sys
+from collections import Counter
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.core.errors import InvalidConfig, P2pflError, Unreachable
+from p2pfl.core.ids import PeerId
+from p2pfl.core.settings import validate
+from p2pfl.core.text import elapsed_text, printable
+from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.jobs.kind import Checked, Job, JobFailed, Kind, OwnJob, Request, Result, Runtime, Summary, Values
+from p2pfl.node.network.transport import StreamHandler
+from p2pfl.vertical import summary
+from p2pfl.vertical.terms import MAX_IDS, USUAL_STEPS, Choices, VerticalCharter, VerticalTerms
+
+if TYPE_CHECKING:
+    from p2pfl.node.jobs.vertical.result import VerticalResult
+    from p2pfl.vertical.people import People
+
+STEPS = "steps.json"
+"""In a partner's folder of a job from the moment at which it may give scores: to whom, and how many for a person."""
+Own = OwnJob[VerticalCharter]
+
+
+class VerticalKind(Kind[VerticalCharter]):
+    """Counting, matching, training and transfer between members with different columns. See `Kind` for the methods."""
+
+    charter_type = VerticalCharter
+    options = Choices
+
+    def draft(self, request: Request) -> tuple[str, Values]:
+        """Make the proposer the label holder, and leave it room for a tenth more ids than it has."""
+        own = {"holder": request.home.config.name, "id_parts": max(1, len(request.options.id))}
+        terms = validate(VerticalTerms, {"most_ids": MAX_IDS, **request.values, **own}, "the job")
+        if "most_ids" not in request.values:
+            room = math.ceil(1.1 * len(_people(request.dataset, terms, request.options, is_holder=True).ids))
+            unit = 10 ** max(len(str(room)) - 2, 0)
+            terms = terms.model_copy(update={"most_ids": min(-(-room // unit) * unit, MAX_IDS)})
+        return summary.title(terms), {"vertical": terms.model_dump(mode="json", exclude_none=True)}
+
+    def charter(self, values: Values, proposer: str, conditions: Any) -> VerticalCharter:
+        """Refuse terms in which the proposer gives another member the role of the label holder."""
+        charter = super().charter(values, proposer, conditions)
+        if charter.vertical.holder != proposer:
+            raise InvalidConfig("the job's terms: only the label holder proposes a vertical job")
+        return charter
+
+    def name_of(self, charter: VerticalCharter) -> str:  # noqa: ARG002
+        """Return `vertical`."""
+        return "vertical"
+
+    def summary(self, job: Job[VerticalCharter]) -> Summary:
+        """Say what each side learns."""
+        return Summary(*summary.lines(job.charter.vertical, job.min_members), job.who())
+
+    def check(self, job: Own) -> Checked:
+        """Read the table as the job will, and ask for the consent that the job needs."""
+        from p2pfl.crypto.homomorphic import paillier
+        from p2pfl.crypto.matching.tags import curve_of
+
+        terms, members = job.charter.vertical, len(job.charter.members)
+        is_holder, warnings = job.member == terms.holder, []
+        if job.min_members < members:
+            raise InvalidConfig(
+                "a vertical job needs all who are invited; choose them with --member, without a minimum"
+            )
+        if terms.scheme == "paillier":
+            paillier.library()
+        if not is_holder:
+            _verify_consent(job)
+        people = _people(job.dataset, terms, job.options, is_holder=is_holder)
+        notes = [f"{len(people.ids):,} ids ({people.shape})", *people.notes]
+        if terms.has_model:
+            notes.append(f"the model may use: {', '.join(people.columns) or 'no column of this member'}")
+        if (seconds := (len(people.ids) + terms.most_ids) * curve_of(job.charter.security.suite).seconds) > 60:
+            notes.append(f"matching takes about {elapsed_text(seconds)} of processor time")
+        if terms.scheme == "paillier" and is_holder:
+            seconds = len(people.ids) * (terms.steps if terms.action == "train" else 1) * (terms.key_bits / 9600) ** 3
+            notes.append(f"Paillier's scheme takes about {elapsed_text(seconds)} if all people are common")
+        if _gives_scores(job) and 2 * terms.steps > len(people.columns):
+            warnings.append(
+                f"{terms.steps} scores for each person show {terms.holder} nearly everything about "
+                f"{len(people.columns)} columns; bring more columns, or ask for fewer --steps"
+            )
+        return Checked(tuple(notes), tuple(warnings))
+
+    def run(self, job: Own, runtime: Runtime) -> Result:
+        """Run the member's script. Each attempt draws all its secrets from the operating system."""
+        from p2pfl.crypto.suite import suite
+        from p2pfl.gossip.vertical.machine import LIFE_BYTES, ScriptMachine
+        from p2pfl.gossip.vertical.script import Script, computed
+        from p2pfl.node.jobs.machine_job import run_machine
+        from p2pfl.node.jobs.vertical import files
+        from p2pfl.vertical.protocol import script
+        from p2pfl.vertical.side import Side
+
+        charter, terms = job.charter, job.charter.vertical
+        partners = tuple(sorted(set(charter.names()) - {terms.holder}))
+        side = Side(terms, job.member, partners, suite(charter.security.suite), os.urandom, charter.hash())
+        side = replace(side, before_scores=partial(_count_steps, job))
+        read = cache(partial(_people, job.dataset, terms, job.options, is_holder=side.is_holder))
+
+        def attempt() -> Script[object]:
+            people = yield from computed(read, text="reading the table")
+            return (yield from script(side, people, partial(files.keep, job.folder, people)))
+
+        others = {PeerId(each.peer_id): each.name for each in charter.members if each.name != job.member}
+        machine = ScriptMachine(
+            charter.hash(), others, os.urandom(LIFE_BYTES), attempt, terms.patience, runtime.progress
+        )
+        try:
+            run_machine(job, runtime, machine, threads=os.cpu_count() or 1)
+        except P2pflError as error:
+            # After a crash at the very end, the others are done and gone, and what this member has kept is the result.
+            if not isinstance(error, Unreachable) or files.kept_run(job.folder) is None:
+                raise JobFailed(str(error)) from error
+        return Result(hashlib.sha256(files.kept_run(job.folder) or b"").hexdigest())
+
+    def answerer(self, job: Own, runtime: Runtime) -> StreamHandler:  # noqa: ARG002
+        """Return a partner's side of joint scoring."""
+        from p2pfl.node.jobs.vertical.answerer import Answerer
+        from p2pfl.node.jobs.vertical.files import load_model
+        from p2pfl.vertical.models import Part
+
+        if not isinstance(part := load_model(job.folder), Part):
+            raise InvalidConfig("this member has no part of a joint model, and answers no requests")
+        return Answerer(job, part, _path_of(job.dataset))
+
+    def result(self, job: Own) -> "VerticalResult":
+        """Return the report, and what scores."""
+        from p2pfl.node.jobs.vertical.result import VerticalResult
+
+        return VerticalResult(job)
+
+    def describe(self, job: Own) -> list[str]:
+        """Return the report, and where the files are."""
+        from p2pfl.node.jobs.vertical.answerer import lookups_today
+        from p2pfl.node.jobs.vertical.files import MODEL
+
+        result, terms = self.result(job), job.charter.vertical
+        lines = result.report.lines()
+        if result.common_file is not None:
+            lines.append(f"the common ids: {result.common_file}")
+        if terms.action == "train" and job.member != terms.holder:
+            used = f"{lookups_today(job.folder):,} of {terms.lookups:,}"
+            lines.append(
+                f"{terms.holder} can score while this peer is up ({used} people today); `p2pfl refuse` ends that"
+            )
+        elif (job.folder / MODEL).exists():
+            lines.append(f"to score: p2pfl predict FOLDER FILE --job {job.id[:8]}")
+        return lines
+
+    def evaluate(self, job: Own, table: Path | None) -> Values:
+        """Return the metrics on the held-out people."""
+        report = self.result(job).report
+        if table is not None or report.alone is None or report.together is None:
+            raise InvalidConfig(
+                "only the label holder of a joint model has metrics, on the job's held-out people; "
+                "to measure on another table, score it with `p2pfl predict`"
+            )
+        both = {"alone": report.alone, "together": report.together}
+        return {f"{key} {name}": metrics[key] for key in report.alone for name, metrics in both.items()}
+
+    def predict(self, job: Own, table: Path, out: Path) -> list[str]:
+        """Score a table, and count the rows that the joint model has not scored."""
+        from p2pfl.node.disk.table_files import write_table
+
+        lines: list[str] = []
+        found = self.result(job).predict(table, _tell)
+        write_table(out, found)
+        for (model, note), count in Counter(zip(found["model"], found["note"], strict=True)).most_common(10):
+            lines.append(f"{count:,} {f'scored {model}' if model else 'not scored'}{f': {note}' if note else ''}")
+        return lines
+
+    def export(self, job: Own, out: Path | None, form: str | None) -> list[Path]:
+        """Write this member's part: trees for XGBoost, and else a table of points or questions."""
+        from p2pfl.node.disk.store import write_atomic
+        from p2pfl.node.disk.table_files import write_table
+        from p2pfl.node.jobs.vertical.files import load_model
+        from p2pfl.vertical.models import Model, Trees
+        from p2pfl.vertical.points import points_of
+
+        kept = load_model(job.folder) or self.result(job).model
+        trees = kept.together if isinstance(kept, Model) and isinstance(kept.together, Trees) else None
+        if form not in (None, "xgboost" if trees else "csv"):
+            raise InvalidConfig(f"this part of a model can be written only as {'xgboost' if trees else 'csv'}")
+        out = out or Path(f"{job.id[:8]}.{'json' if trees else 'csv'}")
+        if trees:
+            write_atomic(out, json.dumps(trees.xgboost).encode())
+        else:
+            write_table(out, points_of(kept))
+        return [out]
+
+
+def _tell(line: str) -> None:
+    sys.stderr.write(f"{printable(line)}\n")
+
+
+def _path_of(dataset: Dataset) -> Path:
+    if not isinstance(path := dataset.data.get("path"), str | Path):
+        raise InvalidConfig(f"the data set {dataset.name} has no path; name its table in peer.toml")
+    return Path(path)
+
+
+def _people(dataset: Dataset, terms: VerticalTerms, choices: Choices, *, is_holder: bool) -> "People":
+    from p2pfl.tables.read_options import options_of
+    from p2pfl.vertical.people import read_people
+
+    return read_people(_path_of(dataset), terms, choices, is_holder=is_holder, options=options_of(dataset.data))
+
+
+def _gives_scores(job: Own) -> bool:
+    terms = job.charter.vertical
+    return terms.action == "train" and not terms.has_trees and job.member != terms.holder
+
+
+def _verify_consent(job: Own) -> None:
+    """Check that a partner has consented to what shows more than a usual scorecard."""
+    terms = job.charter.vertical
+    if terms.has_trees and "trees" not in job.options.consent:
+        raise InvalidConfig(
+            f"trees show {terms.holder} nearly the whole order of each of your columns, so they need your consent: "
+            "add --consent trees, or ask for a scorecard"
+        )
+    if not _gives_scores(job) or "more-steps" in job.options.consent:
+        return
+    files = [each.folder / STEPS for each in job.earlier() if each.datasets.get(job.member) == job.dataset.name]
+    given = sum(json.loads(file.read_bytes()).get(terms.holder, 0) for file in files if file.exists())
+    if given + terms.steps > USUAL_STEPS:
+        raise InvalidConfig(
+            f"{terms.holder} would have {given + terms.steps} scores for each person ({given} from earlier jobs), and "
+            f"each beyond {USUAL_STEPS} shows more of your columns; to allow that, add --consent more-steps"
+        )
+
+
+def _count_steps(job: Own) -> None:
+    """Note this job's scores before the first leaves, and then check. So two jobs at once cannot both pass."""
+    terms = job.charter.vertical
+    replace_durably(job.folder / STEPS, [json.dumps({terms.holder: terms.steps}).encode()])
+    try:
+        _verify_consent(job)
+    except InvalidConfig:
+        (job.folder / STEPS).unlink()
+        raise
+
+
+KIND = VerticalKind()

@@ -1,0 +1,162 @@
+"""The requests of joint scoring, and the label holder's side of them.
+
+On one stream the label holder sends `Open`, fetches the partner's table unless it has it, and has points evaluated.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, ClassVar
+
+import numpy as np
+import trio
+from pydantic import Field
+
+from p2pfl.core.errors import Malformed, P2pflError, RemoteError, TransportError
+from p2pfl.crypto.draws import Array, Entropy
+from p2pfl.crypto.matching.table import PARTS, table_cells
+from p2pfl.crypto.matching.tags import POINT_BYTES, Key
+from p2pfl.crypto.suite import suite
+from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.network.requests import PRINTABLE, Hash, M, Message, decode, encode, read_answer, write_frame
+from p2pfl.node.network.transport import DuplexStream
+from p2pfl.vertical.matching import pieces
+from p2pfl.vertical.models import Model
+from p2pfl.vertical.scoring import MAX_TABLE_BYTES, found_in, words_of
+from p2pfl.vertical.terms import MAX_IDS, VerticalCharter
+
+PIECE, LENGTH_BYTES = 1 << 20, 4
+MAX_FRAME = PIECE + 64
+SILENCE, PREPARING = 60.0, 4 * 3600.0
+"""Seconds for the next frame, and for a partner to make its table."""
+
+
+@dataclass(frozen=True)
+class Open:
+    """Announces look-ups of so many people in the model of a run."""
+
+    kind: ClassVar[int] = 1
+    run: Hash
+    people: Annotated[int, Field(ge=1, le=MAX_IDS)]
+
+
+@dataclass(frozen=True)
+class Preparing:
+    """The partner is still making its table."""
+
+    kind: ClassVar[int] = 2
+    percent: Annotated[int, Field(ge=0, le=100)]
+
+
+@dataclass(frozen=True)
+class Ready:
+    """Names the partner's table, and gives its size."""
+
+    kind: ClassVar[int] = 3
+    salt: Hash
+    cells: Annotated[int, Field(ge=table_cells(0), le=table_cells(MAX_IDS), multiple_of=PARTS)]
+
+
+@dataclass(frozen=True)
+class Refused:
+    """Why the partner does not answer."""
+
+    kind: ClassVar[int] = 4
+    reason: Annotated[str, Field(max_length=200), PRINTABLE]
+
+
+@dataclass(frozen=True)
+class Fetch:
+    """Asks for the whole table, which comes as `Data`."""
+
+    kind: ClassVar[int] = 5
+
+
+@dataclass(frozen=True)
+class Data:
+    """A piece of the table, blinded points, or evaluated points."""
+
+    kind: ClassVar[int] = 6
+    data: Annotated[bytes, Field(min_length=1, max_length=PIECE)]
+
+
+async def send(stream: DuplexStream, message: Message) -> None:
+    """Send a message in time."""
+    with trio.fail_after(SILENCE):
+        await write_frame(stream, encode(message), LENGTH_BYTES)
+
+
+async def receive(stream: DuplexStream, *kinds: type[M]) -> M:
+    """Wait for a message of one of these kinds."""
+    with trio.fail_after(SILENCE):
+        return decode(await read_answer(stream, MAX_FRAME, LENGTH_BYTES), stream.peer, *kinds)
+
+
+class Asker:
+    """Looks people up at all partners of a job."""
+
+    def __init__(self, job: OwnJob[VerticalCharter], model: Model, entropy: Entropy, tell: Callable[[str], None]):
+        self._job, self._model, self._entropy, self._tell = job, model, entropy, tell
+        self._suite = suite(job.charter.security.suite)
+
+    def __call__(self, ids: Sequence[bytes]) -> dict[str, tuple[Array, Array] | str]:
+        """See `p2pfl.vertical.scoring.Lookup`."""
+        found: dict[str, tuple[Array, Array] | str] = dict.fromkeys(self._model.widths, "")
+
+        async def one(partner: str) -> None:
+            try:
+                async with self._job.ask(partner) as stream:
+                    found[partner] = await self._ask(stream, partner, ids)
+            except (TransportError, trio.TooSlowError):
+                found[partner] = found[partner] or f"{partner} is absent: its peer, or this member's, does not answer"
+            except RemoteError as error:
+                found[partner] = f"{partner} broke the protocol: {error.reason}"
+            except P2pflError as error:
+                found[partner] = f"{partner} was not asked: {error}"
+
+        async def everybody() -> None:
+            async with trio.open_nursery() as nursery:
+                for partner in found:
+                    nursery.start_soon(one, partner)
+
+        trio.run(everybody)
+        return found
+
+    async def _ask(self, stream: DuplexStream, partner: str, ids: Sequence[bytes]) -> tuple[Array, Array] | str:
+        await send(stream, Open(bytes.fromhex(self._model.run), len(ids)))
+        answer: Any
+        with trio.fail_after(PREPARING):
+            while isinstance(answer := await receive(stream, Preparing, Ready, Refused), Preparing):  # type: ignore[arg-type]
+                self._tell(f"{partner} prepares to score: {answer.percent} %")
+        if isinstance(answer, Refused):
+            return f"{partner} refuses: {answer.reason}"
+        words = words_of(self._model, partner)
+        cells = await self._table(stream, self._job.folder / f"table-of-{partner}.bin", answer, words)
+        key, parts, tags = Key.new(self._suite, answer.salt, self._entropy), pieces(self._suite.name, len(ids)), []
+        for part in parts:
+            await send(stream, Data(await trio.to_thread.run_sync(key.blind, ids[part])))
+            points = (await receive(stream, Data)).data
+            if len(points) != POINT_BYTES * len(ids[part]):
+                raise Malformed("it returns another number of points")
+            tags.append(await trio.to_thread.run_sync(key.unblind, points, words))
+            if len(tags) % 8 == 0:
+                self._tell(f"{partner} has answered for {part.stop:,} of {len(ids):,} people")
+        return found_in(cells, np.concatenate(tags), self._model, partner)
+
+    async def _table(self, stream: DuplexStream, path: Path, ready: Ready, words: int) -> Array:
+        """Return the partner's table. The copy on the disk looks random, and serves until there is a new one."""
+        size = 32 + 8 * ready.cells * words
+        if size > MAX_TABLE_BYTES:
+            raise Malformed("its table is too large")
+        data = np.memmap(path, np.uint8, "r") if path.exists() and path.stat().st_size == size else None
+        if data is not None and data[:32].tobytes() == ready.salt:
+            return data[32:].view("<u8").reshape(-1, words)
+        await send(stream, Fetch())
+        content = bytearray(ready.salt)
+        while len(content) < size:
+            content += (await receive(stream, Data)).data
+        if len(content) != size:
+            raise Malformed("its table is longer than it said")
+        await trio.to_thread.run_sync(write_atomic, path, bytes(content), 0o600)
+        return np.frombuffer(content, "<u8", offset=32).reshape(-1, words)

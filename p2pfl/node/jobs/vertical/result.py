@@ -1,0 +1,129 @@
+"""What a member has after a vertical job: its report, and a model that scores files and single applicants."""
+
+import os
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.disk.table_files import Table
+from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.vertical import files
+from p2pfl.node.jobs.vertical.lookups import Asker
+from p2pfl.tables.read_options import ReadOptions, options_of
+from p2pfl.tables.table import read_table
+from p2pfl.vertical.models import Model
+from p2pfl.vertical.people import ids_of, numbers_of
+from p2pfl.vertical.report import Report
+from p2pfl.vertical.scoring import score
+from p2pfl.vertical.terms import VerticalCharter
+
+
+class Score(NamedTuple):
+    """The score of one applicant.
+
+    Attributes:
+        value: the predicted number, or the probability of the second class.
+        model: `together`, or `alone` for the model on this member's columns.
+        note: why the joint model was not used; else empty.
+    """
+
+    value: float
+    model: str
+    note: str
+
+
+@dataclass(frozen=True)
+class VerticalResult:
+    """A member's result of a job that is done."""
+
+    _job: OwnJob[VerticalCharter]
+
+    @cached_property
+    def report(self) -> Report:
+        """The member's report. Its `model_dump()` gives plain data."""
+        return files.load_report(self._job.folder)
+
+    @property
+    def common_file(self) -> Path | None:
+        """The CSV file with the common ids, as this member writes them; None after a count."""
+        return path if (path := self._job.folder / files.COMMON).exists() else None
+
+    @cached_property
+    def model(self) -> Model:
+        """The model with which this member scores.
+
+        Raises:
+            InvalidConfig: it has none.
+        """
+        if isinstance(model := files.load_model(self._job.folder), Model):
+            return model
+        terms = self._job.charter.vertical
+        who = {"train": f"only {terms.holder} scores with it", "transfer": "only the partners have models"}
+        raise InvalidConfig(f"job {self._job.id[:8]}: {who.get(terms.action, f'a {terms.action} leaves no model')}")
+
+    def predict(self, rows: Any, tell: Callable[[str], None] = lambda _: None) -> Table:
+        """Score people, together with the partners whose peers are up.
+
+        Args:
+            rows: a file, a data frame, or a list of mappings, with the id and this member's columns. Ids are text.
+            tell: gets lines on how the file was read, and on progress.
+
+        Returns:
+            Columns by name: the id; `p_CLASS` or the target's name, NaN if the row cannot be read; and `model` and
+            `note` as in `Score`. `pandas.DataFrame` takes them.
+
+        Raises:
+            InvalidConfig: a column is missing, ids are damaged, or this member has no model.
+        """
+        options = options_of(self._job.dataset.data)
+        if isinstance(rows, str | os.PathLike):
+            return self._predict(Path(rows), options, tell)
+        records = rows.to_dict("records") if hasattr(rows, "to_dict") else list(rows)
+        cells = {str(name): [_cell(each.get(name)) for each in records] for name in {k: 0 for r in records for k in r}}
+        # Through a file, so that a value means exactly what it meant in training.
+        with tempfile.TemporaryDirectory(dir=self._job.folder) as folder:
+            path = Path(folder) / "rows.parquet"
+            pq.write_table(pa.table({name: pa.array(each, pa.string()) for name, each in cells.items()}), path)
+            try:
+                return self._predict(path, options.model_copy(update={"decimal": "."}), tell)
+            except InvalidConfig as error:
+                raise InvalidConfig(str(error).replace(str(path), "the given rows")) from None
+
+    def predict_one(self, applicant: Mapping[str, Any]) -> Score:
+        """Score one person; see `predict`.
+
+        Raises:
+            InvalidConfig: also if a value cannot be read.
+        """
+        value, model, note = (column[0] for column in list(self.predict([applicant]).values())[-3:])
+        if not model:
+            raise InvalidConfig(f"the applicant cannot be scored: {note}")
+        return Score(float(value), str(model), str(note))
+
+    def _predict(self, path: Path, options: ReadOptions, tell: Callable[[str], None]) -> Table:
+        model = self.model
+        table = read_table(path, model.columns, options, texts=model.id, every_row=True)
+        for note in table.notes:
+            tell(f"read: {note}")
+        ids, _ = ids_of(path, table, self._job.charter.vertical.keep)
+        asker = Asker(self._job, model, os.urandom, tell)
+        scores = score(model, numbers_of(table, model.columns), ids, table.problems, asker)
+        found: Table = {
+            f"p_{model.classes[1]}" if model.classes else f"predicted {model.target}": scores.values,
+            "model": scores.models,
+            "note": scores.notes,
+        }
+        return {**{f"{name} (id)" if name in found else name: each for name, each in table.texts.items()}, **found}
+
+
+def _cell(value: object) -> str | None:
+    is_missing = value is None or (isinstance(value, float | np.floating) and np.isnan(value))
+    return None if is_missing or str(value) in ("<NA>", "NaT") else str(value)

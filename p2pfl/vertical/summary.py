@@ -1,0 +1,71 @@
+"""What a vertical job reveals, in the words that a person reads before approving it."""
+
+from p2pfl.vertical.terms import MAX_QUESTIONS, VerticalTerms
+
+
+def title(terms: VerticalTerms) -> str:
+    """Return a job's title."""
+    return {
+        "count": "count the common people",
+        "match": "find the common people",
+        "train": f"joint {terms.model} on different columns",
+        "transfer": "a model for each partner, by transfer",
+    }[terms.action]
+
+
+def lines(terms: VerticalTerms, members: int) -> tuple[str, str, str, str, str]:
+    """Return what the job reads, what it sends, what others learn, its noise, and its code."""
+    holder, action = terms.holder, terms.action
+    reads = f"Each member's column of ids; {holder} brings at most {terms.most_ids:,}."
+    sends = "Ids as blinded curve points, and tables of random-looking words."
+    learn = [
+        f"{holder} learns how many ids all have, and partners do not."
+        if action == "count"
+        else "All learn which ids all have.",
+        f"{holder} and each partner learn the number and usual length of each other's ids.",
+    ]
+    if members > 2:
+        learn.append(
+            f"Nobody learns the overlap of two members, unless partners side with {holder}; "
+            "one such partner turns a count into ids."
+        )
+    if terms.has_model:
+        scheme = "ring-LWE (our construction, not audited)" if terms.scheme == "ring-lwe" else "Paillier's scheme"
+        reads += f" The columns that each chooses, and the target {terms.target!r} of {holder}."
+        sends += f" Vectors and their sums, encrypted by {scheme}."
+        learn += _of_models(terms)
+    noise = "None. The protection holds against members that follow the protocol, and not against cheaters."
+    return reads, sends, " ".join(learn), noise, "Only p2pfl's own."
+
+
+def _of_models(terms: VerticalTerms) -> list[str]:
+    holder = terms.holder
+    limits = (
+        f"{holder} has WAIVED the limits on such sums, so partners may compute its labels."
+        if terms.waive_label_limits
+        else "Their number is limited, but they help to guess labels."
+    )
+    if terms.action == "transfer":
+        return [
+            f"{holder} learns nothing more but how many columns and sums a partner has.",
+            f"A partner learns a sum of targets for each input, and so its model. {limits}",
+        ]
+    if terms.has_trees:
+        learn = [
+            f"{holder} learns NEARLY THE WHOLE ORDER OF EACH PARTNER'S COLUMN: assume everybody's bin among 32, and so "
+            "missing values and yes/no columns; but no names, values or thresholds.",
+            f"A partner learns which of its cuts are used (at most {MAX_QUESTIONS} a column) and when, and how many "
+            "nodes a level has; no gradients, and no node's people.",
+        ]
+    else:
+        learn = [
+            f"{holder} learns {terms.steps} rounded scores of each person from each partner. They explain much of the "
+            "strongest columns, nearly all of a few columns, and tell rows apart like a fingerprint.",
+            f"A partner learns its weights, and a sum of residuals for each input and step. {limits}",
+        ]
+    given = "answers at the used cuts" if terms.has_trees else "score"
+    return [
+        *learn,
+        f"Later {holder} may score {terms.lookups:,} people a day, common or not. It learns whether each partner knows "
+        f"them, and that partner's {given}. A partner learns how many are scored, but neither who nor the result.",
+    ]

@@ -1,0 +1,93 @@
+import numpy as np
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.vertical.ids import cleaned, cleaned_column, joined, shape_of
+from p2pfl.vertical.people import read_people
+from p2pfl.vertical.terms import Choices
+from tests.vertical.members import terms_of, write_csv
+
+FULL_WIDTH = "\uff10\uff11\uff12\uff21"
+
+
+@pytest.mark.parametrize("text", ["12a", " 012A ", "1 2\u00a0a", FULL_WIDTH, "\ufeff12a\u200b", "\u300012A\t"])
+def test_spellings_of_one_id_are_cleaned_alike(text):
+    assert cleaned(text) == "12a"
+
+
+def test_terms_say_what_counts():
+    assert [cleaned(" 0 A", [each]) for each in ("spaces", "case", "zeros")] == [" a", "A", "0a"]
+    assert [cleaned(each) for each in ("000", "", " ", "NULL", "N/A", "1234e567")] == ["0", "", "", "", "", "1234e567"]
+    assert joined(["1", "23"]) != joined(["12", "3"])
+    assert joined(["1", ""]) == b""
+
+
+@pytest.mark.parametrize("text", ["1.23E+17", "1,23E+17", "4e+11", "1.2e17", "12345.0", "#####", "#VALUE!", "#N/A"])
+def test_damaged_ids_are_refused(text):
+    with pytest.raises(InvalidConfig, match=r"column 'id', row 2 .*damaged"):
+        cleaned_column("id", ["7", text], ())
+
+
+def test_ids_that_lost_their_last_digits_are_refused():
+    whole = [str(110101199001010000 + 37 * each) for each in range(200)]
+    assert cleaned_column("id", whole, ()) == whole
+    cut = [each[:15] + "000" for each in whole[:10]] + whole[10:]
+    with pytest.raises(InvalidConfig, match="zeros after the 15th digit"):
+        cleaned_column("id", cut, ())
+    assert cleaned_column("id", cut, ["zeros"]) == cut
+
+
+def test_a_shape_tells_of_no_single_id():
+    assert shape_of(["13800138000"] * 98 + ["a@b", "x1"]) == "11 digits: 98 %"
+
+
+def read(tmp_path, table, action="train", is_holder=True, **choices):
+    path = write_csv(tmp_path / "t.csv", table)
+    return read_people(path, terms_of(action), Choices(**{"id": "id", **choices}), is_holder=is_holder)
+
+
+def test_rows_without_id_or_target_are_left_out_and_counted(tmp_path):
+    ids, y = ["", "007", "7", *map(str, range(100, 137))], ["1", "1", "0", "", *"01" * 18]
+    people = read(tmp_path, {"id": ids, "a": np.arange(40) / 7, "y": y})
+    assert (len(people.ids), list(people.columns), people.classes) == (37, ["a"], ("0", "1"))
+    assert people.y[people.person == people.ids.index(b"7")].tolist() == [1, 0]
+    assert people.x[0, :3] == pytest.approx([1 / 7, 2 / 7, 4 / 7])
+    assert all(words in note for words, note in zip(["no id", "no target", "duplicates"], people.notes, strict=True))
+
+
+def test_a_partners_duplicates_are_refused_if_its_rows_are_used(tmp_path):
+    columns = {"id": ["007", "8", "7", *range(10, 47)], "a": np.arange(40) / 7}
+    with pytest.raises(InvalidConfig, match=r"duplicates.*'007' in rows 1 and 3 .*there as '7'"):
+        read(tmp_path, columns, is_holder=False)
+    assert len(read(tmp_path, columns, "count", is_holder=False).ids) == 39
+
+
+def test_targets_of_several_values(tmp_path):
+    columns = {"id": range(60), "y": [1, 2, 10] * 20}
+    assert read(tmp_path, columns).y[:3].tolist() == [1, 2, 10]
+    with pytest.raises(InvalidConfig, match="has 3 classes"):
+        read(tmp_path, {**columns, "y": ["a", "b", "c"] * 20})
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"id": ()}, "name the column of ids with --id"),
+        ({"id": "y"}, "both the id and the target"),
+        ({"id": "phone"}, "there is no column 'phone'"),
+        ({"is_holder": False, "columns": "id"}, "looks like a key"),
+        ({"action": "count", "columns": "y"}, "reads only ids"),
+    ],
+)
+def test_wrong_choices_get_one_line(tmp_path, keys, message):
+    with pytest.raises(InvalidConfig, match=message):
+        read(tmp_path, {"id": range(60), "y": [0, 1] * 30}, **keys)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{"depth": 3}, {"model": "trees", "steps": 2}, {"model": "trees", "scheme": "paillier"}, {"key_bits": 2048}],
+)
+def test_no_term_is_ignored(keys):
+    with pytest.raises(ValueError, match=r"applies only to|would take hours"):
+        terms_of(**keys)

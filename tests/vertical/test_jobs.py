@@ -1,0 +1,255 @@
+"""Vertical jobs between real peers, and their commands."""
+
+import csv
+import io
+import json
+import shutil
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import trio.testing
+from scipy.special import expit
+
+from p2pfl import cli
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.consortium.client import JobEnded
+from p2pfl.node.consortium.job_folder import JobFolder, own_job
+from p2pfl.node.jobs.kind import EarlierJob
+from p2pfl.node.jobs.vertical.job import STEPS, _count_steps
+from p2pfl.node.jobs.vertical.rehearse import rehearse_files
+from p2pfl.vertical.ids import lots
+from p2pfl.vertical.report import measured
+from tests.living import Living, make_consortium
+from tests.vertical.members import write_csv
+
+PARTNERS = ("shop", "telco")
+
+
+def write_tables(folder, people):
+    """The bank lacks the last tenth of the people, and the telco the first. Each writes ids in its own way."""
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(4, people)).round(2)
+    fails = rng.random(people) < expit(x.sum(0))
+    number, most = np.arange(1, people + 1), people * 9 // 10
+    bank = {"customer": [f"{n:06}" for n in number], "debt": x[0], "default": np.where(fails, "yes", "no")}
+    tables = {
+        "bank": {name: cells[:most] for name, cells in bank.items()},
+        "shop": {"card": number[::-1], "returns": x[1][::-1], "late": x[2][::-1]},
+        "telco": {"user": [f" {n} " for n in number[-most:]], "calls": x[3][-most:]},
+    }
+    return {name: write_csv(folder / f"{name}.csv", columns) for name, columns in tables.items()}
+
+
+@pytest.fixture
+def p2pfl(capsys):
+    def run(*words, code=0):
+        with pytest.raises(SystemExit) as end:
+            cli.main([str(each) for each in words])
+        printed = capsys.readouterr()
+        assert end.value.code == code, printed.err
+        return printed.err if code else printed.out
+
+    return run
+
+
+def test_a_rehearsal_prints_alone_beside_together(p2pfl, tmp_path):
+    files = write_tables(tmp_path, 400)
+    words = "vertical", "rehearse", files["bank"], files["shop"], "--id", "customer", "--partner-id", "card"
+    found = json.loads(p2pfl(*words, "--target", "default", "--model", "regression", "--json"))
+    assert found["common"] == 360
+    assert found["together"]["auc"] > found["alone"]["auc"]
+    assert p2pfl(*words, "--action", "match", "-o", tmp_path / "out").startswith("360 people are common")
+    assert (tmp_path / "out/bank/common.csv").read_text().split()[:3] == ["customer", "000001", "000010"]
+    assert (tmp_path / "out/shop/common.csv").read_text().split()[:3] == ["card", "1", "10"]
+    assert "depth applies only to the model trees" in p2pfl(*words, "--target", "default", "--depth", 3, code=2)
+
+
+@pytest.fixture
+def unlinked(tmp_path):
+    """Members whose peers do not run."""
+    members = Living(make_consortium(tmp_path, ("bank", "shop")))
+    for name, path in write_tables(tmp_path, 200).items():
+        if name in members.folders:
+            members.add_dataset(name, "people", path)
+    return members
+
+
+def as_partner(members, **terms):
+    """Return the kind, and a job that the bank has proposed as the shop would check it."""
+    bank = members["bank"]
+    values = {"kind": "vertical", "action": "train", "target": "default", **terms}
+    job = bank.propose(values, dataset="people", options={"id": "customer"})
+    own, home = own_job(bank.file, bank.file.find(job.id)), members["shop"].file.home
+    folder = home.path / "jobs" / job.id
+    folder.mkdir(parents=True)
+    options = job.implementation.options(id="card")
+    return job, replace(own, home=home, dataset=home.dataset("people"), options=options, folder=folder)
+
+
+def test_trees_need_a_partners_consent_and_the_six_lines_say_why(unlinked):
+    job, own = as_partner(unlinked, model="trees")
+    assert "NEARLY THE WHOLE ORDER" in job.summary().others_learn
+    assert "at most 200" in job.summary().reads
+    assert "follow the protocol" in job.summary().noise
+    assert job.implementation.scope(own).needs_person
+    with pytest.raises(InvalidConfig, match="--consent trees"):
+        job.implementation.check(own)
+    assert job.implementation.check(replace(own, options=type(own.options)(id="card", consent="trees"))).notes
+    with pytest.raises(InvalidConfig, match="only the label holder proposes"):
+        job.implementation.charter(own.charter.model_dump(), "shop", {})
+
+
+def test_a_partner_counts_scores_over_all_jobs(unlinked):
+    job, first = as_partner(unlinked, steps=3, waive_label_limits=True)
+    assert "WAIVED" in job.summary().others_learn
+    assert "nearly everything about 2 columns" in job.implementation.check(first).warnings[0]
+    _count_steps(first)
+    earlier = EarlierJob(first.id, "vertical", {"shop": "people"}, True, first.folder)
+    second = replace(as_partner(unlinked, steps=2)[1], earlier=lambda: (earlier,))
+    for check in (job.implementation.check, _count_steps):
+        with pytest.raises(InvalidConfig, match=r"5 scores for each person \(3 from earlier jobs\)"):
+            check(second)
+    assert not (second.folder / STEPS).exists()
+    _count_steps(replace(second, options=type(second.options)(id="card", consent="more-steps")))
+
+
+class Pipe:
+    """One end of a stream in memory."""
+
+    def __init__(self, stream, peer):
+        self.stream, self.peer, self.write = stream, peer, stream.send_all
+
+    async def read_into(self, view):
+        at = 0
+        while at < len(view) and (data := await self.stream.receive_some(len(view) - at)):
+            view[at : at + len(data)], at = data, at + len(data)
+        return at == len(view)
+
+
+def test_a_partner_answers_only_the_label_holder_and_within_the_budget(unlinked, tmp_path):
+    job, shop = as_partner(unlinked, model="regression", lookups=5)
+    bank = own_job(unlinked["bank"].file, unlinked["bank"].file.find(job.id))
+    files, terms = (
+        [tmp_path / "bank.csv", tmp_path / "shop.csv"],
+        {"action": "train", "target": "default", "model": "regression"},
+    )
+    rehearse_files(files, terms, {"id": "customer"}, {"id": "card"}, output=tmp_path / "parts")
+    for each in (bank, shop):
+        shutil.copytree(tmp_path / "parts" / each.member, each.folder, dirs_exist_ok=True)
+
+    def scored(people, asker="bank"):
+        @asynccontextmanager
+        async def ask(_):
+            near, far = trio.testing.memory_stream_pair()
+            peer = next(each.peer_id for each in bank.charter.members if each.name == asker)
+
+            async def serve():
+                async with far:
+                    await job.implementation.answerer(shop, None)(Pipe(far, peer))
+
+            trio.lowlevel.spawn_system_task(serve)
+            yield Pipe(near, "shop")
+
+        rows = [{"customer": number, "debt": 0.5} for number in range(1, people + 1)]
+        return job.implementation.result(replace(bank, ask=ask)).predict(rows)["note"]
+
+    assert "absent" in scored(1, asker="shop")[0]
+    assert scored(3) == [""] * 3
+    assert scored(3)[0] == "shop refuses: 3 of the 5 look-ups of a day (UTC) are used"
+    table = (shop.folder / "scoring.bin").read_bytes()
+    assert scored(1) == [""]
+    assert (shop.folder / "scoring.bin").read_bytes() == table
+    assert (shop.folder / "scoring.bin").stat().st_mode & 0o077 == 0
+    write_csv(files[1], {"card": [2], "returns": [0], "late": [0]})
+    assert scored(1) == ["shop does not know this person"]
+    assert (shop.folder / "scoring.bin").read_bytes()[64:112] != table[64:112]  # The key.
+    assert "5 of 5" in job.implementation.describe(shop)[-1]
+    assert "rule" in job.implementation.export(shop, tmp_path / "points.csv", None)[0].read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_demo_ends_with_a_scored_applicant(p2pfl, tmp_path):
+    printed = p2pfl("demo", "--vertical", "--run", tmp_path / "demo")
+    for words in ("4,000 people are common", "shop adds +0.", "scored together", "shop does not know this person"):
+        assert words in printed
+    assert "--peers does not apply" in p2pfl("demo", "--vertical", "--peers", 3, code=2)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.filterwarnings("ignore:.*scores for each person")
+def test_three_members_go_from_a_count_to_a_scored_applicant_although_one_is_killed(p2pfl, tmp_path):  # noqa: PLR0915
+    files = write_tables(tmp_path, 10_000)
+    with Living(make_consortium(tmp_path, ("bank", *PARTNERS))) as living:
+        for name, path in files.items():
+            living.add_dataset(name, "people", path)
+        bank = living.start().folders["bank"]
+
+        def proposed(*words):
+            printed = p2pfl("vertical", *words, "--dataset", "people", "--id", "customer", "--json")
+            job = living["bank"].job(json.loads(printed)["id"])
+            living.approve(job, "shop", dataset="people", id="card")
+            return living.approve(job, "telco", dataset="people", id="user")
+
+        count = living.finish(proposed("count", bank))
+        assert count.result().report.common == 8000
+        assert living.job("shop", count).result().report.common is None
+
+        job = proposed("train", bank, "--target", "default", "--set", "lookups=3000")
+        at_shop = JobFolder(living.folders["shop"] / "jobs" / job.id)
+        living.until(lambda: at_shop.step and at_shop.step.text in ("hiding the ids", "matching"), "the shop matches")
+        living.kill("shop")
+        assert at_shop.result is None
+        living.start("shop")
+        result = living.finish(job).result()
+        report = result.report
+        assert report.together["auc"] > report.alone["auc"] + 0.1
+        assert min(report.added.values()) > 0.02
+        assert len(living.job("telco", job).result().common_file.read_text().split()) == 1 + 8000
+
+        rows = list(csv.DictReader(files["bank"].read_text().splitlines()))[1000:]
+        is_held = lots([row["customer"].lstrip("0").encode() for row in rows], 0) < 0.2
+        held = [row for row, each in zip(rows, is_held, strict=True) if each]
+        scores = result.predict(held)
+        y = np.array([row["default"] == "yes" for row in held], float)
+        assert measured(y, scores["p_yes"], True) == pytest.approx(report.together, abs=1e-12)
+        assert result.predict_one({"customer": int(held[0]["customer"]), "debt": float(held[0]["debt"])}) == (
+            scores["p_yes"][0], "together", "",
+        )  # fmt: skip
+
+        def predicted(*words):
+            return list(csv.DictReader(io.StringIO(p2pfl("predict", bank, *words, "--job", job.id[:8]))))
+
+        some = write_csv(
+            tmp_path / "some.csv", {"customer": [held[0]["customer"], 5, 6], "debt": [held[0]["debt"], 1, "x"]}
+        )
+        found = predicted(some)
+        assert float(found[0]["p_yes"]) == pytest.approx(scores["p_yes"][0], rel=1e-5)
+        assert [row["model"] for row in found] == ["together", "alone", ""]
+        assert found[1]["note"] == "telco does not know this person"
+        applicant = "--applicant", f"customer={held[0]['customer']}", "--applicant", f"debt={held[0]['debt']}"
+        assert predicted(*applicant) == found[:1]
+
+        with files["telco"].open("a") as file:  # A partner's new people count at once.
+            file.write("5,0.3\n")
+        assert predicted(some)[1]["model"] == "together"
+        assert "look-ups of a day" in result.predict(held)["note"][0]
+        living.kill("telco")
+        assert "telco is absent" in result.predict_one(held[0]).note
+        with pytest.raises(InvalidConfig, match="only bank scores"):
+            living.job("shop", job).result().predict_one({"card": 1})
+        living.job("shop", job).refuse()
+        living.until(lambda: "shop" in result.predict_one(held[0]).note, "the shop no longer answers")
+
+        living.start("telco")
+        write_csv(
+            files["telco"], {"user": [f"user{n}@example.org" for n in range(100, 400)], "calls": np.arange(300) / 7}
+        )
+        failed = living.finish(proposed("transfer", bank, "--target", "default"))
+        with pytest.raises(JobEnded, match=r"no ids are common to all .*telco has 19 characters: 100 %"):
+            failed.result()
