@@ -60,11 +60,13 @@ class PastRounds:
         peer, charter = self._plan.roster[place], self._plan.charter
         if want.session == NO_SESSION:
             newest = self._newest_release()
+            # Amplification: a short request gets a long proof.
             if newest < want.round or not self._members.may_send(place, now, MESSAGE_BURST / 8):
                 return []
             proof = self._sessions[newest].proof()
             return [Send(peer, Proof(charter, newest, proof))] if proof else []
         past = self._sessions.get(want.round)
+        # Amplification: a short request gets a whole model.
         if past is None or past.id != want.session or not self._members.may_send(place, now, MESSAGE_BURST / 4):
             return []
         if not past.is_released:
@@ -97,6 +99,7 @@ class Announcements:
         if not self._plan.has_median:
             return []
         if want.session == NO_SESSION:
+            # Amplification: a short request gets a long proof.
             if not self._members.may_send(place, now, PROOF_COST):
                 return []
             if is_over:
@@ -107,6 +110,7 @@ class Announcements:
         if want.chunk >= len(results):
             return []
         result = results[want.chunk]
+        # Amplification: a short request gets a chunk of the model.
         if not self._members.may_send(place, now, 1 + result.nbytes / BYTES_PER_COST):
             return []
         message = Chunk(self._plan.charter, want.round, want.session, Part.ANNOUNCED, want.chunk, result.nbytes)

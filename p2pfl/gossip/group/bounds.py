@@ -71,6 +71,7 @@ class Bounds:
         distance below one honest step. So below that the bound stands for it, which saves a pass over both vectors.
         """
         plan, limit, distance = self._plan, self.steps.limit, 0.0
+        # Model poisoning: a false update may move the model no farther than the step limit.
         if limit is not None and round < plan.rounds:
             part, age = plan.part(round), self._age(round, before)
             base, radius = part.of(before.base), limit.radius(age + plan.parts - 1)

@@ -201,8 +201,10 @@ class CatchUp:
             Malformed: its length contradicts its proof.
         """
         released = self._asked.get(place)
+        # Model injection: an average that was not proved and asked for.
         if released is None or place not in self._due or released.session != chunk.session:
             return "this peer did not ask for an average"
+        # Memory exhaustion: the proof fixes the length.
         if chunk.length != released.format.length:
             raise Malformed("offered an average whose length contradicts its proof")
         return None

@@ -151,6 +151,7 @@ class Ending:
         return common is not None and all(self._holds(place, known, common) for place, known in self._members.items())
 
     def _holds(self, place: int, known: Member, common: Released) -> bool:
+        # False agreement: a goodbye alone does not show that a member holds the last average.
         if known.left_after is None or known.left_after < common.round:
             return False
         if place not in self._shown and not self._plan.guards.signs_adoption:

@@ -244,6 +244,7 @@ class GroupMedian:
             if not group.is_out and not self._is_whole(group):
                 effects += self._pursue(group, now)
         counted = [group for group in self._groups if not group.is_out]
+        # Capture of the median: liars keep honest groups from announcing, until their own groups decide it.
         if len(counted) < enough(len(self._groups)):
             self.is_over = True
         elif self._done or all(group.source is not None or self._is_whole(group) for group in counted):
@@ -345,6 +346,7 @@ class GroupMedian:
             return False
         is_answer = place in group.owing
         group.owing.discard(place)
+        # Flooding: only an answer that this peer has asked for is checked.
         if not is_answer or group.source is not None or self._is_whole(group):
             return True
         if not proof.statements:
@@ -353,6 +355,7 @@ class GroupMedian:
             return True
         group.without.add(place)  # until it is proved
         released = verified_release(self._terms, self._keyring, proof.statements, self._masks)
+        # Replay, or double counting: one group's average is announced as another's.
         if released.round != self.round or not set(released.members) <= set(group.members):
             raise Malformed("announced an average that is not its group's")
         group.without.discard(place)
@@ -368,6 +371,7 @@ class GroupMedian:
         group = self._sent_by(place, chunk)
         if group is None or group.released is None:
             return "this peer did not ask for this part of an average"
+        # Memory exhaustion: the proof fixes the length.
         if chunk.length != group.released.format.size(chunk.chunk):
             raise Malformed("offered a part of an average whose length contradicts its proof")
         return None
@@ -438,6 +442,7 @@ def _opened(released: Released, chunk: int, payload: Block) -> _Opened:
     """Check a chunk against its proof, and decode it."""
     layout = released.format
     part = layout.read(payload)
+    # Substitution: a true proof with other values.
     if digest(part) != released.digests[chunk]:
         return _Opened(released, chunk, None)
     first, end = bounds(layout.parameters, layout.chunks, chunk)

@@ -37,8 +37,10 @@ class Inbox:
     def take(self, input: Received | BulkOffered | BulkReceived, now: Seconds) -> list[Effect]:
         """Take what a peer sends. Whoever sends what it must not loses its link."""
         peer, message, place = input.peer, input.message, self._state.places.get(input.peer)
+        # A stranger, or a reflection of this peer's own messages.
         if place is None or place == self._plan.me:
             return self._state.drop(peer, NotAMember("is not a member", peer))
+        # Replay from another federation, or from an earlier charter.
         if message.charter != self._plan.charter:
             theirs, ours = message.charter.hex()[:12], self._plan.charter.hex()[:12]
             return self._state.drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
@@ -78,8 +80,10 @@ class Inbox:
             case Bye():
                 known.left_after = message.round
             case StatementMessage(_, round, statement):
+                # Flooding: each statement can cost the check of a signature.
                 if not self._members.may_send(place, now):
                     return []
+                # Replay of an old statement in a new message.
                 if statement.content.round != round:
                     raise Malformed("sent a statement whose round differs from the message's")
                 return self._on_statement(place, statement, now)
@@ -104,14 +108,17 @@ class Inbox:
     def _on_statement(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
         """Take a statement that the member at `place` has signed or passed on."""
         round, signer = statement.content.round, statement.signer
+        # Invented signer: its place would be outside every table of members.
         if signer >= len(self._plan.roster):
             members = len(self._plan.roster)
             raise Malformed(f"passed on a statement of member {signer}, but there are only {members} members")
+        # Padding: an oversized statement would fill memory, and fit into no proof.
         if len(statement.body) > MAX_KEPT_BYTES:
             return []
         if signer == self._plan.me:
             self._on_own_statement(statement)
             return []
+        # Replay: a statement that is passed on says nothing of where its signer is now.
         if signer == place:
             self._members[place].claim = max(self._members[place].claim, round)
         if isinstance(statement.content, Adopted) and self._state.ending.is_common(round):
@@ -143,6 +150,7 @@ class Inbox:
         round = statement.content.round
         if round < self._state.round or (self._state.session is not None and self._state.session.holds(statement)):
             return
+        # Forgery in this peer's name, which would keep it out of all rounds up to that one.
         self._state.keyring.verify(self._plan.me, statement.body, statement.signature)
         self._state.above = max(self._state.above, round)
         if self._state.session is not None:
@@ -162,6 +170,7 @@ class Inbox:
         # The average of changes is sent with its base, and has half the bytes of the base.
         changes = self._state.masks is not None and self._state.masks.change_clip is not None
         limit = (6 if changes else 4) * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
+        # Memory exhaustion: the length is checked before anything is allocated.
         if message.length > limit:
             raise TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
         if (refusal := self._refusal(place, message)) is not None:
@@ -209,6 +218,7 @@ class Inbox:
         is_asked, is_common = self._state.catch_up.is_asked(place), self._state.ending.is_common(proof.round)
         if is_common:
             self._state.ending.note_proof(place, None)
+        # Flooding with proofs, each of which has many signatures to check.
         if not (is_asked or is_common) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
         terms, masks = self._plan.all_terms(proof.round), self._plan.masks_in(proof.round, self._state.masks)
@@ -221,6 +231,7 @@ class Inbox:
 
     def _on_accusation(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
         """Check the proof that a member has lied, unless it is known."""
+        # Flooding with accusations, which are expensive to check.
         if self._state.excluded.knows(proof.statements) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
         terms, masks = self._plan.all_terms(proof.round), self._plan.masks_in(proof.round, self._state.masks)

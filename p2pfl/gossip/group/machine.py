@@ -290,6 +290,7 @@ class GroupMachine:
         self._presence.link_up(place, now)
         effects: list[Effect] = [Emit(LinkChanged(self._plan.names[place], up=True)), self._state.ping(place)]
         effects += self._state.excluded.meet(place)
+        # A proven liar comes back: it gets the proof against it, and nothing else.
         if place in self._state.excluded:
             return effects
         effects += self._inbox.remind(place)
@@ -310,6 +311,7 @@ class GroupMachine:
     def _start_if_linked(self, now: Seconds) -> list[Effect]:
         linked = sum(self._members[place].linked for place in self._plan.neighbors)
         # If more members than may collude are under way, in this round or a later one, the federation runs.
+        # Luring: colluders alone cannot make this peer begin without its other neighbors.
         running = self._members.front(self._plan.colluders) >= max(1, self.round)
         if linked < len(self._plan.neighbors) and not running:
             return []
@@ -646,6 +648,7 @@ class GroupMachine:
             released, average = self._state.catch_up.opened(place, result)
         except RemoteError as error:
             return self._state.drop_sender(place, error)
+        # Rollback: a true but old average would undo later rounds.
         if self._state.phase is not State.SYNCING or released.round < self._state.wanted:
             return []
         adopted, _ = self._bounds.step(average, released.round, self._state.carried)

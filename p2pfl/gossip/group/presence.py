@@ -128,6 +128,7 @@ class Presence:
         is_training = round < self._plan.rounds
         expected = members.expected(terms.group, round) if is_training else members.present(terms.group)
         if terms.center in (None, terms.me):
+            # Luring: colluders claim a later round, to make this peer give up its own.
             is_behind = ahead > colluders
         else:  # Without its center a star cannot go on.
             is_behind = members.claiming((terms.center,), later) > 0

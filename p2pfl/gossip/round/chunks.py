@@ -201,6 +201,7 @@ class Format:
                 self.ring, data, contributors, divisor, out[place], mine, under, scale, cuts_off=self.cuts_off
             )
         plain: Vector = np.asarray(result, np.float32)
+        # Poisoning by an aggregator: NaN, huge values or an impossible weight.
         if not (is_sane(plain) and _is_header(plain, contributors, self.min_weight)):
             raise RemoteError(f"a result that cannot be the average of {contributors} members' chunks")
         weight, loss, steps, has_metrics = plain[:HEADER].tolist()

@@ -238,6 +238,7 @@ class Context:
         remaining = tuple(who for who in certificate.survivors if who not in self.self_convicted)
         is_useful = certificate.enrolled.min_survivors <= len(remaining) < len(certificate.survivors)
         is_useful = is_useful and self.alike(certificate.enrolled).hidden(remaining) == remaining
+        # Shrinking the sum: liars get themselves convicted, until too few are left to hide each other.
         if not is_useful or self.terms.me in self.statements.of(SecondVote, session):
             return []
         return self.state(SecondVote(self.terms.round, session, remaining))

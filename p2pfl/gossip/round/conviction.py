@@ -150,6 +150,7 @@ def convict(
     Raises:
         RemoteError: they convict nobody, or are too long to be passed on.
     """
+    # Padded proof: it would convict here, and could not be passed on to the others.
     if not fits_proof(proof):
         raise TooLarge("sent a proof that is too long to be passed on")
     for statement in proof:
@@ -166,6 +167,7 @@ def _convict(sessions: Sequence[Terms], masks: MaskTerms | None, statements: tup
         if not any(terms.max_update and terms.colluders < SIGNERS for terms in sessions):
             raise Malformed("sent a proof about the length of updates, which this round does not check")
         return _always_there(statements)
+    # Framing with honest statements of different rounds.
     if len({content.round for content in contents}) != 1:
         raise Malformed("sent a proof with statements of several rounds, or none")
     if isinstance(contents[0], Result) and isinstance(contents[-1], FalseSum):
@@ -176,6 +178,7 @@ def _convict(sessions: Sequence[Terms], masks: MaskTerms | None, statements: tup
         return _signed_twice(statements, plain if masks is None else SIGNED_ONCE_CHECKED)
     enrollment = contents[-1 if is_of_length else 0]
     terms = next((each for each in sessions if isinstance(enrollment, Enrollment) and _is_of(each, enrollment)), None)
+    # Framing with an invented session, under which honest statements look false.
     if terms is None or masks is None or not isinstance(enrollment, Enrollment):
         raise Malformed("sent a proof without the session that it is about")
     case = _Case(terms, masks, enrollment, statements)
@@ -201,8 +204,10 @@ def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]
     content, again = one.content, other.content
     is_same_place = type(content) is type(again) and isinstance(content, kinds) and one.signer == other.signer
     about = [(getattr(each, "session", None), getattr(each, "chunk", None)) for each in (content, again)]
+    # Framing with two statements that an honest member may both sign.
     if not is_same_place or about[0] != about[1]:
         raise Malformed("sent two statements that do not contradict each other")
+    # Framing with two copies of one statement.
     if one.body == other.body:
         raise Malformed("sent the same statement twice as a contradiction")
     return Conviction(one.signer, Lie.TWICE, content.round, proof)
@@ -212,10 +217,12 @@ def _false_sum(sessions: Sequence[Terms], proof: tuple[Statement, ...]) -> Convi
     """Convict the signer of a result that enough members of its group have found to be false."""
     signed, *found = proof
     result, witnesses = said_as(Result, signed), {each.signer for each in found} - {signed.signer}
+    # Framing with testimony against another result.
     if any(each.content != FalseSum(result.round, result.session, signed.digest()) for each in found):
         raise Malformed("sent a proof with statements about another sum")
     terms = next((each for each in sessions if each.round == result.round and signed.signer in each.group), None)
     is_comparable = result.summands or (terms is not None and terms.checks_all and terms.center == signed.signer)
+    # Framing by colluders alone, or by members of another group.
     if terms is None or not is_comparable or len(witnesses.intersection(terms.group)) < witnesses_needed(terms):
         raise Malformed("sent a sum that too few members of its group have found to be false")
     return Conviction(signed.signer, Lie.SUM, result.round, proof)
@@ -226,6 +233,7 @@ def _always_there(proof: tuple[Statement, ...]) -> Conviction:
     signers: dict[Mismatch, set[int]] = {}
     for statement in proof:
         signers.setdefault(said_as(Mismatch, statement), set()).add(statement.signer)
+    # Framing by one member, which invents sessions with a lie.
     if any(len(given) < SIGNERS for given in signers.values()):
         raise Malformed("sent a session in which too few members have found a lie")
     possible = suspects(frozenset(each.members) for each in signers)
@@ -246,11 +254,13 @@ class _Case:
         self._named = dict(zip(enrollment.members, enrollment.adverts, strict=True))
 
     def _advert(self, statement: Statement) -> Advertised:
+        # Framing with the keys of another attempt.
         if self._named.get(statement.signer) != statement.digest():
             raise Malformed("sent a proof with an advert that the session does not name")
         return Advertised.read(self.masks.suite, said_as(Advert, statement).keys)
 
     def _of_session(self, session: bytes) -> None:
+        # Framing with a statement that is replayed from another session.
         if session != self.enrolled.id:
             raise Malformed("sent a proof with a statement of another session")
 
@@ -266,11 +276,14 @@ class _Case:
         accused, signer = dealt.signer, complained.signer
         for content in (deal, complaint):
             self._of_session(content.session)
+        # Framing: under a third member's keys, a right deal would not open.
         if [each.signer for each in adverts] != [accused, signer] or accused == signer:
             raise Malformed("sent a complaint with the adverts of other members")
+        # Framing of the complainer: its complaint is shown with another deal, which is right.
         if complaint.deal != dealt.digest():
             raise Malformed("sent a complaint with another deal than it is about")
         shown = agreement.public_key(complaint.mask_key), agreement.public_key(complaint.wrap_key)
+        # Slander: with false keys, a right deal would not open.
         if shown != (complainer.mask_key, complainer.wrap_key):
             return self._conviction(signer, Lie.COMPLAINT)
         roster, session = self.setting.roster, self.enrolled.id
@@ -299,6 +312,7 @@ class _Case:
         dealer, deal = self._advert(advertised), said_as(Deal, dealt)
         who, members, suite = dealt.signer, self.enrolled.members, self.masks.suite
         self._of_session(deal.session)
+        # Framing: right shares do not match another member's commitments.
         if advertised.signer != who or len({each.signer for each in returned}) != len(returned):
             raise Malformed("sent a proof with the advert of another member, or shares twice")
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key)):
@@ -336,10 +350,12 @@ class _Case:
         who = opening.owner
         for content in (deal, headers, opening):
             self._of_session(content.session)
+        # Framing: right headers look impossible under another member's masks.
         if {advertised.signer, dealt.signer, uploaded.signer} != {who}:
             raise Malformed("sent a proof with statements of other members than the accused")
         self.setting.verify_seed(who, opening.seed, self._advert(advertised).commitment)
         keys = opened_keys(self.setting, deal, opening)
+        # Framing: a right header looks impossible while a mask is left on it.
         if len(keys) < len(self.enrolled.members) - 1:
             raise Malformed("sent a proof that does not open all masks of a header")
         if is_possible(self.enrolled, self.masks, who, headers, opening.seed, keys):

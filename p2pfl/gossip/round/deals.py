@@ -132,9 +132,11 @@ class Setting:
             RemoteError: the deal is wrong; the error names the dealer.
         """
         members, peer = self.members, self.roster[dealer]
+        # Malformed deal: a short list would make this peer fail in place of the dealer.
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key, deal.pairs, deal.sealed)):
             raise Malformed("dealt shares for another number of members", peer)
         place = members.index(me)
+        # False commitment: the dealer could later reveal another pair key, and spoil the sum.
         if deal.pairs[place] != self.commit_to_pair(dealer, me, pair_key):
             raise RemoteError("committed to another pair key than this peer has", peer)
         opened = unseal(self.suite, wrap_secret, self.session, peer, self.roster[me], deal.sealed[place])
@@ -142,6 +144,7 @@ class Setting:
             raise Malformed(f"dealt {len(opened)} bytes instead of two shares of {SHARE_BYTES}", peer)
         seed = Share.from_bytes(opened[:SHARE_BYTES], peer)
         key = Share.from_bytes(opened[SHARE_BYTES:], peer)
+        # False shares: the dealer's masks could not be removed once it falls silent.
         verify_share(self.suite, self.about(dealer) + b"seed", seed, place + 1, deal.of_seed, peer)
         verify_share(self.suite, self.about(dealer) + b"key", key, place + 1, deal.of_key, peer)
         return seed, key

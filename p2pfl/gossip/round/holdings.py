@@ -184,6 +184,7 @@ class Holdings:
         roots = self.context.statements.of(Commitments, self.enrolled.id).get(uploader)
         if roots is None or len(roots.digests) != len(self.chunks):
             return None
+        # Equivocation: an uploader gives a chunk's holders different values, or another header than it signed.
         is_right = roots.digests[chunk] == commitment
         if self.context.are_headers_signed:
             headers = self.context.statements.of(Headers, self.enrolled.id).get(uploader)
@@ -226,10 +227,12 @@ class Holdings:
     def takes_result_of(self, content: Result, signer: int) -> bool:
         """Return whether a signed result counts: the aggregator's, or its deputy's once the aggregator is late."""
         chunk = content.chunk
+        # Replay of a result from another session.
         if content.session != self.enrolled.id or chunk not in self.chunks:
             return False
         if chunk in self.settled:
             return content.digest == self.settled[chunk] and signer in self.enrolled.holders(chunk)
+        # Second try: the signer of a false result signs another.
         if (chunk, signer) in self.rejected or self.is_lost(chunk):
             return False
         if self.is_member and content.summands != (known := self.summands(chunk)):
@@ -237,6 +240,7 @@ class Holdings:
                 self.differing.add(signer)
             return False
         aggregator, deputy = self.enrolled.holders(chunk)
+        # Usurpation: a deputy signs first, to put its own sum in place of the aggregator's.
         if signer == deputy != aggregator and self.is_member:
             is_late = self.context.deadlines.is_near(Wait.DEPUTY) or aggregator not in self.context.linked
             return is_late or self._is_checked_by_others(content)
@@ -276,6 +280,7 @@ class Holdings:
         if number >= len(self.chunks):
             raise Malformed(f"offered chunk {number}, but there are only {len(self.chunks)} chunks")
         size = enrolled.format.size(number)
+        # Memory exhaustion: the length is checked before anything is allocated.
         if chunk.length != size:
             kind = TooLarge if chunk.length > size else Malformed
             raise kind(f"offered a chunk of {chunk.length} bytes instead of {size}")
@@ -284,11 +289,13 @@ class Holdings:
         if chunk.part is Part.RESULT:
             if self.is_result_coming(number) or self.has_result(number):
                 return "it has already arrived"
+            # Stalling: deadlines wait for payloads, so endless wrong ones would put them off.
             if self._copies[number, sender] >= MAX_COPIES:
                 return "it has already arrived"
             # The signature comes another way, and may come later.
             is_signed = number in self.context.statements.signed(Result, enrolled.id)
             return None if is_signed or sender in enrolled.holders(number) else "its result is not signed yet"
+        # Injection of an update by a member that has not enrolled.
         if sender not in enrolled.members:
             raise Malformed("uploaded to a session of which it is not a member")
         if not self.is_member:
@@ -343,6 +350,7 @@ class Holdings:
         committed = self.context.statements.of(Commitments, self.enrolled.id)
         survivors = self.certificate.survivors if self.certificate is not None and chunk in self.recounting else ()
         for who, (payload, commitment) in zip(survivors, summands, strict=False):
+            # Substitution: a signer shows invented uploads that add up to its false sum.
             if commitment and who in committed and committed[who].digests[chunk : chunk + 1] == (commitment,):
                 self.uploads[chunk, who] = payload, commitment
 

@@ -84,12 +84,14 @@ class Released:
         average: Vector = np.empty(self.format.parameters, np.float32)
         end = 4 * self.format.parameters if self.format.base else 0
         base = data[:end].view(np.dtype("<f4")) if end else None
+        # Substitution: a true proof with another base under the changes.
         if base is not None and digest(base) != self.format.base:
             return None
         if base is not None and not self.digests:
             return base.astype(np.float32, copy=False)
         for chunk, expected in enumerate(self.digests):
             part = data[end : (end := end + self.format.size(chunk))]
+            # Substitution: a true proof with other values.
             if digest(part) != expected:
                 return None
             try:
@@ -171,6 +173,7 @@ def verified_release(
         raise Malformed("sent an average without its enrollment")
     members = first.members
     terms = next((each for each in sessions if set(members) <= set(each.group) and each.allows(members)), None)
+    # Forged average: colluders make up a group of their own, or replay another round.
     if terms is None or first.round != terms.round:
         raise Malformed("sent an average of members that are not a group of its round")
     enrolled = Enrolled.of(terms, masks, first)
@@ -179,6 +182,7 @@ def verified_release(
     adopted: dict[int, bytes] = {}
     for statement in statements[1:]:
         content, signer = statement.content, statement.signer
+        # Splicing: votes or results of another session, or of strangers.
         if not isinstance(content, Vote | Result | Adopted) or content.session != enrolled.id or signer not in members:
             raise Malformed("sent an average with a statement that does not belong to it")
         keyring.verify(signer, statement.body, statement.signature)
@@ -189,9 +193,11 @@ def verified_release(
         elif content.chunk < len(enrolled.aggregators) and signer in enrolled.holders(content.chunk):
             digests[content.chunk] = content.digest
     certificate = Certificate.find(enrolled, votes)
+    # Forged average: too few votes, or a chunk that none of its holders has signed.
     if certificate is None or len(digests) != len(enrolled.aggregators):
         raise Malformed("sent an average that is not certified")
     named = tuple(digests[chunk] for chunk in range(len(enrolled.aggregators)))
+    # False sum: an aggregator signs another result for a member that catches up, and cannot check it.
     if terms.guards.signs_adoption and list(adopted.values()).count(results_digest(named)) <= terms.colluders:
         raise Malformed("sent an average that too few members have adopted")
     if terms.guards.signs_adoption and NO_RESULTS in named:  # That is what members sign for a lost chunk.
@@ -205,10 +211,12 @@ def _verified_base(
 ) -> Released:
     signers = {statement.signer for statement in statements}
     terms = next((each for each in sessions if each.after_training and signers <= set(each.group)), None)
+    # False last model: colluders alone vouch for a base.
     if terms is None or len(signers) < threshold(len(terms.group)):
         raise Malformed("sent a base that too few members have adopted")
     for statement in statements:
         said = statement.content
+        # Splicing: signatures for another base or round.
         if said != adopted or adopted.round != terms.round:
             raise Malformed("sent a base with a statement that does not belong to it")
         keyring.verify(statement.signer, statement.body, statement.signature)

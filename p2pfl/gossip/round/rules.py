@@ -304,6 +304,7 @@ class Began:
     ready: Mapping[int, Ready] = field(repr=False)
 
     def __post_init__(self) -> None:
+        # Equivocation: a dealer gives members different deals, so that its masks cannot be removed.
         if not _are_ready(self.enrolled, self.ready):
             raise LocalError("not all members are ready with the same deals, so the session must not begin")
 
@@ -340,10 +341,13 @@ class Certificate:
         members, terms = set(self.enrolled.members), self.enrolled.terms
         named = (self.enrolled.id, self.survivors)
         equal = [who for who, vote in self.votes.items() if who in members and (vote.session, vote.survivors) == named]
+        # Split view: two sets of survivors must never both have a certificate.
         if len(equal) < threshold(len(members)):
             raise LocalError(f"{len(equal)} equal votes of {len(members)} members do not certify a set of survivors")
+        # Small session, or strangers that make the survivors look more than they are.
         if not terms.allows(members) or not members.issuperset(self.survivors):
             raise LocalError("a certificate for members that the charter does not allow to sum")
+        # False dropouts: in a sum of few survivors, colluders subtract their own updates and see the rest.
         if len(self.survivors) < self.enrolled.min_survivors:
             needed = self.enrolled.min_survivors
             raise LocalError(f"a certificate for {len(self.survivors)} survivors; {needed} are needed")

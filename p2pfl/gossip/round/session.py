@@ -107,10 +107,13 @@ class Session(Progress):
             Malformed: the statement cannot belong to this round.
         """
         content, signer, context, check = statement.content, statement.signer, self._context, self._check
+        # Downgrade or confusion: a statement that other members of this charter would not take.
         if type(content) not in self.terms.kinds:
             raise Malformed(f"sent a statement of kind {content.kind}, which the charter does not use")
+        # Ballot stuffing by members of other groups.
         if signer not in self.terms.group:
             raise Malformed(f"passed on a statement of member {signer}, which is not in this round's group")
+        # Packed session: a leader brings in colluders from other groups.
         if isinstance(content, Enrollment) and not set(content.members) <= set(self.terms.group):
             raise Malformed("sent an enrollment of members that are not in this round's group")
         if isinstance(content, Enrollment) and content.base and context.base is None:
@@ -128,6 +131,7 @@ class Session(Progress):
                 context.verify(statement)
                 check.convict(content.chunk)
                 return False
+        # Equivocation: the signer has told members different things.
         if context.statements.contradicts(statement):
             about = content.attempt if isinstance(content, Advert | Enrollment) else content.session
             # Others may have no room for statements of other sessions. A peer that suspects alone is left out itself.
@@ -168,6 +172,7 @@ class Session(Progress):
             return
         place = content.chunk if isinstance(content, Result) else signer
         held = context.statements.signed(type(content), content.session).get(place)
+        # Equivocation: the two signatures prove it to everybody.
         if held is not None and held.signer == signer and held.body != statement.body:
             context.accuse((held, statement))
 
@@ -269,6 +274,7 @@ class Session(Progress):
         is_member = sender in self.terms.group
         if want.uploader is not None:
             return self._fetch_for(sender, want, want.uploader, now) if is_member and self.terms.forwards else []
+        # Snooping: members of other groups get no chunks of this sum.
         if holdings is None or want.session != self.id or not is_member:
             return []
         if want.part is Part.SUMMANDS:
@@ -287,6 +293,7 @@ class Session(Progress):
         is_compared = self._context.is_recounted and holdings.certificate is not None
         holders = holdings.enrolled.members if is_compared or self.terms.forwards else holdings.enrolled.holders(chunk)
         is_upload = want.part is Part.UPLOAD and (sender in holders or self._witness == sender)
+        # Amplification: only members that sum or check a chunk may ask for its upload.
         if not is_upload or not self._upload.can_send_again(holdings, chunk):
             return []
         may_answer = self._pull.may_answer_want(sender, want, holdings, now)
@@ -370,6 +377,7 @@ class Session(Progress):
         second = Certificate.find(enrolled, votes(SecondVote, enrolled.id)) if self.terms.guards.proves_lies else None
         if second is None or first is None or not self.is_member:
             return second or first
+        # False dropout: a second vote would show the update of an honest member that it leaves out.
         return second if set(first.survivors).difference(second.survivors) <= self._context.self_convicted else first
 
     def _run_stages(self) -> list[Effect]:

@@ -218,6 +218,7 @@ class Secrets:
                 base are counted, because they tell nothing about this peer's data.
             OutOfTurn: a second vector is to be masked with the same noise, or the keys were shown for a complaint.
         """
+        # Provoked complaint: a false deal makes this peer publish its keys, and anybody could take these masks off.
         if self._is_shown:
             raise OutOfTurn("a vector is to be masked with keys that everybody knows")
         terms, suite, members = self._terms.of(named), self._terms.suite, self._members
@@ -238,6 +239,7 @@ class Secrets:
 
     def _noised(self, ring: Ring, vector: Vector, base: Vector | None, noise: Noise, *, with_base: bool) -> Words:
         seed, self._noise_seed = self._noise_seed, b""
+        # Noise reuse: the difference of two vectors under the same noise has no noise.
         if not seed or base is None:
             raise OutOfTurn("a second vector under the same noise, or noise without a base")
         if with_base:
@@ -268,9 +270,11 @@ class Secrets:
             OutOfTurn: the certificate is of another session, or there was one with other survivors. Revealing for both
                 would show both secrets of a member, and with them its vector.
         """
+        # Replay of another session's certificate, to make this peer reveal for other survivors.
         if certificate.enrolled.id != self._session:
             raise OutOfTurn("a certificate of another session than these secrets serve")
         before = certificate.survivors if self._certificate is None else self._certificate.survivors
+        # False dropout: a member that is first in the sum and then out of it would lose both of its secrets.
         if not set(certificate.survivors) <= set(before) <= {*certificate.survivors, *liars}:
             raise OutOfTurn("a second certificate with other survivors")
         self._certificate = certificate
@@ -293,6 +297,7 @@ class Secrets:
             OutOfTurn: no survivors are certified; likewise for all methods below.
         """
         kind = SecondReveal if self._is_second else Reveal
+        # Late upload: with this seed and the survivors' pair keys, anybody could unmask the upload.
         if self._me not in self._survivors:
             return kind(self._round, self._session, b"", ())
         return kind(self._round, self._session, self._seed, tuple(self._pairs[who] for who in self._dropped))
@@ -320,6 +325,7 @@ class Secrets:
             silent: survivors that revealed nothing; if there are none, no share is returned.
         """
         survivors = self._survivors
+        # False dropout: shares of both the seed and the mask key of one member would unmask its upload.
         seeds = [(who, self._held[who][0].to_bytes()) for who in silent if who in self._held and who in survivors]
         keys = [(who, self._held[who][1].to_bytes()) for who in self._dropped if who in self._held]
         given = sorted([*seeds, *(keys if silent else [])])
@@ -382,6 +388,7 @@ class Secrets:
         if who == self._me:
             return self.reveal()
         suite, dropped, reveal = self._terms.suite, self._dropped, reveals.get(who)
+        # False reveal: a wrong seed or pair key would leave a mask in the sum. Shares replace it.
         if reveal is None or len(reveal.pairs) != len(dropped) or len(reveal.seed) != SECRET_BYTES:
             return None
         try:
@@ -416,6 +423,7 @@ class Secrets:
         about = self._about(who) + (b"key" if part else b"seed")
         commitments = deal.of_key if part else deal.of_seed
         good, _ = verified_shares(self._terms.suite, about, shares, places, commitments)
+        # False shares: only those that match the dealer's commitments may go into its secret.
         if len(good) < needed:
             return None
         try:

@@ -81,6 +81,7 @@ class Statements:
         return known is not None and known.body != statement.body
 
     def _is_full(self, content: Content, who: int) -> bool:
+        # Memory exhaustion: a member signs statements of ever new sessions.
         is_full = self._counts.get((content.kind, who), 0) >= MAX_SESSIONS
         return is_full and not isinstance(content, _OF_ATTEMPTS) and content.session != self.session
 

@@ -26,6 +26,7 @@ def shared(
     """
     alone = len(lists) < len(aggregators) - 1
     named = [who for who in members if all(who in each for each in lists.values()) and (who in lists or not alone)]
+    # Known summands: an update is not hidden by members that may have uploaded known models.
     return alike.hidden(named)
 
 

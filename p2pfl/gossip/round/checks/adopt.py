@@ -47,6 +47,7 @@ class Adoption:
         if self.context.is_recounted and not self.context.terms.max_update:
             backed |= {each for chunk in lacking for each in self._computed(chunk)}
         for (chunk, digest), count in sorted(Counter(each for _, each in backed).items()):
+            # False witnesses: colluders alone cannot settle a result.
             if count > self.context.terms.colluders and chunk in lacking and self._lacks(chunk):
                 self._check.settle(chunk, digest)
 

@@ -165,6 +165,7 @@ class Check:
             known = [*results.values(), *(each for evidence in self._evidence.values() for each in evidence)]
             unknown = [each for each in known if not is_named(challenge.digests, said_as(Result, each))]
             now, stage = context.deadlines.now, context.deadlines.stage
+            # Equivocation: a holder signs different results for different members, so that their challenges differ.
             if who != context.terms.me and unknown and context.traffic.may_answer((who, "rivals"), now, stage):
                 effects += context.pass_on(unknown, [who])
         return effects
@@ -196,6 +197,7 @@ class Check:
         if self._pending is None:
             due = set(holdings.chunks) - holdings.verdicts.keys() - self.doubts.keys()
             due = due - holdings.refuted.keys() if self._run == 0 else due
+            # Fitted result: a signer that knew the challenge first could make a false sum pass.
             if not due <= holdings.unchecked.keys() and not deadlines.is_over(Wait.RESULTS) and not is_hopeless():
                 return effects
             if not due & holdings.unchecked.keys():
@@ -455,6 +457,7 @@ class Check:
             self.doubts[chunk] = self.enrolled.aggregators[chunk], self._run
             self.withheld.add(chunk)
         elif is_signers_fault or is_replacement:
+            # Escape by silence: the signer of a false sum withholds its product, or slanders a sum to replace it.
             return self._refute(chunk, is_unchecked=is_signers_fault)
         else:
             self.close(chunk, Verdict.INCOMPLETE)

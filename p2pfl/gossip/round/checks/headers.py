@@ -69,6 +69,7 @@ class HeaderCheck:
         terms, members = self.context.terms, len(self.enrolled.members)
         layout = Layout(terms.parameters, len(self.enrolled.aggregators), self._masks.bits)
         masker = Masker(self._masks.suite, masks)
+        # Spoiled sum: a survivor signs too few or too many headers.
         if any(len(each.headers) != layout.chunks for each in headers):
             return False
         for chunk in range(layout.chunks):
@@ -92,6 +93,7 @@ class HeaderCheck:
             return []
         deals, opened = context.statements.of(Deal, session), dict[tuple[int, int], tuple[bytes, bytes]]()
         for who, opening in context.statements.of(Opening, session).items():
+            # Framing: an opening counts only from its owner, and only as far as it matches the owner's commitments.
             if opening.owner == who and who in deals:  # others of the group may sign one, too
                 for other, key in opened_keys(self._secrets.setting, deals[who], opening).items():
                     digest = opening.key_digests[self.enrolled.members.index(other)]

@@ -189,6 +189,7 @@ class Lengths:
             if who not in self.survivors or len(said.projections) != len(self.holdings.chunks):
                 continue
             projections = [np.frombuffer(each, "<u4") for each in said.projections]
+            # Model poisoning: an update beyond the limit, by its own signed projection.
             if length(add_up(projections)) > self._longest:
                 with suppress(RemoteError):
                     signed = context.statements.signed(Projection, session)[who]
@@ -206,6 +207,7 @@ class Lengths:
         if silent and not deadlines.is_due(Wait.LENGTHS) and not context.are_gone(silent, Wait.MEASURED_GONE):
             return []
         left = add_up(known) - add_up(list(told.values()))
+        # Hidden poisoning: a member tells a short projection, or none, and uploads a long update.
         if length(left) <= len(silent) * self._longest:
             self._pass(kept)
             return []
@@ -220,6 +222,7 @@ class Lengths:
         # Zeros are what members sign for a chunk that they did not adopt. Its result may still come here.
         results, kept = results_digest(digests), [chunk for chunk, each in enumerate(digests) if any(each)]
         adopted = [each.results == results for each in context.statements.of(Adopted, session).values()]
+        # False witnesses: colluders alone cannot vouch for the lengths in a sum.
         if kept and sum(adopted) > context.terms.colluders:
             self._pass(kept)
         elif are_final or len(self.holdings.verdicts) == len(self.holdings.chunks):

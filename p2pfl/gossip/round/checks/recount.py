@@ -139,6 +139,7 @@ class Recount:
         context, session, signed = self.context, self.enrolled.id, self._signed(chunk)
         if (run, chunk) not in self._false or context.terms.me in context.statements.of(FalseSum, session):
             return []
+        # Framing: an uploader that gave members different chunks would make an honest sum look false.
         if not (named := said_as(Result, signed).summands) or named != self.holdings.summands(chunk):
             return []
         return context.state(FalseSum(context.terms.round, session, signed.digest()))
@@ -237,6 +238,7 @@ class Recount:
         """
         context, session = self.context, self.enrolled.id
         said, digest = context.statements.of(RECOUNTS[run], session), self.holdings.result_digests()[chunk]
+        # Self-approval: the signer of a result is no judge of it.
         judges = set(self.enrolled.members) - {self._signed(chunk).signer}
         others = {who: each for who, each in said.items() if who in judges}
         agree = {who for who, each in others.items() if each.digests[chunk : chunk + 1] == (digest,)}
@@ -244,6 +246,7 @@ class Recount:
         witnesses, is_over = self._witnesses(chunk), context.deadlines.is_over(Wait.RECOUNTED, run)
         is_unknown = is_over or len(agree | unsure) >= self._needed
         is_suspect = run > 0 or chunk in self._check.contradicted | self._check.withheld
+        # Framing: colluders alone are too few witnesses to convict a signer.
         if len(witnesses) >= witnesses_needed(context.terms):
             context.accuse((self._signed(chunk), *witnesses))
             self._check.contradicted.add(chunk)

@@ -52,6 +52,7 @@ class StarRecount:
         agree |= {each.signer for each in adopters(statements, session, results_digest(digests))}
         false = statements.signed(FalseSum, session).items()
         witnesses = [each for who, each in false if who != self._center and each.content == self._testimony]
+        # Framing: colluding leaves alone are too few witnesses to convict the center.
         if len(witnesses) >= witnesses_needed(context.terms):
             context.accuse((self._signed, *witnesses))
             self._check.contradicted.add(CHUNK)
@@ -112,6 +113,7 @@ class StarRecount:
         if context.masks is None or not committed.keys() >= set(self.certificate.survivors):
             return []
         self._has_compared, shown, holdings.shown = True, holdings.shown, {}
+        # Substitution: the center shows invented uploads that add up to its false sum.
         if any(committed[who].digests != (commitment,) for who, (_, commitment) in shown.items()):
             return context.show((Commitments,), enrolled.id, [self._center])  # A leaf may have signed two.
         terms, own = context.masks.of(enrolled.base), committed[context.terms.me].digests[CHUNK]

@@ -164,6 +164,7 @@ class Agree:
         """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
         members, aggregators = self.enrolled.members, self.enrolled.aggregators
         lists = acknowledged(self.context.statements, self.enrolled.id)
+        # Hand-picked survivors: with few acknowledgements, a leader could choose whose updates are summed.
         if not set(proposal.live) <= set(lists) & set(aggregators) or len(proposal.live) < threshold(len(aggregators)):
             return False
         return proposal.survivors == shared(
@@ -180,6 +181,7 @@ class Agree:
         liar can delay one by withholding its upload.
         """
         context, terms, session = self.context, self.context.terms, self.enrolled.id
+        # Double vote: two votes of one member could certify two sums, whose difference is somebody's update.
         if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
             return []
         justified = self._justified()
@@ -192,6 +194,7 @@ class Agree:
         is_early = terms.guards.awaits_slow and self._is_awaiting(lists)
         is_early = is_early and not context.deadlines.is_due(Wait.PROPOSE_ANYWAY)
         is_over = context.deadlines.lasts(Wait.LARGER, not is_early, 2 * context.deadlines.stage)
+        # Censorship: a lying leader leaves out a member that is here. Wait for the next leader's proposal.
         if is_small and not is_over and len(voted) < len(self.enrolled.members):
             return []
         self.voted = voted

@@ -40,6 +40,7 @@ class CommonBase:
         bases = self._bases()
         if self.digest is None:
             count = Counter(bases.values())
+            # False last model: colluders alone cannot name the base that all end with.
             named = (base for base in count if count[base] >= self._needed or len(self._signed(base)) > terms.colluders)
             self.digest = next(named, None)
         if self.digest is None:

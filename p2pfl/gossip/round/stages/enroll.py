@@ -114,6 +114,7 @@ class Enroll(EnrollRules):
         self._expected = expected
         self._note_arrivals()
         adverts = context.statements.signed(Advert, self.attempt)
+        # Isolation: colluders alone must not start the clock after which honest members are left out.
         if terms.me not in adverts or len(adverts) <= terms.colluders:
             return []
         if self.attempt == 0:
@@ -140,6 +141,7 @@ class Enroll(EnrollRules):
         if not deadlines.is_due(Wait.LEAD) or terms.me in proposed or any(starmap(self._counts, proposed.items())):
             return []
         members = tuple(sorted(self._to_propose(adverts)))
+        # Small session: in a sum of few members, colluders subtract their own updates and see the rest.
         if terms.me not in members or not terms.may_begin(members) or self._leaves_many_behind(members):
             return []
         named = tuple(adverts[member].digest() for member in members)
@@ -167,6 +169,7 @@ class Enroll(EnrollRules):
     def _follow_attempts(self) -> bool:
         """Go to a later attempt if more members than can collude are in it; return whether there is one."""
         for attempt in range(MAX_ATTEMPTS - 1, self.attempt, -1):
+            # Luring: colluders alone could draw this peer out of a session that is about to begin.
             if len(self.context.statements.signed(Advert, attempt)) > self.context.terms.colluders:
                 self._go_to(attempt)
                 return True
@@ -321,6 +324,7 @@ class Enroll(EnrollRules):
     def _find_began(self, enrolled: Enrolled) -> Began | None:
         """Return the proof that a session began. Make room for the `Ready` that a suspect has signed for others."""
         context, ready = self.context, self.context.statements.of(Ready, enrolled.id)
+        # Equivocation: a false `Ready` for this peer alone would keep it out of a session that has begun.
         if context.terms.me in ready and context.statements.signed(Commitments, enrolled.id):
             for who in context.suspects & ready.keys():
                 if ready[who] != ready[context.terms.me]:

@@ -54,11 +54,13 @@ class EnrollRules(EnrollState):
         """
         context, terms, deadlines = self.context, self.context.terms, self.context.deadlines
         is_trusted = leader in enrollment.members and context.suspects.isdisjoint(enrollment.members)
+        # Small session: a leader proposes a few victims and colluders, or brings in a suspect.
         if not is_trusted or not terms.may_begin(enrollment.members):
             return False
         is_own, is_backed = leader == terms.me, len(self._backers(enrollment)) > self._few
         # A member that made an attempt fail could lure another one away, which would then seem to have done the same.
         has_failed = leader in self._silent if self._is_strict else self._is_left_out(leader)
+        # Leading out of turn: rival sessions would split the members, so that none begins.
         if not is_own and not is_backed and not self._has_turn(leader, enrollment):
             return False
         since = self._came_at.get((Enrollment.kind, leader), deadlines.now)
@@ -68,6 +70,7 @@ class EnrollRules(EnrollState):
             return False  # Its leader is no suspect for that: the others may never see it, and go on without this peer.
         # Members can differ about who rests: not all have seen the same mismatches.
         aside = self._unfit(frozenset()) if is_backed else self._set_aside()
+        # Evading a suspension: a leader brings in a member that has to stand aside.
         if not aside.isdisjoint(enrollment.members) or self._may_yet_be_measured(enrollment.members):
             return False
         if has_failed and not is_own and not is_backed:
@@ -82,6 +85,7 @@ class EnrollRules(EnrollState):
     def _misses_nobody(self, leader: int, enrollment: Enrollment, since: float) -> bool:
         """Return whether this peer, as the leader, would have left out the members that an enrollment lacks."""
         context, deadlines = self.context, self.context.deadlines
+        # Isolation: a liar holds most members back, to sum with the few that are left.
         if self._leaves_many_behind(enrollment.members):
             return False
         adverts = context.statements.signed(Advert, self.attempt).keys()

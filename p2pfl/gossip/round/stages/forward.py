@@ -121,11 +121,13 @@ class Forward:
         """Take the request for an upload of a chunk that the asker sums, or is the deputy for."""
         context, holdings = self.context, self.holdings
         is_third = uploader in self.enrolled.members and uploader not in (asker, context.terms.me)
+        # Amplification: only a chunk's holders may make this peer fetch and send uploads.
         if not is_third or chunk not in holdings.chunks or asker not in self.enrolled.holders(chunk):
             return []
         self._await_askers()
         if uploader in holdings.withholders:
             return say_withheld(context, asker, self.enrolled.id, uploader, now)
+        # Amplification: endless small requests for one large upload.
         if self._copies[asker, chunk, uploader] >= MAX_COPIES:
             return []
         pause = context.deadlines.patience.shortest / 2 + usual_seconds(self.enrolled.format.size(chunk))
@@ -146,6 +148,7 @@ class Forward:
         if since is not None:
             return [request] if is_repeated and uploader not in context.traffic.coming else []
         begun = {who for (by, _, who), at in self._fetches.items() if by == asker and at is not None}
+        # Amplification: an asker claims to lack everybody's upload.
         if not holdings.has_signed(uploader) or len(begun | {uploader}) > max(1, terms.colluders):
             return []
         self._fetches[asker, chunk, uploader] = now
@@ -192,6 +195,7 @@ class Forward:
         """Send an uploader's copy on, or keep that of a third member, if it is what the uploader has committed to."""
         context, holdings, terms = self.context, self.holdings, self.context.terms
         self._hashing.discard((sender, chunk, uploader))
+        # Substitution, and framing: a forwarder's false copy neither enters the sum nor counts against the uploader.
         if commitment is None or not holdings.is_committed(chunk, uploader, data, commitment):
             if sender == uploader:
                 holdings.withholders.add(uploader)

@@ -101,6 +101,7 @@ class Pull:
         """Send a member of the group the statements that it does not have."""
         context, effects = self.context, list[Effect]()
         is_member = sender in context.terms.group
+        # Amplification: one short request is answered with many statements.
         if not is_member or not context.traffic.may_answer((sender, "have"), now, ANSWER_PAUSE):
             return []
         for kind, held in zip(context.terms.kinds, have.held, strict=False):

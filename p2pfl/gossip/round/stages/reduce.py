@@ -86,6 +86,7 @@ class Reduce:
     def _sum(self, chunk: int, masks: tuple[Mask, ...] | None) -> list[Effect]:
         """Sum a chunk, if this peer has not yet and holds all that it takes."""
         context, holdings, enrolled, survivors = self.context, self.holdings, self.enrolled, self.certificate.survivors
+        # Substitution: only uploads that match their signed commitments enter a sum.
         if holdings.is_summed(chunk) or not all(holdings.is_whole(chunk, who) for who in survivors):
             return []
         terms = None if context.masks is None else context.masks.of(enrolled.base)
@@ -154,6 +155,7 @@ class Reduce:
             if chunk not in holdings.arrived or chunk in holdings.decoding or chunk in holdings.results:
                 continue
             payload, commitment = holdings.arrived.pop(chunk)
+            # Substitution: anybody may pass on a result, so only the signed bytes count.
             if commitment == result.digest and not self._must_wait(chunk, payload, commitment):
                 holdings.decoding.add(chunk)
                 out = self._take_place(own)

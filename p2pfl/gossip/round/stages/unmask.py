@@ -44,6 +44,7 @@ class Unmask:
         context, certificate = self.context, self.certificate
         if self.masks is not None and not context.deadlines.is_due(Wait.REVEALS):
             return []
+        # Split view: with reveals for two sets of survivors, colluders would get both secrets of one member.
         if voted not in (None, certificate.survivors) and not certificate.is_second:
             return []
         effects, (reveals, _), witness = list[Effect](), context.revealed(certificate), certificate.witness

@@ -91,6 +91,7 @@ class Upload:
         """
         context, enrolled, vector = self.context, began.enrolled, self.vector
         is_late = context.deadlines.is_over(Wait.COLLECT) or holdings.certificate is not None
+        # Differencing: an update in two sums of different members shows in their difference.
         if self.is_spent or vector is None or is_late:
             return []
         self.is_spent, self.is_change = True, bool(enrolled.base)
@@ -102,6 +103,7 @@ class Upload:
         if context.terms.may_stop and common is not None:
             adverts = context.statements.of(Advert, enrolled.attempt)
             alike = [who for who in enrolled.members if adverts[who].base == context.base_digest]
+            # Known summands: the others may upload models that the attacker knows, and subtracts.
             if len(alike) < context.terms.min_survivors:
                 vector, self._metrics = common.copy(), Metrics()
 
@@ -205,6 +207,7 @@ class Upload:
     def masked_again(self, holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> list[Effect]:
         """Send or keep a chunk that was masked again, if it is exactly what was sent before."""
         receivers = self._again.pop(chunk, None)
+        # Mask reuse: two different chunks under the same masks would show their difference.
         if receivers is None or commitment != self._roots.get(chunk) or chunk in holdings.results:
             return []
         if chunk in holdings.enrolled.own_chunks or chunk in holdings.recounting:
