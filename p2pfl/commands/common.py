@@ -38,7 +38,9 @@ ReadingConfig = Annotated[
     typer.Option("--config", "-c", help="This member's folder. Its peer.toml names the data, and says how to read it."),
 ]
 MemberFolder = Annotated[Path, typer.Argument(metavar="[FOLDER]", help="This member's folder, or the peer.toml in it.")]
-RunFolder = Annotated[Path, typer.Argument(metavar="RUN", help="The folder of a run, or a member's folder.")]
+RunFolder = Annotated[
+    Path, typer.Argument(metavar="RUN", help="The folder of a run, a member's folder, or a run folder in it.")
+]
 ScenarioName = Annotated[
     str, typer.Argument(metavar="SCENARIO", help="A scenario's file, or a name from `p2pfl scenario list`.")
 ]
@@ -63,7 +65,6 @@ PHASES = {
     "leaving": "stopping",
 }
 """What a peer does in words, for states in its trace whose names do not explain themselves."""
-NOT_AGREED = "warning: the members' models differ by more than the charter's tolerance; this is only one of them"
 
 
 def say(text: str) -> None:

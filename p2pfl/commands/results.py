@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from p2pfl.commands.common import NOT_AGREED, RunFolder, counted, say, show
+from p2pfl.commands.common import RunFolder, counted, say, show
 from p2pfl.commands.job_models import (
     ChosenJob,
     chosen_job,
@@ -226,13 +226,13 @@ def export(
         return
     from p2pfl.report.export import export_run
 
-    chosen, agreed = export_run(run_folder(run, named), output, member, finetuned=finetuned)
+    chosen, doubt = export_run(run_folder(run, named), output, member, finetuned=finetuned)
     if finetuned:
         say(f"{output}: the fine-tuned model of {chosen}")
         return
-    say(f"{output}: the model of {chosen}{', within the tolerance of all others' if agreed else ''}")
-    if not agreed:
-        say(NOT_AGREED)
+    say(f"{output}: the model of {chosen}{'' if doubt else ', within the tolerance of all others'}")
+    if doubt:
+        say(f"warning: {doubt}")
     if passport and named is not None:
         write_passport(named, output, [output])
 

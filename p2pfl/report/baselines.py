@@ -127,7 +127,9 @@ def baselines(run: Run, shares: Mapping[str, Data] | None, progress: Progress | 
 def _key(run: Run) -> str:
     """Return a digest of everything that the baselines depend on."""
     configs = [[peer.name, peer.home.config.seed, peer.home.config.data] for peer in run.peers]
-    text = json.dumps([run.charter.hash().hex(), MAX_POINTS, configs], sort_keys=True, default=str)
+    text = json.dumps(
+        [run.charter.hash().hex(), MAX_POINTS, configs, *filter(None, [run.rounds_before])], sort_keys=True, default=str
+    )
     return hashlib.sha256(text.encode()).hexdigest()
 
 
@@ -151,7 +153,7 @@ def _curve(values: Mapping[str, dict[str, float]]) -> Curve:
 
 
 def _train(run: Run, shares: Mapping[str, Data], progress: Progress) -> Baselines:
-    task, rounds = run.federation.task.task, run.charter.rounds
+    task, rounds = run.federation.task.task, run.all_rounds
     tasks = {peer.name: task_of(run.federation, peer.home) for peer in run.peers}
     # Nobody can pool data that a loop keeps to itself, or whose members have different heads.
     can_pool = not isinstance(task, LoopTask) and all(each is task for each in tasks.values())
@@ -184,7 +186,7 @@ def initial_model(run: Run, peer: PeerRun) -> nn.Module:
     """Return the model with which a member begins to train alone."""
     with seeded(peer.home.config.seed):  # for a head of its own
         model = make_model(task_of(run.federation, peer.home))
-    load_model(run.federation.model_path, model)
+    load_model(run.first_model or run.federation.model_path, model)
     return model
 
 

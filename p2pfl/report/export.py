@@ -7,12 +7,13 @@ from p2pfl.learning.loading.starting_point import CARRIED, FILE, carried_by, wri
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
+from p2pfl.report.run_folder import PeerRun
 from p2pfl.report.trained_model import TrainedModel, metadata_of, open_model
 
 
 def export_run(
     path: Path, output: Path, member: str | None, every_name: bool = True, *, finetuned: bool = False
-) -> tuple[str, bool]:
+) -> tuple[str, str]:
     """Write a run's model as safetensors, or as ONNX if the file's name ends in `.onnx`.
 
     A name without an ending becomes a folder for `from_pretrained`, if training started from such a folder.
@@ -25,7 +26,7 @@ def export_run(
         finetuned: write the member's fine-tuned model, and not the common one.
 
     Returns:
-        Whose model, and whether it is within the charter's tolerance of the others.
+        Whose model; and why it is not known to be that of all members, or an empty text.
 
     Raises:
         InvalidConfig: there is no such run or model, the file cannot be written, or the model does not read a table and
@@ -33,7 +34,23 @@ def export_run(
     """
     trained = open_model(path, member, finetuned=finetuned)
     export_model(trained, output, every_name)
-    return trained.peer.name, trained.peer.outcome.agreed
+    return trained.peer.name, _doubt(trained.peer)
+
+
+def _doubt(peer: PeerRun) -> str:
+    rounds = [ended for _, ended in peer.rounds_ended()]
+    if peer.outcome.agreed:
+        return ""
+    if peer.outcome.kind != "done":
+        return "the peer was stopped before the end, so the others can have another model"
+    absent = sorted(rounds[-1].absent) if rounds else []
+    if not absent:
+        return "the members' models can differ by more than the charter's tolerance; this is only one of them"
+    heard = {name for ended in rounds for name in ended.heard}
+    missed = [
+        f"{name} {'missed the end' if name in heard or peer.first_round else 'never took part'}" for name in absent
+    ]
+    return f"{', '.join(missed)}; who lacks the model gets it with p2pfl fetch"
 
 
 def export_model(trained: TrainedModel, output: Path, every_name: bool = True) -> None:

@@ -31,7 +31,7 @@ class OwnModel:
 
 
 def train_own(path: Path, member: str | None, watch: Callable[[int, int], None]) -> OwnModel:
-    """Train a member's own model as the charter says, without the other members, and save it in the run folder.
+    """Train a member's own model for the rounds of all versions of the charter, and save it in the run folder.
 
     Args:
         path: the member's folder, or the folder of a run.
@@ -46,7 +46,7 @@ def train_own(path: Path, member: str | None, watch: Callable[[int, int], None])
     peer = next((peer for peer in run.peers if member in (None, peer.name)), None)
     if peer is None:
         raise InvalidConfig(f"{run.path}: has no member {member}; it has {', '.join(peer.name for peer in run.peers)}")
-    task, rounds = task_of(run.federation, peer.home), run.charter.rounds
+    task, rounds = task_of(run.federation, peer.home), run.all_rounds
     data = read_data(task, peer.home.data)
     model = initial_model(run, peer)
     initial = vector = flatten(model)

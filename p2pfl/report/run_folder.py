@@ -23,12 +23,23 @@ from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.task import Task, make_model
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.vector import Vector, flatten, load_model
-from p2pfl.node.disk.charter_file import CHARTER_FILE
+from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import CONFIG_FILE, Home, open_home
-from p2pfl.node.disk.run_files import HISTORY_BYTES, HISTORY_FILE, MODEL_FILE, PEERS_FOLDER
+from p2pfl.node.disk.run_files import (
+    AVERAGE_FILE,
+    FETCHED,
+    HISTORY_BYTES,
+    HISTORY_FILE,
+    MODEL_FILE,
+    PEERS_FOLDER,
+    START_FILE,
+)
+from p2pfl.node.disk.run_owner import owner_of
+from p2pfl.node.disk.start_file import start_in
 from p2pfl.node.disk.store import is_held, read_text
 from p2pfl.node.disk.tracefile import TRACE_FILE, first_round, read_trace
+from p2pfl.node.disk.versions import home_of_run, runs_before
 
 SETTINGS_FILE = "settings.toml"
 RUNS_FOLDER = "runs"
@@ -113,12 +124,21 @@ class Run:
         federation: the charter with its task and initial model.
         settings: of `p2pfl demo`; empty for a member's own run.
         peers: those whose folders are here, in the order of their numbers or names.
+        rounds_before: the rounds of training under the earlier versions of the charter.
+        first_model: the initial model of the first of them; None if there is none here.
     """
 
     path: Path
     federation: Federation
     settings: Mapping[str, Any]
     peers: tuple[PeerRun, ...]
+    rounds_before: int = 0
+    first_model: Path | None = None
+
+    @property
+    def all_rounds(self) -> int:
+        """For how many rounds the model is trained, under this charter and those before it."""
+        return self.rounds_before + self.charter.rounds
 
     @property
     def charter(self) -> Charter:
@@ -127,7 +147,7 @@ class Run:
 
 
 def open_run(path: Path) -> Run:
-    """Read a run's folder, or one member's.
+    """Read a run's folder, one member's, or the run folder in it of any version of its charter.
 
     Raises:
         InvalidConfig: it is neither, or a file in it cannot be used.
@@ -140,10 +160,27 @@ def open_run(path: Path) -> Run:
         peers = tuple(_read_peer(open_home(folder), federation) for folder in folders)
         return Run(path, federation, _read_settings(path / SETTINGS_FILE), peers)
     if (path / CONFIG_FILE).is_file():
-        home = open_home(path)
-        federation = open_federation(home.charter_path)
-        return Run(home.run_path, federation, {}, (_read_peer(home, federation),))
+        return _members_run(open_home(path))
+    if (path.resolve().parent / CONFIG_FILE).is_file() and owner_of(path):
+        member = open_home(path.resolve().parent)
+        home = member if member.run_path == path.resolve() else home_of_run(member, path.resolve())
+        if home is None:
+            raise InvalidConfig(f"{path}: the charter of this run is not found; copy its folder into {member.path}")
+        return _members_run(home)
     raise InvalidConfig(_no_run(path))
+
+
+def _members_run(home: Home) -> Run:
+    federation = open_federation(home.charter_path)
+    rounds, first_model = 0, None
+    for run, before in runs_before(home, federation.charter):
+        charter = None if before is None else load_charter(before.charter_path)
+        made = max(start_in(run / name).rounds for name in (MODEL_FILE, AVERAGE_FILE))
+        rounds += max(0, made if charter is None else min(made, charter.rounds))
+        if first_model is None and before is not None and charter is not None:
+            first_model = before.charter_path.parent / charter.model.file
+    rounds = max(rounds, 0 if rounds else start_in(home.run_path / START_FILE).rounds)  # a member that came later
+    return Run(home.run_path, federation, {}, (_read_peer(home, federation),), rounds, first_model)
 
 
 def _no_run(path: Path) -> str:
@@ -227,7 +264,7 @@ def outcome_of(entries: tuple[Entry, ...]) -> Outcome:
     end = next(ends, None)
     if not isinstance(end, PeerFinished):
         return Outcome("killed", rounds)
-    return Outcome(end.outcome, rounds, end.agreed, end.reason)
+    return Outcome(end.outcome, end.round if end.reason == FETCHED else rounds, end.agreed, end.reason)
 
 
 def task_of(federation: Federation, home: Home) -> Task:

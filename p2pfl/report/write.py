@@ -64,11 +64,12 @@ def report(run: Path, progress: Progress | None = None) -> Report:
     contents = {
         SUMMARY_FILE: summary_json(summary),
         ACCURACY_FILE: png(accuracy_figure(opened, against, summary)),
-        CONSENSUS_FILE: png(consensus_figure(consensus_curve(opened.peers), summary)),
-        OVERLAY_FILE: png(overlay_figure(opened, summary)),
-        EXCHANGES_FILE: png(exchanges_figure(opened)),
-        TEXT_FILE: as_text(result).encode(),
     }
+    if len(opened.peers) > 1:  # these compare peers, and a member has only its own
+        contents[CONSENSUS_FILE] = png(consensus_figure(consensus_curve(opened.peers), summary))
+        contents[OVERLAY_FILE] = png(overlay_figure(opened, summary))
+        contents[EXCHANGES_FILE] = png(exchanges_figure(opened))
+    contents[TEXT_FILE] = as_text(result).encode()
     for name, content in contents.items():
         write_atomic(opened.path / name, content)
     return Report(opened.path, summary, tuple(opened.path / name for name in contents))

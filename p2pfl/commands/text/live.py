@@ -20,7 +20,7 @@ from rich.text import Text
 from p2pfl.commands.common import MASKED, UNMASKED
 from p2pfl.commands.text.live_lines import change, progress_line, remark, together
 from p2pfl.commands.text.live_state import PeerView, fold
-from p2pfl.commands.text.live_table import header_line, peers_table
+from p2pfl.commands.text.live_table import header_line, legend, peers_table
 from p2pfl.core.trace import Entry
 from p2pfl.node.disk.tracefile import TraceReader
 
@@ -30,6 +30,7 @@ REDRAW_SECONDS = 0.1
 """The shortest time between two redraws, since `update` can be called for each entry of a trace."""
 _FRAME_LINES = 5
 """Lines above and below the peers: the title, two for the columns, one for the peers left out, and the cursor's."""
+_LEGEND_LINES = 4
 _POLL_SECONDS, _JOIN_SECONDS = 0.2, 5.0
 
 
@@ -110,7 +111,10 @@ class LiveView:
         rows = max(1, self._console.height - _FRAME_LINES - REMARKS_SHOWN)
         table = peers_table(views, self._rounds, time.time(), rows)
         footer = [Text(line, style="yellow", no_wrap=True, overflow="ellipsis") for line in self._remarks]
-        live.update(Group(header, table, *footer), refresh=True)
+        live.update(
+            Group(header, table, *([legend(views)] if rows >= len(views) + _LEGEND_LINES else []), *footer),
+            refresh=True,
+        )
 
     def _progress(self) -> list[str]:
         """Return a line of progress whenever half of the peers have completed another tenth of the rounds."""

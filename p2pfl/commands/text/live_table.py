@@ -36,6 +36,20 @@ def header_line(title: str, elapsed: float, *, masked: bool = False) -> Text:
     return line.append(f"  {printable(title)}" if title else "").append(f"  {duration_text(elapsed)}", "dim")
 
 
+def legend(views: Sequence[PeerView]) -> Text:
+    """Return what the table's headings mean."""
+    further = {GROUP_LOSS: "group loss: mean of the last sum", APART: "apart: own update from the average"}
+    meanings = [
+        "+final: rounds that only average",
+        "loss: of its own steps",
+        *(f"{view.metric[0]}: on its held-out data" for view in views[:1] if view.metric is not None),
+        *(further[column] for column in _further(views)),
+        "heard: other members in the last average, of those expected",
+        "in, out: traffic",
+    ]
+    return Text(printable("; ".join(meanings)), "dim")
+
+
 def peers_table(views: Sequence[PeerView], rounds: int, now: float, max_rows: int) -> Table:
     """Return a table with a row for each peer. If they do not fit, peers with problems come before others.
 

@@ -24,6 +24,8 @@ OFFERED_FILE = "offered.safetensors"
 """In a peer's run folder: the latest average that it has of the earlier charter. Members may get it."""
 LEAVING_FILE = "leaving"
 """Beside a draft of the next charter: this member's operator has asked to leave with it."""
+FETCHED = "fetched from other members"
+"""The reason in the last entry of a trace whose member got the result with `p2pfl fetch`."""
 PEERS_FOLDER = "peers"
 """In the folder of a run with several peers: one folder for each of them."""
 HISTORY_BYTES = 64 << 20

@@ -5,11 +5,13 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_any_charter
 from p2pfl.node.disk.draft_desk import files_of
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_owner import owner_of
+from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import make_folder
 
 
@@ -48,3 +50,16 @@ def home_of_run(home: Home, run: Path) -> Home | None:
                     settings = {"charter": str(path.relative_to(home.path)), "next": ""}
                     return replace(home, config=home.config.model_copy(update=settings), run=run)
     return None
+
+
+def runs_before(home: Home, charter: Charter) -> list[tuple[Path, Home | None]]:
+    """Return the runs whose model a charter goes on with, the oldest first, each with its `home_of_run`."""
+    if charter.continues is None and "rounds" not in metadata_in(home.charter_path.parent / charter.model.file):
+        return []
+    found = []
+    for run in earlier_runs(home):
+        before = home_of_run(home, run)
+        earlier = None if before is None else load_any_charter(before.charter_path)
+        if earlier is None or (getattr(earlier, "task", None) == charter.task and earlier.version < charter.version):
+            found.append((run, before))
+    return found

@@ -11,7 +11,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.trace import Note, PeerFinished
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, FINISHED_FILE, MODEL_FILE
+from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, FETCHED, FINISHED_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import Start, write_over
 from p2pfl.node.disk.store import make_folder, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
@@ -87,7 +87,7 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
         received.replace(run / AVERAGE_FILE)
         trace = TraceWriter(run / TRACE_FILE, lambda: (0, 0), home.config.logging.trace_bytes)
         trace.write(Note(f"fetched the result that {', '.join(names)} name"))
-        trace.write(PeerFinished("done", result.rounds, agreed=True))
+        trace.write(PeerFinished("done", result.rounds, agreed=True, reason=FETCHED))
         trace.close()
         write_atomic(run / FINISHED_FILE, f"{about['charter']}\n".encode())
     return result, names

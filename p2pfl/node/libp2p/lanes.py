@@ -67,7 +67,7 @@ class _Lane:
             await self._stream.close()
 
     def _broken(self) -> StreamReset:
-        return StreamReset(f"{self._peer}: the stream broke; connect to the peer again")
+        return StreamReset(f"{self._peer}: the connection broke; this peer dials again by itself")
 
 
 class StreamOutgoingLane(_Lane):
