@@ -36,6 +36,14 @@ charter_app = typer.Typer(
 )
 
 SEED_HELP = "Seed of the initial model's random weights."
+Start = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="CHECKPOINT",
+        help="Start from these weights: a safetensors file, or a folder from save_pretrained. Members get them with "
+        "the charter, and need no model hub.",
+    ),
+]
 EDIT_NOW = "edit the settings in that file now; nobody can change them after members have signed"
 _IN_FORCE = "every member runs p2pfl doctor FOLDER, then p2pfl peer --config FOLDER"
 charter_app.registered_commands.extend(members_app.registered_commands)
@@ -45,7 +53,9 @@ charter_app.registered_commands.extend(members_app.registered_commands)
 def charter_new(
     folder: Annotated[Path, typer.Argument(help="The folder for charter.toml and initial.safetensors.")],
     name: Annotated[str, typer.Option(help="The federation's name.")] = "federation",
-    task: Annotated[str, typer.Option(help="A built-in task, or file.py:ClassName in that folder.")] = "digits",
+    task: Annotated[
+        str, typer.Option(help="A built-in task, file.py:ClassName in that folder, or script for p2pfl.join.")
+    ] = "digits",
     topology: Annotated[
         str,
         typer.Option(
@@ -75,6 +85,7 @@ def charter_new(
         typer.Option("--member", help="The name of a member who is to join. Repeatable. `check` says who is missing."),
     ] = None,
     config: ReadingConfig = None,
+    start: Start = None,
 ) -> None:
     """Write a new charter, with task, initial model and settings, but without members."""
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
@@ -89,7 +100,7 @@ def charter_new(
     averaging = {**topology_terms(topology), "regroup": regroup, **({} if masks else {"masks": "off"})}
     terms = {"training": {"rounds": rounds}, "averaging": averaging, "security": {"suite": suite}, "invited": invited}
     columns = drafted.terms if drafted is not None else None
-    charter = draft_charter(folder, name, task, terms, seed, columns, data_of(config))
+    charter = draft_charter(folder, name, task, terms, seed, columns, data_of(config), start=start, tell=say)
     save_charter(path, charter)
     say(f"{path}: a draft of {charter.name}: {task}, {charter.model.parameters} parameters, no members yet")
     if drafted is not None:
@@ -133,7 +144,7 @@ def charter_from(
     if path.exists():
         raise InvalidConfig(f"{path}: exists already; name another folder")
     terms, left_out = draft_terms(chosen)
-    charter = draft_charter(folder, chosen.name, chosen.data.task, terms, seed, data=chosen.data.settings)
+    charter = draft_charter(folder, chosen.name, chosen.data.task, terms, seed, data=chosen.data.settings, tell=say)
     save_charter(path, charter)
     say(f"{path}: a draft of {charter.name}: {charter.task.source}, {charter.model.parameters} parameters, no members")
     for line in left_out:
@@ -182,13 +193,14 @@ def charter_model(
     charter: CharterFile = Path("charter.toml"),
     seed: Annotated[int, typer.Option(help=SEED_HELP)] = 0,
     config: ReadingConfig = None,
+    start: Start = None,
 ) -> None:
     """Create the initial model again, after you edited the task or the columns of its table. Removes all signatures."""
     from p2pfl.node.disk.charter_file import load_charter, save_charter
     from p2pfl.node.disk.draft import redraw_model
 
     draft = load_charter(charter)
-    drawn = redraw_model(charter, draft, seed, data_of(config))
+    drawn = redraw_model(charter, draft, seed, data_of(config), start=start, tell=say)
     save_charter(charter, drawn)
     say(f"{charter.parent / drawn.model.file}: {drawn.model.parameters} parameters")
     if draft.signatures and not drawn.signatures:

@@ -162,6 +162,11 @@ def forward(model: nn.Module, inputs: Nested) -> Tensor:
     return torch.cat([scores_in(outputs) for outputs, _, _ in _pieces(model, inputs)])
 
 
+def has_one_output(model: nn.Module, examples: Examples) -> bool:
+    """Return whether a model returns a tensor, and not a dict or a tuple."""
+    return isinstance(next(_pieces(model, examples.subset(torch.arange(1))))[0], Tensor)
+
+
 _Piece = tuple[Nested, Nested, int]
 """Outputs and targets on the CPU, and their number."""
 

@@ -1,8 +1,12 @@
-"""Runs a `NumPyClient` of Flower as a task. It calls only the client's methods, and does not import `flwr`."""
+"""Runs a `NumPyClient` of Flower as a task. It only calls the client's methods, and never imports `flwr`."""
 
+import importlib.util
+import sys
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from numbers import Real
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -31,6 +35,22 @@ class FlowerTask(LoopTask):
     def evaluate_config(self) -> dict[str, Any]:
         """Return the `config` for `evaluate`. Default: empty."""
         return {}
+
+    @staticmethod
+    @contextmanager
+    def imports() -> Iterator[None]:
+        """Let a client's code import from `flwr` within this context, even if it is not installed.
+
+        Flower pins other versions of some packages than p2pfl does. All that a client needs of it is a base class.
+        """
+        is_missing = "flwr" not in sys.modules and importlib.util.find_spec("flwr") is None
+        modules = {name: _StandIn(name) for name in _MODULES if is_missing}
+        sys.modules.update(modules)
+        try:
+            yield
+        finally:
+            for name in modules:
+                del sys.modules[name]
 
     @staticmethod
     def arrays(initial: Sequence[NDArray[Any]]) -> nn.Module:
@@ -63,6 +83,28 @@ class FlowerTask(LoopTask):
         loss, count, metrics = self._client.evaluate(_arrays_of(model), self.evaluate_config())
         numbers = {name: float(value) for name, value in metrics.items() if isinstance(value, Real)}
         return {"loss": float(loss), **numbers} if count else {}  # A client without `evaluate` counts no examples.
+
+
+_MODULES = ("flwr", "flwr.app", "flwr.client", "flwr.clientapp", "flwr.common", "flwr.common.typing")
+
+
+class _StandIn(ModuleType):
+    """Has `NumPyClient`, and a class that does nothing for each other name of a class, as annotations need them."""
+
+    def __getattr__(self, name: str) -> Any:
+        if f"{self.__name__}.{name}" in _MODULES:
+            return _StandIn(f"{self.__name__}.{name}")
+        if not name[0].isupper():
+            raise AttributeError(f"{self.__name__}.{name} needs the package flwr, which is not installed")
+        return _NumPyClient if name == "NumPyClient" else type(name, (), {"__init__": lambda *_, **__: None})
+
+
+class _NumPyClient:
+    def evaluate(self, *_: object) -> tuple[float, int, dict[str, float]]:
+        return 0.0, 0, {}
+
+    def to_client(self) -> "_NumPyClient":
+        return self
 
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:

@@ -31,6 +31,7 @@ from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
 from p2pfl.learning.trainers.step_size import honest_step
 from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.trainers.trial import verify_copies
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.disk.federation import Federation, open_federation
@@ -39,6 +40,7 @@ from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
+from p2pfl.node.script.bridge import with_script
 
 GATHER_SECONDS = 10.0
 """How long those who are there wait for the rest at the start, under a charter that continues an earlier one. A guess:
@@ -111,7 +113,8 @@ class Peer:
         signer = signer or home.signer(charter.security.suite)
         identity = signer.identity
         member = own_membership(home, charter, identity)
-        task = federation.task.task
+        task = with_script(federation.of_member(home.data).task.task, charter, home.run_path)
+        federation = federation.with_task(task)
         data = read_data(task, home.data)
         trainer = trainer_of(home, charter, task, data)
         weight = weight_for(charter.averaging, len(data.train))
@@ -185,6 +188,7 @@ def trainer_of(home: Home, charter: Charter, task: Task, data: Data) -> Trainer 
     Raises:
         InvalidConfig: the terms conflict with each other, the task or the data; or `device` is not here.
     """
+    verify_copies(task, data)
     noise, device = ExampleNoise.of(charter, os.urandom), device_of(home.config.device)
     trainer = make_trainer(task, data, charter.training, charter.averaging, home.config.seed, noise, device)
     return for_sums(trainer, charter)

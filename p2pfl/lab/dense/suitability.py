@@ -1,5 +1,6 @@
 """Decides whether the stacked kernels compute what real peers would for a user's task, by trying both."""
 
+import inspect
 import math
 from collections.abc import Iterator
 
@@ -67,6 +68,8 @@ def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
     for name, parameter in model.named_parameters():
         if parameter._backward_hooks or getattr(parameter, "_post_accumulate_grad_hooks", None):
             yield f"{name} has a hook on its gradient"
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            yield f"{name} has a sparse gradient"
         if own_optimizer and parameter.requires_grad and parameter.grad is None:
             yield f"its optimizer skips {name}, for lack of a gradient"
     if not isinstance(model(few.inputs.clone()), Tensor):
@@ -74,7 +77,7 @@ def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
     try:
         if not _gradients_agree(task, few):
             yield "its gradient depends on more than its layers and its loss"
-    except (P2pflError, RuntimeError, ValueError, IndexError, TypeError) as error:
+    except Exception as error:  # the trainer above has shown that the task itself works
         if isinstance(error, P2pflError) and "simnet" in str(error):
             raise
         cause = reason_of(error.__cause__ or error).split(". ")[0]
@@ -88,8 +91,8 @@ def _state(task: Task, model: nn.Module) -> dict[str, object]:
     for prefix, owner in owners.items():
         numbers = {name: value for name, value in vars(owner).items() if isinstance(value, int | float)}
         found |= {prefix + name: value for name, value in numbers.items() if name != "training"}
-        if owner is task:  # A counter may begin as an attribute of the class.
-            known = {name: getattr(task, name) for name in dir(type(task)) if name != "pretrained"}
+        if owner is task:  # A counter may begin as an attribute of the class, or be in its state.
+            known = {name: inspect.getattr_static(task, name) for name in dir(type(task))}
             found |= {prefix + name: value for name, value in known.items() if isinstance(value, int | float)}
             found |= {f"{prefix}state_dict()[{k!r}]": repr(value) for k, value in task.state_dict().items()}
     return found
@@ -113,5 +116,5 @@ def _gradients_agree(task: Task, few: Examples) -> bool:
         return True
     task.loss(model(few.inputs.clone()), few.targets).backward()  # type: ignore[no-untyped-call]
     tensors = [tensors_of(model)[name] for name in layout(model).names]
-    wanted = torch.cat([(torch.zeros_like(t) if t.grad is None else t.grad.to_dense()).reshape(-1) for t in tensors])
+    wanted = torch.cat([(torch.zeros_like(t) if t.grad is None else t.grad).reshape(-1) for t in tensors])
     return not bool((found - wanted).norm() > _TOLERANCE * wanted.norm() + 1e-6)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -29,6 +30,7 @@ from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.copies import send
 from p2pfl.learning.devices import CPU
+from p2pfl.learning.examples import classes_in
 from p2pfl.learning.nested import Nested, call, on_tensors
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.trainers.trainer import Trained, Trainer
@@ -42,8 +44,8 @@ NO_MEAN = (
     "weights that are divided by their sum, sums, and terms between examples lose their effect; write it as "
     "(weights[targets] * losses).mean()"
 )
-_COMPARISONS = 3
-"""In how many rounds after a start the loss is tested for that. An untrained model may give all the same loss."""
+_COMPARISONS, _COMPARED = 2, 64
+"""In how many rounds after a start that is tested, and on how many examples. Guesses."""
 _NO_LOSS = 0.0
 """The reported loss of a round whose minibatches were all empty."""
 
@@ -137,13 +139,19 @@ class PrivateTrainer(Trainer):
     def _is_a_mean(self) -> bool:
         """Return whether the loss of some examples is the mean of their single losses."""
         task, examples = self._task, self._data.train
-        chosen = torch.linspace(0, len(examples) - 1, min(len(examples), max(2, self._expected))).long()
+        chosen = torch.randperm(len(examples), generator=torch.Generator().manual_seed(self._comparisons))[:_COMPARED]
+        if examples.is_plain and (classes := classes_in(examples)) is not None:  # rare classes have the large weights
+            firsts = torch.from_numpy(np.unique(classes.numpy(), return_index=True)[1][:_COMPARED])
+            chosen = torch.cat([firsts, chosen])
         self._model.eval()
-        with blame(task, "loss", RoundFailed), torch.no_grad():
-            batch = on_tensors(lambda tensor: tensor.to(self._device), examples.take(chosen))
-            parts = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(chosen))]
-            whole, *single = (float(task.loss(call(self._model, x), y)) for x, y in [batch, *parts])
-        return math.isclose(whole, sum(single) / len(single), rel_tol=1e-3, abs_tol=1e-6)
+        for rows in chosen.split(max(2, self._expected)):
+            with blame(task, "loss", RoundFailed), torch.no_grad():
+                batch = on_tensors(lambda tensor: tensor.to(self._device), examples.take(rows))
+                parts = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(rows))]
+                whole, *single = (float(task.loss(call(self._model, x), y)) for x, y in [batch, *parts])
+            if not math.isclose(whole, sum(single) / len(single), rel_tol=1e-3, abs_tol=1e-6):
+                return False
+        return True
 
     def _without_steps(self, number: int, vector: Vector) -> Trained:
         del vector

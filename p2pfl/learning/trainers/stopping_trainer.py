@@ -20,8 +20,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from p2pfl.core.errors import RoundFailed
-from p2pfl.learning.evaluation import forward
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.learning.evaluation import forward, has_one_output
+from p2pfl.learning.examples import classes_in
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
@@ -81,6 +82,11 @@ class StoppingTrainer(Trainer):
 
     def __init__(self, task: Task, data: Data, *, stopping: Stopping, **settings: Any) -> None:
         super().__init__(task, data, **settings)
+        if classes_in(data.test) is None and not (isinstance(data.test.targets, torch.Tensor) and self._is_plain()):
+            raise InvalidConfig(
+                f"{type(task).__name__}: training.patience needs classes as targets, or one tensor each of outputs and "
+                "targets; remove it, and agree on a number of rounds"
+            )
         self._stopping = stopping
         self._unit = np.float32(stopping.clip / LARGEST_LOSS)  # so that a sum represents every loss
         self._last = self._best = _Copy(-1, np.empty(0, np.float32))
@@ -204,10 +210,14 @@ class StoppingTrainer(Trainer):
         self._objects |= is_worse
         return is_worse
 
+    def _is_plain(self) -> bool:
+        with blame(self._task, "model"):
+            return has_one_output(self._model, self._data.test)
+
     def _outputs(self, model: Vector) -> torch.Tensor:
         assign(self._model, model)
         with blame(self._task, "model", RoundFailed):
-            return forward(self._model, self._data.test.inputs)
+            return forward(self._model, self._data.test)
 
     def _is_over(self, vector: Vector, round: int, losses: dict[int, float]) -> bool:
         if vector[-1] > LEAST * self._unit:  # another member has stopped

@@ -48,6 +48,8 @@ def verify_copies(task: Task, data: Data) -> None:
         return
     with seeded(1):
         first = make_model(task)
+    if isinstance(task, LoopTask) and not _loose_tensors(first):
+        return
     with seeded(2):
         second = make_model(task)
     assign(second, flatten(first))

@@ -1,6 +1,6 @@
 """Drafting a charter: its task, its initial model and its topology. Needs torch, to create the model."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from p2pfl.gossip.overlay.topology import TOPOLOGIES
 from p2pfl.gossip.theory.graphs import parse
 from p2pfl.learning.constants import float_buffers, frozen_parameters, hold_constants, huge_buffers, mark
 from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.loading.starting_point import STARTED, carried_by, start_from
 from p2pfl.learning.task import (
     LoadedTask,
     Task,
@@ -24,10 +25,10 @@ from p2pfl.learning.task import (
     read_data,
     with_learning_rate,
 )
-from p2pfl.learning.trainers.make_trainer import verify_task
+from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.learning.trainers.ranges import is_large
 from p2pfl.learning.trainers.trial import constant_buffers
-from p2pfl.learning.training_terms import algorithm_of
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
 from p2pfl.node.disk.change import can_stop, with_settings
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
@@ -46,6 +47,9 @@ def draft_charter(
     seed: int = 0,
     table: TableTerms | None = None,
     data: Mapping[str, Any] | None = None,
+    *,
+    start: Path | None = None,
+    tell: Callable[[str], None] = lambda _: None,
 ) -> Charter:
     """Draft a charter without members, and write its initial model into `folder`.
 
@@ -59,11 +63,14 @@ def draft_charter(
         table: the columns that every member's table has, for a task that reads tables.
         data: the `[data]` table of a member, whose data shows which buffers of the model training changes. Without it,
             all buffers are averaged.
+        start: a checkpoint to start from, in place of the task's `starts_from`.
+        tell: is called with lines on how far a checkpoint fits the model.
 
     Raises:
         InvalidConfig: the task or a term cannot be used; then nothing is written.
     """
     loaded = load_task(task_source, folder, table=table)
+    start_from(loaded.task, start)
     values = {
         "name": name,
         "task": TaskTerms(source=task_source, sha256=loaded.sha256, table=table).model_dump(),
@@ -76,8 +83,8 @@ def draft_charter(
     }
     draft = validate(Charter, values, "draft")
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
-    verify_task(algorithm_of(draft.training, draft.averaging), task)
-    return _with_model(folder, draft, loaded, seed, data)
+    verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
+    return _with_model(folder, draft, loaded, seed, data, tell)
 
 
 def _training(terms: Mapping[str, Any], table: TableTerms | None) -> dict[str, Any]:
@@ -91,22 +98,31 @@ def _training(terms: Mapping[str, Any], table: TableTerms | None) -> dict[str, A
     return suited | given
 
 
-def redraw_model(path: Path, charter: Charter, seed: int = 0, data: Mapping[str, Any] | None = None) -> Charter:
+def redraw_model(
+    path: Path, charter: Charter, seed: int = 0, data: Mapping[str, Any] | None = None, *, start: Path | None = None,
+    tell: Callable[[str], None] = lambda _: None,
+) -> Charter:  # fmt: skip
     """Create the initial model again, after the task changed; return the draft with its hash.
 
-    A change voids all signatures.
+    A change voids all signatures. A model from a checkpoint keeps its weights, unless a checkpoint is at hand.
 
     Args:
         path: the charter's file.
         charter: its content.
         seed: the seed of the initial model.
         data: see `draft_charter`.
+        start: see `draft_charter`.
+        tell: see `draft_charter`.
 
     Raises:
         InvalidConfig: the task cannot be used.
     """
     loaded = load_agreed_task(charter, path.parent)
-    drawn = _with_model(path.parent, charter, loaded, seed, data)
+    task = loaded.task
+    is_here = task.starts_from is not None and Path(task.starts_from).expanduser().exists()
+    if start is not None or is_here or STARTED not in carried_by(task):
+        start_from(task, start)
+    drawn = _with_model(path.parent, charter, loaded, seed, data, tell)
     return charter if drawn.hash() == charter.hash() else drawn.model_copy(update={"signatures": {}})
 
 
@@ -130,10 +146,11 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
 
 
 def _with_model(
-    folder: Path, draft: Charter, loaded: LoadedTask, seed: int, data: Mapping[str, Any] | None
+    folder: Path, draft: Charter, loaded: LoadedTask, seed: int, data: Mapping[str, Any] | None,
+    tell: Callable[[str], None],
 ) -> Charter:  # fmt: skip
     """Write an initial model into `folder`; return the draft with its size and hash."""
-    model = untrained(loaded.task, seed)
+    model = untrained(loaded.task, seed, tell)
     chosen = _averaged(draft, loaded.task, model, data)
     hold_constants(loaded.task, model, draft.model.model_copy(update=chosen))
     mark(loaded.task, model)
@@ -153,7 +170,7 @@ def _averaged(draft: Charter, task: Task, model: nn.Module, data: Mapping[str, A
     """
     buffers = float_buffers(model)
     is_plain = not (buffers or frozen_parameters(model) or is_large(flatten(model), draft.averaging))
-    if draft.task.source in BUILT_IN or is_plain:
+    if (draft.task.source in BUILT_IN and not isinstance(task, Script)) or is_plain:
         return {"averaged": None, "constant": None}
     constant = huge_buffers(model)
     if buffers and data is not None:

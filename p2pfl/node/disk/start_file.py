@@ -92,6 +92,8 @@ def write_over(
     """
     (header, values), (theirs, given) = _parts(model), _parts(average)
     merged = bytearray(values)
+    # such as the tokenizer; see `p2pfl.learning.loading.starting_point`
+    metadata = {key: value for key, value in metadata_in(model).items() if key.startswith("carried.")} | metadata
     for name in theirs.keys() if only is None else theirs.keys() & only:
         tensor, own = theirs[name], header.get(name, {})
         if (own.get("dtype"), own.get("shape")) != (tensor["dtype"], tensor["shape"]):

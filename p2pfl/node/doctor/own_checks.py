@@ -26,7 +26,9 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import SUITES, suite
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.learning.devices import accelerators, device_of
-from p2pfl.learning.task import Data, Task, load_agreed_task, read_data
+from p2pfl.learning.loading.members import task_of_member
+from p2pfl.learning.task import Data, LoopTask, Task, load_agreed_task, read_data
+from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import vectors_of
@@ -275,12 +277,16 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         task = load_agreed_task(charter, home.charter_path.parent).task
     except InvalidConfig:
         return  # `charter_findings` reports it
+    if isinstance(task, Script):
+        yield Finding("training", Level.OK, "a script of this member trains, with p2pfl.join; it was not tried")
+        return
     table = charter.task.table
     found = [] if table is None else list(_table_findings(home, table))
     yield from found
     if any(finding.level is Level.FAIL for finding in found):
         return
     try:
+        task = task_of_member(task, charter, home.data)
         data = read_data(task, home.data)
         weight = weight_for(charter.averaging, len(data.train)) / WEIGHT_ONE
     except InvalidConfig as error:
@@ -290,12 +296,18 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield Finding("data", Level.OK, f"read: {note}")
     columns = "; the columns match the charter" if table is not None else ""
     what = f"{len(data.train)} training examples, {len(data.test)} held out{columns}"
+    if isinstance(task, LoopTask):
+        what = f"the task has opened its data{f': {len(data.train)} training examples' if len(data.train) else ''}"
     if charter.averaging.weights == "samples":
         what += f"; a weight of {weight:.2g} in averages"
     yield Finding("data", Level.OK, what)
     found = list(trainer_findings(home, charter, task, data))
     yield from found
     if any(finding.check == "training" for finding in found):
+        return
+    if isinstance(task, LoopTask):  # a round may take hours
+        what = f"the task's own loop is set up; each round of it must end within {charter.deadlines.round:g} s"
+        yield Finding("training", Level.OK, what)
         return
     try:
         yield _step_finding(home, charter, task, data, environment)
@@ -323,7 +335,7 @@ def _table_findings(home: Home, table: TableTerms) -> Iterator[Finding]:
 
 def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environment: Environment) -> Finding:
     """Time the local steps of a round on the CPU and on each GPU."""
-    threads, chosen = home.config.threads, device_of(home.config.device).type
+    threads, chosen = home.config.threads, str(device_of(home.config.device))
     torch.set_num_threads(threads)
     times, steps = {}, {}
     for name in dict.fromkeys(("cpu", *accelerators(), chosen)):

@@ -1,5 +1,6 @@
 """Local training for the driver: evaluates the model when it is time, pays the privacy budget, and makes the steps."""
 
+import math
 from collections.abc import Callable, Sequence
 
 import torch
@@ -71,7 +72,7 @@ class LocalTraining:
         self._states[-1][1]()  # so that only one state is in pinned memory
         # One assignment, because `state_before` runs in another thread.
         self._states = (*self._states[-1:], (round, self._trainer.begin_state()))
-        loss = trained.loss if self._pay is None else None
+        loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
         return Trained(round, trained.vector, loss, trained.steps, trained.ended_in), events
 
     def state_before(self, round: int) -> bytes | None:

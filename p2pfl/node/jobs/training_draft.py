@@ -39,6 +39,7 @@ class _JobFile(Settings):
         columns: the columns to predict it from; None for all that are usable.
         name: a title.
         seed: of the initial model.
+        start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
         model: `file` names the initial model. Its other keys, if given, must be true of it.
         security, version: may stand in a charter that serves as a job's file, if they change nothing.
     """
@@ -48,6 +49,7 @@ class _JobFile(Settings):
     task: _Task = _Task()
     name: str | None = None
     seed: int = 0
+    start: str | None = None
     model: dict[str, Any] | None = None
     training: dict[str, Any] | None = None
     averaging: dict[str, Any] | None = None
@@ -87,7 +89,12 @@ def _new(request: Request, given: _JobFile, sections: Values) -> Charter:
     table = _table(request, given, sections)
     if source == "tabular" and table is None:
         raise InvalidConfig("the job has no task; name the column to predict with --target, or a task in a job's file")
-    draft = draft_charter(request.files, "job", source, sections, given.seed, table, request.dataset.data)
+    if given.start is not None and given.model is not None:
+        raise InvalidConfig("the job has both start and model; remove one")
+    start = None if given.start is None else request.beside / given.start
+    draft = draft_charter(
+        request.files, "job", source, sections, given.seed, table, request.dataset.data, start=start, tell=request.tell
+    )
     if given.task.sha256 not in (None, draft.task.sha256):
         raise InvalidConfig(f"the job: task.sha256 is not that of {source}; correct it, or remove it")
     return draft if given.model is None else _with_model(request, draft, given.model)

@@ -139,7 +139,7 @@ class Training(Kind[Charter]):
         from p2pfl.node.disk.federation import open_federation  # noqa: PLC0415 - loads torch
 
         home = home_of(job)
-        model = make_model(open_federation(home.charter_path).task.task)
+        model = make_model(open_federation(home.charter_path).of_member(home.data).task.task)
         load_model(home.run_path / MODEL_FILE, model)
         return model.eval()
 
@@ -195,9 +195,14 @@ def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
     private = None if charter.privacy is None else charter.privacy.examples
     if charter.task.source == "tabular" and charter.task.table is not None and private is None:
         return _rows(job)
+    if charter.task.source == "script":
+        return 0, ("this job trains in a script of yours, which calls p2pfl.join with its id once you have approved",)
+    from p2pfl.learning.loading.members import task_of_member  # noqa: PLC0415 - loads torch
     from p2pfl.learning.task import load_agreed_task, read_data  # noqa: PLC0415 - loads torch
 
-    examples = len(read_data(load_agreed_task(charter, job.files).task, data).train)
+    examples = len(read_data(task_of_member(load_agreed_task(charter, job.files).task, charter, data), data).train)
+    if not examples:  # a task with its own loop need not tell
+        return 0, (f"the task has opened the data set {job.dataset.name}",)
     if private is not None and examples < private.samples_min:
         raise InvalidConfig(
             f"the data set {job.dataset.name} has {examples} training examples, fewer than "
@@ -226,7 +231,7 @@ def _rows(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
 
 
 def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
-    if charter.privacy is not None or charter.training.batch_size < examples:
+    if charter.privacy is not None or charter.training.batch_size < examples or not examples:
         return ()
     return (
         f"a batch has all {examples} training examples of this member, so its update has no randomness: two such "

@@ -4,6 +4,7 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from p2pfl.learning.constants import OWN_SHAPES, constants_of, tensors_of
 from p2pfl.learning.task import LoopTask, Task
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.make_trainer import verify_terms
-from p2pfl.node.disk.run_files import FINISHED_FILE
+from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import is_held, make_folder
 from p2pfl.node.script.channel import SCRIPT, Channel, listen
 
@@ -42,16 +43,17 @@ def with_script(task: Task, charter: Charter, run: Path) -> Task:
         raise InvalidConfig(
             f"the task {charter.task.source} measures its data before it trains, which no script does; run p2pfl peer"
         )
-    verify_terms(Script(), charter.training, charter.averaging, charter.example_budget is not None)
-    finished = run / FINISHED_FILE
-    if is_held(run) or (finished.exists() and finished.read_text().strip() == charter.hash().hex()):
+    joined = JoinedScript(task)
+    verify_terms(joined, charter.training, charter.averaging, charter.example_budget is not None)
+    if is_held(run) or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
     if parent is None:
         sys.stderr.write("waiting for a script that calls p2pfl.join\n")
     else:
         threading.Thread(target=_end_with, args=(int(parent),), daemon=True).start()
     make_folder(run)
-    return InScript(task, _Link(run))
+    joined.attach(_Link(run))
+    return joined
 
 
 def _end_with(parent: int) -> None:
@@ -72,6 +74,7 @@ class _Link:
 
     def __init__(self, run: Path) -> None:
         self._listener = listen(run)
+        weakref.finalize(self, self._listener.close)
         self._channel: Channel | None = None
         self.wait()
 
@@ -100,15 +103,20 @@ class _Link:
             return None
 
 
-class InScript(LoopTask):
+class JoinedScript(LoopTask):
     """Has the model of another task, and lets a script train and evaluate it."""
 
-    def __init__(self, task: Task, link: _Link) -> None:
+    def __init__(self, task: Task) -> None:
+        # Copies of a task share the attributes with these names: its constants, and here the link.
         vars(self).update({name: value for name, value in vars(task).items() if name.startswith("_p2pfl")})
-        self._p2pfl_task, self._p2pfl_link = task, link  # by these names, copies of this task share them
-        self._own: dict[str, Tensor] = link.hello["own"]
-        vars(self)[OWN_SHAPES] = frozenset(self._own)
+        self._p2pfl_task = task
+        self._own: dict[str, Tensor] = {}
         self._kept: dict[str, object] = {}
+
+    def attach(self, link: _Link) -> None:
+        """Train with the script at the other end."""
+        self._p2pfl_link, self._own = link, link.hello["own"]
+        vars(self)[OWN_SHAPES] = frozenset(self._own)
 
     def model(self) -> nn.Module:
         """Return the task's model, with the script's personal tensors where these have other shapes."""

@@ -3,6 +3,7 @@
 import os
 import socket
 import struct
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,6 +28,7 @@ class Channel:
     def __init__(self, connection: socket.socket) -> None:
         connection.settimeout(None)  # whatever default the script has set
         self._socket = connection
+        weakref.finalize(self, connection.close)
 
     def send(self, values: dict[str, object]) -> None:
         """Send a message; see `p2pfl.learning.tensor_codec.encode`."""

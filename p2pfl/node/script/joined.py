@@ -17,6 +17,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.script.channel import Channel
+from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.matching import match, state_of_model
 from p2pfl.node.script.peer_process import PeerProcess
 
@@ -34,6 +35,7 @@ def join(
     keep: Sequence[Any] = (),
     evaluate: Evaluate | None = None,
     examples: int | None = None,
+    job: str | None = None,
 ) -> Iterator["Joined"]:
     """Take part in a federation with this model. Iterate over the result, and train in each round.
 
@@ -49,6 +51,8 @@ def join(
         keep: optimizers, schedules and other objects with `state_dict`, whose states survive a restart.
         evaluate: returns the metrics of a model by name, for the trace and the report.
         examples: the number of training examples, which `averaging.weights = "samples"` needs.
+        job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: the charter's own
+            training, for which a peer is started.
 
     Raises:
         InvalidConfig: the folder, the charter or the model does not fit.
@@ -62,7 +66,7 @@ def join(
             raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
         if not (isinstance(kept, torch.Generator) or hasattr(kept, "load_state_dict")):
             raise InvalidConfig(f"p2pfl.join: keep has a {type(kept).__name__}; it takes objects with state_dict")
-    peer = PeerProcess(Path(folder))
+    peer = PeerProcess(Path(folder)) if job is None else JobPeer(Path(folder), job)
     with ExitStack() as ends:
         joined = Joined(peer, model, keep, evaluate, examples)
         _lock(peer.home().run_path, ends)
@@ -90,7 +94,8 @@ class Joined:
     """
 
     def __init__(
-        self, peer: PeerProcess, model: nn.Module, keep: Sequence[Any], evaluate: Evaluate | None, examples: int | None
+        self, peer: PeerProcess | JobPeer, model: nn.Module, keep: Sequence[Any], evaluate: Evaluate | None,
+        examples: int | None,
     ) -> None:  # fmt: skip
         self._peer, self._model, self._keep, self._evaluate, self._examples = peer, model, keep, evaluate, examples
         self._channel: Channel | None = None

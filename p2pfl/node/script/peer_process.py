@@ -8,10 +8,12 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.charter_file import load_any_charter, load_charter
 from p2pfl.node.disk.home import Home, open_home
-from p2pfl.node.disk.run_files import FINISHED_FILE
+from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import is_held, make_folder
 from p2pfl.node.script.channel import SCRIPT, Channel, connect
 
@@ -33,7 +35,13 @@ class PeerProcess:
         self._folder = folder.absolute()  # the script may change its working folder
         self._child: subprocess.Popen[bytes] | None = None
         self._output = self.home().run_path / OUTPUT_FILE
-        self._was_running = False
+        self._was_running, charter = False, load_any_charter(self.home().charter_path)
+        if not isinstance(charter, Charter):
+            raise InvalidConfig(
+                f"{folder}: its charter has no training of its own; name a job: p2pfl.join(..., job=ID)"
+            )
+        if charter.task.source != "script" and Consortium(self._folder).peer.is_serving:
+            raise InvalidConfig(f"{folder}: p2pfl serve trains this charter's task itself; stop it, or name a job")
 
     def home(self) -> Home:
         """Return the folder's settings, with the charter and the run folder that hold now."""
@@ -71,12 +79,13 @@ class PeerProcess:
     def _runs(self) -> bool:
         if self._child is not None:
             return self._child.poll() is None
-        return self._was_running and is_held(self.home().run_path)
+        # Under `p2pfl serve`, the charter's own training has a process that may not listen yet.
+        is_served = Consortium(self._folder).peer.is_serving and not self._is_finished()
+        return is_served or (self._was_running and is_held(self.home().run_path))
 
     def _is_finished(self) -> bool:
         home = self.home()
-        path = home.run_path / FINISHED_FILE
-        return path.exists() and path.read_text().strip() == load_charter(home.charter_path).hash().hex()
+        return has_finished(home.run_path, load_charter(home.charter_path))
 
     def _begin(self) -> None:
         """Start a peer, unless there has been one."""

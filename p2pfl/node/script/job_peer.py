@@ -1,0 +1,73 @@
+"""The peer of a job, which `p2pfl serve` runs. It waits for a script if the job's task is `script`."""
+
+import time
+from pathlib import Path
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import quoted
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.home import Home
+from p2pfl.node.jobs.training_job import home_of
+from p2pfl.node.script.channel import Channel, connect
+
+POLL_SECONDS = 0.2
+
+
+class JobPeer:
+    """Has the methods of `p2pfl.node.script.peer_process.PeerProcess`. Making it waits until all members have signed.
+
+    Args:
+        folder: the member's folder.
+        job: the beginning of the job's id.
+
+    Raises:
+        P2pflError: there is no such job for scripts, this member has not approved it, or it has ended without a result.
+    """
+
+    def __init__(self, folder: Path, job: str) -> None:
+        self._folder = folder.absolute()
+        self._consortium = Consortium(self._folder)
+        self._job = handle = self._consortium.job(job)
+        charter = handle.terms().charter
+        if not isinstance(charter, Charter) or charter.task.source != "script":
+            raise InvalidConfig(f'job {job} needs no script; propose a training with task = "script" for p2pfl.join')
+        while handle.state.is_open and not self._is_in_force():
+            if self._consortium.file.me not in handle.approved:
+                raise InvalidConfig(f"this member has not approved job {job}; run p2pfl approve {job} first")
+            self._verify_serving()
+            time.sleep(POLL_SECONDS)
+        self._home = home_of(handle.in_force() if handle.state.is_open else handle.finished())
+
+    def home(self) -> Home:
+        """Return the job's folder as that of a member."""
+        return self._home
+
+    def connect(self) -> Channel | None:
+        """Return a connection to the job's process; None if the job is done.
+
+        Raises:
+            P2pflError: it has ended in another way.
+        """
+        if self._job.state.is_open:
+            self._verify_serving()
+        while self._job.state.is_open:  # also while `serve` starts the job's process again
+            if (channel := connect(self._home.run_path)) is not None:
+                return channel
+            time.sleep(POLL_SECONDS)
+        self._job.finished()
+        return None
+
+    def close(self) -> None:
+        """Leave the job's process running: it waits for the next script."""
+
+    def _is_in_force(self) -> bool:
+        try:
+            self._job.in_force()
+        except InvalidConfig:
+            return False
+        return True
+
+    def _verify_serving(self) -> None:
+        if not self._consortium.peer.is_serving:
+            raise InvalidConfig(f"this member's peer does not run; start p2pfl serve {quoted(self._folder)}")

@@ -1,0 +1,240 @@
+"""`p2pfl.join`: a script as a member."""
+
+import difflib
+import os
+import re
+import runpy
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trace import Evaluated, PeerStarted
+from p2pfl.node.disk.draft import draft_charter
+from p2pfl.node.disk.federation import open_federation
+from p2pfl.node.peer import Peer
+from p2pfl.node.script import joined
+from p2pfl.node.script.channel import connect
+from p2pfl.report.run_folder import open_run
+from p2pfl.report.write import report
+from tests.living import make_consortium
+from tests.models.members import EXAMPLES
+
+LOOPS = EXAMPLES / "loops"
+BANKS = ("bank-0", "bank-1", "bank-2")
+
+
+def network(outputs=2):
+    model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3), nn.Linear(3, 3), nn.Linear(3, outputs))
+    model[0].requires_grad_(False)
+    model[3].weight = model[2].weight
+    return model
+
+
+def banks(path, model, **training):
+    """Return three members' folders under a signed charter of the task `script`, with masks."""
+    p2pfl.save_model(model, path / "start.safetensors")
+    terms = {"training": {"rounds": 3} | training}
+    charter = draft_charter(path / "draft", "banks", "script", terms, start=path / "start.safetensors")
+    (path / "start.safetensors").unlink()
+    folders = make_consortium(path, BANKS, charter)
+    for folder in folders.values():
+        (folder / charter.model.file).write_bytes((path / "draft" / charter.model.file).read_bytes())
+    return list(folders.values())
+
+
+def test_the_script_has_three_more_lines():
+    plain, after = (
+        [line.strip() for line in (LOOPS / name).read_text().splitlines()[1:]] for name in ("plain.py", "joined.py")
+    )
+    assert len([line for line in difflib.ndiff(plain, after) if line.startswith("+ ") and line[2:]]) == 3
+
+
+def test_the_charter_knows_what_is_frozen_tied_or_a_buffer(tmp_path):
+    charter = open_federation(banks(tmp_path, nn.DataParallel(network()))[0] / "charter.toml").charter
+    assert (charter.model.parameters, charter.model.averaged) == (4 * 3 + 12 + 3 + 8, "trained")
+
+
+@pytest.mark.parametrize(
+    ("model", "told"),
+    [
+        (lambda: network(5), r"has 4.weight of shape \[5, 3\], the charter's \[2, 3\]"),
+        (lambda: network()[:4], r"lacks 4.bias \[2\]"),
+        (lambda: network().append(nn.Linear(2, 1)), r"has 5.weight \[1, 2\], which the charter's lacks"),
+        (lambda: nn.Sequential(network()), r"has 0.0.weight \[3, 3\], which the charter's lacks, and it has 0.bias"),
+    ],
+)
+def test_another_model_is_refused_with_the_first_difference(tmp_path, model, told):
+    with (
+        pytest.raises(InvalidConfig, match=f"^the script's model {told}; "),
+        p2pfl.join(banks(tmp_path, network())[0], model()),
+    ):
+        pass
+
+
+def test_what_cannot_be_kept_is_refused(tmp_path):
+    model = network()
+    for keep, told in (([model], "keep has the model"), ([3], "keep has a int")):
+        with pytest.raises(InvalidConfig, match=told), p2pfl.join(tmp_path, model, keep=keep):
+            pass
+
+
+class InThread(joined.PeerProcess):
+    """A peer without a network in a thread, which does to its trainer what `act` says."""
+
+    act = thread = None
+
+    def connect(self):
+        if InThread.thread is None:
+            InThread.thread = threading.Thread(target=lambda: InThread.act(Peer.prepare(self.home())), daemon=True)
+            InThread.thread.start()
+        while InThread.thread.is_alive():
+            if channel := connect(self.home().run_path):
+                return channel
+            InThread.thread.join(0.01)
+        pytest.fail("the peer has ended")
+
+
+@pytest.fixture
+def act(monkeypatch):
+    monkeypatch.setattr(joined, "PeerProcess", InThread)
+    monkeypatch.setattr(InThread, "thread", None)
+    return lambda function: monkeypatch.setattr(InThread, "act", function)
+
+
+def test_a_script_that_dies_is_followed_by_one_with_its_round_its_model_and_its_optimizer(tmp_path, act):
+    first, results, seen = network(), [], []
+    deep = tmp_path / ("long" * 30)  # longer than the address of a socket
+    deep.mkdir()
+    folder = banks(deep, first, algorithm="partial-sharing", options={"personal": ["4"]})[0]
+
+    def three_rounds(peer):
+        vector = peer.initial.take()
+        for number in range(3):
+            results.append(peer.trainer.evaluate(peer.trainer.model_after(vector, True)))
+            trained = peer.trainer.train(vector, number)
+            vector = trained.vector
+            results.append(trained.loss)
+
+    act(three_rounds)
+    for last in (1, 2):
+        model = network(outputs=7)  # a personal head of another size
+        optimizer = torch.optim.Adam(model[4].parameters())
+        with p2pfl.join(folder, model, keep=[optimizer], evaluate=lambda m: {"mode": m.training}) as federation:
+            for number in federation:
+                steps = [int(state["step"]) for state in optimizer.state.values()]
+                seen.append((number, steps, model[4].bias.tolist()))
+                assert model.training
+                assert torch.equal(model[0].weight, first[0].weight)
+                if number == last:
+                    break
+                model(torch.randn(4, 3)).sum().backward()
+                optimizer.step()
+                federation.report(0.25)
+    assert [each[:2] for each in seen] == [(0, []), (1, [1, 1]), (1, [1, 1]), (2, [2, 2])]
+    assert seen[0][2] != seen[1][2] == seen[2][2]
+    assert results[:4] == [{"mode": 0.0}, 0.25, {"mode": 0.0}, 0.25]
+
+
+def started(stack, path, script, index):
+    process = subprocess.Popen([sys.executable, script, str(index)], cwd=path, stdout=subprocess.PIPE, text=True)
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    return process
+
+
+def accuracies(processes):
+    printed = [process.communicate()[0] for process in processes]
+    assert [process.returncode for process in processes] == [0] * len(processes)
+    return [float(re.search(r"accuracy (\S+)", text)[1]) for text in printed]
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_three_scripts_train_while_one_is_killed_and_started_again(tmp_path):
+    folders = banks(tmp_path, runpy.run_path(str(LOOPS / "plain.py"))["network"](), rounds=10)
+    with ExitStack() as stack:
+        scripts = [started(stack, tmp_path, LOOPS / "joined.py", index) for index in range(3)]
+        assert any(line.startswith("epoch 3") for line in scripts[2].stdout)
+        scripts[2].kill()
+        scripts[2] = started(stack, tmp_path, LOOPS / "joined.py", 2)
+        together = accuracies(scripts)
+        (alone,) = accuracies([started(stack, tmp_path, LOOPS / "plain.py", 0)])
+    assert min(together) == max(together) > 0.85
+    assert alone > 0.7
+    events = [entry.event for entry in open_run(folders[2]).peers[0].entries]
+    assert [event.resumed_at > 0 for event in events if isinstance(event, PeerStarted)] == [False, True]
+    assert "scripts" in report(folders[0]).summary.missing
+    model = runpy.run_path(str(LOOPS / "plain.py"))["network"]()
+    with p2pfl.join(folders[0], model) as federation:
+        assert list(federation) == [], "a script that is started after the end only gets the model"
+    assert torch.equal(model[3].weight, load_file(folders[0] / "run" / "model.safetensors")["3.weight"])
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_path):
+    pytest.importorskip("lightning")
+    model = runpy.run_path(str(LOOPS / "with_lightning.py"))["Digits"]()
+    folders = banks(tmp_path, model, rounds=8)
+
+    def process_state():
+        handlers = [signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD)]
+        mask = os.umask(0o22)
+        os.umask(mask)
+        return handlers, threading.active_count(), torch.get_num_threads(), mask, torch.get_rng_state().tolist()
+
+    with ExitStack() as stack:
+        scripts, before = (
+            [started(stack, tmp_path, LOOPS / "with_lightning.py", index) for index in (1, 2)],
+            process_state(),
+        )
+        with p2pfl.join(folders[0], model, evaluate=lambda _: {"answer": 42}) as federation:
+            for _ in federation:
+                assert process_state() == before
+        assert min(accuracies(scripts)) > 0.8
+    events = [entry.event for entry in open_run(folders[0]).peers[0].entries]
+    assert [event.metrics for event in events if isinstance(event, Evaluated)][-1] == {"answer": 42}
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_scripts_join_an_approved_job_beside_serve(tmp_path, living):
+    start, names = nn.Linear(2, 1), ("bank-a", "bank-b", "bank-c")
+    p2pfl.save_model(start, tmp_path / "start.safetensors")
+    terms = {"task": "script", "start": str(tmp_path / "start.safetensors"), "training": {"rounds": 2}}
+    job = living["bank-a"].propose(terms, dataset="loans", members=names[1:])
+    living.until((living.folders["bank-b"] / "jobs" / job.id / "files" / "initial.safetensors").exists)
+    with (
+        pytest.raises(InvalidConfig, match="has not approved"),
+        p2pfl.join(living.folders["bank-b"], start, job=job.id),
+    ):
+        pass
+    living.approve(job)
+    models = {name: nn.Linear(2, 1) for name in names}
+
+    def script(name, step):
+        with p2pfl.join(living.folders[name], models[name], job=job.id[:8]) as federation:
+            for _ in federation:
+                models[name].bias.data += step
+
+    threads = [
+        threading.Thread(target=script, args=each, daemon=True) for each in zip(names, (0.1, 0.2, 0.3), strict=True)
+    ]
+    for thread in threads:
+        thread.start()
+    living.until(lambda: not any(thread.is_alive() for thread in threads))
+    living.finish(job)
+    for model in models.values():
+        assert model.bias.item() == pytest.approx(start.bias.item() + 2 * 0.2, abs=1e-4)
