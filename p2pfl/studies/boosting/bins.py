@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-Array = NDArray[Any]
+from p2pfl.core.study import Array
+
 MAX_BINS = 255
 """The most bins or levels of a column. The last value of a byte is left for missing values."""
 BLOCK = 1 << 16
@@ -27,16 +28,16 @@ def cut_ranks(rows: Array, bins: int) -> Array:
 
 
 def cuts_from(quantiles: Array) -> Array:
-    """Return ascending float32 cuts from the values at `cut_ranks`. A value at a cut is in the upper bin."""
-    values, repeats = np.unique(quantiles[np.isfinite(quantiles)].astype(np.float32), return_counts=True)
+    """Return ascending cuts from the values at `cut_ranks`, of their type. A value at a cut is in the upper bin."""
+    values, repeats = np.unique(quantiles[np.isfinite(quantiles)], return_counts=True)
     # A frequent value gets a bin of its own. Otherwise a column that is nearly always 0 would have no cut.
-    after = np.nextafter(values[repeats > 1], np.float32(np.inf))
+    after = np.nextafter(values[repeats > 1], np.inf)
     return np.unique(np.r_[values[1:], after])[: len(quantiles) - 1]
 
 
 def cuts_of(values: Array, bins: int) -> Array:
-    """Return the cuts for at most `bins` bins of about equal size, if all `values` are in one place; NaN is missing."""
-    known = np.sort(values[~np.isnan(values)])
+    """Return float32 cuts for at most `bins` bins of about equal size, if all `values` are here; NaN is missing."""
+    known = np.sort(values[~np.isnan(values)].astype(np.float32))
     return cuts_from(known[cut_ranks(np.array([len(known)]), bins)[0]] if len(known) else known)
 
 

@@ -1,12 +1,13 @@
 """Trained trees: their predictions, and their file in XGBoost's JSON format."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.studies.boosting.bins import Array
+from p2pfl.core.study import Array
 from p2pfl.studies.boosting.splits import Split
 
 NO_PARENT = 2**31 - 1
@@ -41,18 +42,25 @@ class Node:
             self.cut = float(cuts[split.bin] if split.bin < len(cuts) else np.finfo(np.float32).max)
 
 
-def outputs(tree: list[Node], columns: Array, categories: tuple[bool, ...]) -> Array:
-    """Return the value of each row's leaf, for float32 `columns` [columns, rows] with NaN where missing."""
-    out, waiting = np.empty(columns.shape[1]), [(tree[0], np.arange(columns.shape[1]))]
+def _paths(tree: list[Node], columns: Array, categories: tuple[bool, ...]) -> Iterator[tuple[int, int, Array]]:
+    """Yield the place of each node that rows reach, the column that its parent splits, and these rows."""
+    waiting = [(0, 0, np.arange(columns.shape[1]))]
     while waiting:
-        node, rows = waiting.pop()
-        if node.left < 0:
-            out[rows] = node.value
-        elif len(rows):
+        yield (reached := waiting.pop())
+        node, rows = tree[reached[0]], reached[2]
+        if node.left >= 0 and len(rows):
             values = columns[node.column].take(rows)
             is_left = values != node.cut if categories[node.column] else values < np.float32(node.cut)
             is_left[np.isnan(values)] = node.missing_left
-            waiting += [(tree[node.left], rows[is_left]), (tree[node.left + 1], rows[~is_left])]
+            waiting += [(node.left, node.column, rows[is_left]), (node.left + 1, node.column, rows[~is_left])]
+
+
+def outputs(tree: list[Node], columns: Array, categories: tuple[bool, ...]) -> Array:
+    """Return the value of each row's leaf, for float32 `columns` [columns, rows] with NaN where missing."""
+    out = np.empty(columns.shape[1])
+    for place, _, rows in _paths(tree, columns, categories):
+        if tree[place].left < 0:
+            out[rows] = tree[place].value
     return out
 
 
@@ -89,6 +97,22 @@ class Forest:
         columns, out = np.ascontiguousarray(x.T, np.float32), np.full((self.width, len(x)), self.start)
         for number, tree in enumerate(self.trees):
             out[number % self.width] += outputs(tree, columns, self.categories)
+        return out.T
+
+    def effects(self, x: Array) -> Array:
+        """Return by how much each column moves each margin from its mean, as [rows, columns, width].
+
+        A split's column gets the change of the expected output on the row's path: XGBoost's `approx_contribs`.
+        """
+        columns, out = np.ascontiguousarray(x.T, np.float32), np.zeros((self.width, len(self.names), len(x)))
+        for number, tree in enumerate(self.trees):
+            means, changes = [node.value for node in tree], [0.0] * len(tree)
+            for at, node in reversed([*enumerate(tree)]):
+                if children := (node.left, node.left + 1) if node.left >= 0 else ():
+                    means[at] = sum(means[each] * tree[each].hessian for each in children) / (node.hessian or 1.0)
+                    changes[children[0]], changes[children[1]] = (means[each] - means[at] for each in children)
+            for place, column, rows in _paths(tree, columns, self.categories):
+                out[number % self.width, column, rows] += changes[place]
         return out.T
 
     def gains(self) -> Array:

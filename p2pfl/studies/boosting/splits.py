@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.studies.boosting.bins import Array, Layout
+from p2pfl.core.study import Array
+from p2pfl.studies.boosting.bins import Layout
 
 UNIT = 2**20
 """The integer that stands for a gradient or hessian of 1."""
@@ -95,7 +96,8 @@ def best_split(
         is_allowed &= allowed
     if any(rules.monotone):
         rise = weight(right, rules, bounds) - weight(left, rules, bounds)
-        is_allowed &= np.array(rules.monotone)[layout.column_of] * rise >= 0
+        # After a column's last bin only its missing values go right, and they have no order.
+        is_allowed &= (np.array(rules.monotone)[layout.column_of] * rise >= 0) | np.roll(layout.is_missing, -1)
     gains = np.where(is_allowed, worth(left) + worth(right) - worth(total), 0)
     missing_left, at = divmod(int(gains.argmax()), len(sums))
     if gains[missing_left, at] <= rules.least_gain:
@@ -106,9 +108,7 @@ def best_split(
     goes_left[-1] = missing_left
     children = bounds, bounds
     if rules.monotone and rules.monotone[column]:
-        middle = (
-            float(weight(left[missing_left, at], rules, bounds) + weight(right[missing_left, at], rules, bounds)) / 2
-        )
-        lower, upper = (bounds[0], middle), (middle, bounds[1])
-        children = (lower, upper) if rules.monotone[column] > 0 else (upper, lower)
+        one, other = (float(weight(side[missing_left, at], rules, bounds)) for side in (left, right))
+        lower, upper = (bounds[0], (one + other) / 2), ((one + other) / 2, bounds[1])
+        children = (lower, upper) if (other - one or rules.monotone[column]) > 0 else (upper, lower)
     return Split(float(gains[missing_left, at]), column, int(at - bins[0]), goes_left, left[missing_left, at], children)

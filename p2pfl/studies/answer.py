@@ -1,0 +1,189 @@
+"""The answer of a study as plain data: tables, notes and plots. It shows in a terminal or a notebook, and as files."""
+
+import csv
+import html
+import io
+import json
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field
+from importlib.util import find_spec
+from typing import Any, Literal
+
+import numpy as np
+from rich.cells import cell_len
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import printable
+from p2pfl.studies.plots import Plot, Series, draw
+
+Cell = str | int | float | None
+HIDDEN: Literal["hidden"] = "hidden"
+"""The cell of a number that too few rows stand behind."""
+ANSWER_FILE, MODEL_FILE, FORMAT = "answer.json", "model.json", "p2pfl-answer/1"
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table of an answer.
+
+    Attributes:
+        name: of its CSV file, and its key in the answer.
+        rows: their cells are texts, numbers, `HIDDEN`, or None where no number exists.
+        is_shown: whether people see it. The others repeat it for programs, or hold the points of a plot.
+        is_own: whether it is about this member alone. Other members never get it.
+    """
+
+    name: str
+    title: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[Any]]
+    is_shown: bool = True
+    is_own: bool = False
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "columns", list(self.columns))
+        object.__setattr__(self, "rows", [[_cell(value) for value in row] for row in self.rows])
+
+    def __getitem__(self, column: str) -> list[Any]:
+        """Return the cells of a column."""
+        return [row[self.columns.index(column)] for row in self.rows]
+
+    def texts(self) -> list[list[str]]:
+        """Return the rows with their numbers rounded for people."""
+        return [[printable(number_text(cell)) for cell in row] for row in self.rows]
+
+    def lines(self) -> list[str]:
+        """Return the table for a terminal."""
+        rows = [[*map(printable, self.columns)], *self.texts()]
+        widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
+        is_left = [all(isinstance(row[at], str) for row in self.rows) for at in range(len(widths))]
+
+        def padded(text: str, at: int) -> str:
+            space = " " * (widths[at] - cell_len(text))
+            return text + space if is_left[at] else space + text
+
+        return [printable(self.title), *("  ".join(map(padded, row, range(len(row)))).rstrip() for row in rows)]
+
+    def to_csv(self) -> str:
+        """Return the table with all digits. An apostrophe goes before text that a spreadsheet would execute."""
+        text = io.StringIO()
+        csv.writer(text, lineterminator="\n").writerows(map(_safe, row) for row in (self.columns, *self.rows))
+        return text.getvalue()
+
+    def to_pandas(self) -> Any:
+        """Return a DataFrame. Hidden numbers are NaN."""
+        import pandas as pd  # noqa: PLC0415 - only for those who ask for it
+
+        frame = pd.DataFrame(self.rows, columns=self.columns)
+        for at in range(1, len(self.columns)):
+            if all(row[at] == HIDDEN or not isinstance(row[at], str) for row in self.rows):
+                frame.isetitem(at, pd.to_numeric(frame.iloc[:, at], errors="coerce"))
+        return frame
+
+    def _repr_html_(self) -> str:
+        def row(tag: str, cells: Iterable[str]) -> str:
+            return f"<tr>{''.join(f'<{tag}>{html.escape(cell)}</{tag}>' for cell in cells)}</tr>"
+
+        head = f"<caption>{html.escape(self.title)}</caption><thead>{row('th', self.columns)}</thead>"
+        body = "".join(row("td", cells) for cells in self.texts())
+        return f'<table style="white-space: pre">{head}<tbody>{body}</tbody></table>'
+
+
+@dataclass(frozen=True, repr=False)
+class Answer:
+    """What a study has found. `answer["coefficients"]` is one of its tables.
+
+    Attributes:
+        notes: what a reader must know to read the tables, a line each.
+        models: the content of each model's file, by the file's name.
+        title: says what was asked.
+        members: whose rows it is about.
+        sums: how many masked sums it took.
+        chain: the hash over all of them, which is the same at all members; empty in a rehearsal.
+    """
+
+    tables: Sequence[Table] = ()
+    notes: Sequence[str] = ()
+    plots: Sequence[Plot] = ()
+    models: dict[str, Any] = field(default_factory=dict)
+    title: str = ""
+    members: Sequence[str] = ()
+    sums: int = 0
+    chain: str = ""
+
+    def __getitem__(self, name: str) -> Table:
+        """Return a table by its name."""
+        for table in self.tables:
+            if table.name == name:
+                return table
+        raise KeyError(f"there is no table {name!r}; the tables are {', '.join(each.name for each in self.tables)}")
+
+    def to_pandas(self, name: str | None = None) -> Any:
+        """Return a table as a DataFrame; by default the first."""
+        return (self.tables[0] if name is None else self[name]).to_pandas()
+
+    def to_json(self, *, models: bool = False) -> dict[str, Any]:
+        """Return the answer as plain values with all digits. Models have files of their own, and are left out."""
+        values = vars(self) | {"tables": [*map(vars, self.tables)], "plots": [*map(asdict, self.plots)]}
+        return {"format": FORMAT, **values, "models": self.models if models else {}}
+
+    @classmethod
+    def from_json(cls, values: Any) -> "Answer":
+        """Return the answer that `to_json` has given.
+
+        Raises:
+            InvalidConfig: the values are something else.
+        """
+        try:
+            if values["format"] == FORMAT:
+                plots = [Plot(**each | {"series": [Series(**s) for s in each["series"]]}) for each in values["plots"]]
+                parts = values | {"tables": [Table(**each) for each in values["tables"]], "plots": plots}
+                return cls(**{key: value for key, value in parts.items() if key != "format"})
+        except (KeyError, TypeError):
+            pass
+        raise InvalidConfig(f"{ANSWER_FILE}: is damaged, or from a later release; run the study again")
+
+    def files(self, *, plots: bool = True) -> Iterator[tuple[str, bytes]]:
+        """Yield the name and content of each file, the JSON last. Plots need the extra `report`."""
+        yield from ((f"{table.name}.csv", table.to_csv().encode("utf-8-sig")) for table in self.tables)
+        yield from ((name, json.dumps(model, allow_nan=False).encode()) for name, model in self.models.items())
+        yield from ((f"{plot.name}.png", draw(plot, "png")) for plot in self.plots if plots and find_spec("matplotlib"))
+        yield ANSWER_FILE, json.dumps(self.to_json(), indent=1, allow_nan=False).encode()
+
+    def lines(self) -> list[str]:
+        """Return the answer for a terminal."""
+        tables = [line for table in self.tables if table.is_shown for line in ("", *table.lines())]
+        return [printable(self.title), *tables, *[""] * bool(self.notes), *(f"- {printable(n)}" for n in self.notes)]
+
+    def __repr__(self) -> str:
+        """Return the answer as in a terminal."""
+        return "\n".join(self.lines())
+
+    def _repr_html_(self) -> str:
+        tables = [table._repr_html_() for table in self.tables if table.is_shown]
+        notes = [f"<li>{html.escape(note)}</li>" for note in self.notes]
+        drawn = [draw(plot, "svg").decode() for plot in self.plots if find_spec("matplotlib")]
+        plots = [each[each.index("<svg") :] for each in drawn]
+        return "".join([f"<h4>{html.escape(self.title)}</h4>", *tables, "<ul>", *notes, "</ul>", *plots])
+
+
+def _cell(value: Any) -> Cell:
+    plain = value.item() if isinstance(value, np.generic) else value
+    return None if isinstance(plain, float) and not math.isfinite(plain) else plain
+
+
+def _safe(cell: Cell) -> Cell:
+    return f"'{cell}" if isinstance(cell, str) and cell.lstrip(" ").startswith(tuple("=+-@\t\r\0")) else cell
+
+
+def number_text(cell: Cell) -> str:
+    """Return a cell for people: a number has four significant digits, and all before its point."""
+    if cell is None or isinstance(cell, str):
+        return cell or ""
+    return f"{cell:,.0f}" if isinstance(cell, int) or 999.95 <= abs(cell) < 1e15 else f"{cell:#.4g}"
+
+
+def shown(count: int) -> Cell:
+    """Return the cell for a count that is -1 if it is hidden."""
+    return HIDDEN if count < 0 else int(count)

@@ -1,0 +1,72 @@
+"""The studies by name, and the charter of a study among members."""
+
+from typing import Annotated, Any, Self
+
+from pydantic import Field, field_serializer, field_validator, model_validator
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.studies.kinds.compare import Compare
+from p2pfl.studies.kinds.correlation import Correlation
+from p2pfl.studies.kinds.cox import Cox
+from p2pfl.studies.kinds.crosstab import Crosstab
+from p2pfl.studies.kinds.describe import Describe
+from p2pfl.studies.kinds.evaluate import Evaluate
+from p2pfl.studies.kinds.iv import InformationValue
+from p2pfl.studies.kinds.regression import Regression
+from p2pfl.studies.kinds.scorecard import Scorecard
+from p2pfl.studies.kinds.survival import Survival
+from p2pfl.studies.kinds.trees import Trees
+from p2pfl.studies.rows import OTHER
+from p2pfl.studies.study import MAX_LEVELS, Name, Names, Study
+
+_ALL = Describe, Crosstab, Compare, Correlation, Regression, Survival, Cox, InformationValue, Scorecard, Evaluate, Trees
+STUDIES: dict[str, type[Study]] = {each.kind: each for each in _ALL}
+
+
+def study_of(values: Any) -> Study:
+    """Return the study whose terms these are. The key `kind` names it.
+
+    Raises:
+        InvalidConfig: the terms are not valid.
+    """
+    if not isinstance(values, dict) or not isinstance(values.get("kind"), str) or values["kind"] not in STUDIES:
+        raise InvalidConfig(f"a study needs a kind: one of {', '.join(STUDIES)}")
+    return STUDIES[values["kind"]](**{str(key): value for key, value in values.items() if key != "kind"})
+
+
+class StudyCharter(BaseCharter):
+    """A study among members.
+
+    Attributes:
+        columns: what each column holds at every member.
+        exposed: the members that agree that their own sums follow from this study and earlier ones.
+    """
+
+    study: Study
+    columns: Annotated[dict[Name, ColumnTerms], Field(min_length=1)]
+    exposed: Names = ()
+
+    @field_validator("study", mode="plain")
+    @classmethod
+    def _read_study(cls, values: Any) -> Study:
+        return values if isinstance(values, Study) else study_of(values)
+
+    @field_serializer("study")
+    def _write_study(self, study: Study) -> dict[str, Any]:
+        return study.to_json()
+
+    @model_validator(mode="after")
+    def _check_columns(self) -> Self:
+        needs = self.study.all_needs()
+        # The summary names the study's columns, so the job must read no others.
+        if set(needs.names()) != set(self.columns):
+            raise ValueError("columns must be those that the study names")
+        for name, terms in self.columns.items():
+            is_sound = name not in needs.categories
+            if terms.values:
+                is_sound = bool(terms.other) and OTHER not in terms.values and len(terms.values) <= MAX_LEVELS
+            if not is_sound or terms.missing != "zero":
+                raise ValueError(f"columns: {name!r} must allow missing and other values, and be of the study's kind")
+        return self

@@ -1,0 +1,233 @@
+"""The design matrix of a model over all members' rows. It refuses one in which few rows would stand alone."""
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Annotated, Any, NamedTuple
+
+import numpy as np
+from pydantic import Field
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.study import Array, Ask, NoAnswer, Seat, Sums
+from p2pfl.crypto.small_cells import few, has_rows
+from p2pfl.studies.additive import ENDLESS, Part
+from p2pfl.studies.algebra import margin, times, two_sided, whiten
+from p2pfl.studies.answer import Table
+from p2pfl.studies.formula import Factor, Formula, parse_formula
+from p2pfl.studies.plots import Plot, Series
+from p2pfl.studies.pooled import add_up, joined, split_like
+from p2pfl.studies.rows import Rows, count, verify_rows, verify_size
+from p2pfl.studies.study import Needs, Positive, Study
+
+MAX_WIDTH, ROWS_PER_COLUMN, MAX_LEVERAGE = 500, 3, 0.9
+
+
+class Model(Study):
+    """A study with a formula."""
+
+    formula: Annotated[str, Field(description="The outcome, ~, and the terms: y ~ age + job * region + log(income).")]
+    positive: Positive = ""
+    merge_rare: Annotated[bool, Field(description="Join values with too few rows with the reference.")] = False
+
+    def parsed(self) -> Formula:
+        """Return the formula."""
+        return parse_formula(self.formula)
+
+    def needs_with(self, *outcomes: str) -> Needs:
+        """Return the formula's columns, given those that are binary outcomes."""
+        formula = self.parsed()
+        if both := {each.column for each in formula.outcome} & {each.column for each in formula.inputs()}:
+            raise InvalidConfig(f"the formula has {min(both)!r} on both sides; remove it from one")
+        factors = (*formula.outcome, *formula.inputs())
+        categories = tuple(each.column for each in factors if each.function == "C")
+        return Needs(complete=tuple(each.column for each in factors), categories=categories, outcomes=outcomes)
+
+    def expressions(self) -> tuple[str, ...]:
+        """Return those of any study, and the cuts."""
+        cuts = ([each.column, *(f"{cut:.15g}" for cut in each.cuts)] for each in self.parsed().inputs() if each.cuts)
+        return *super().expressions(), *(f"cut({', '.join(each)})" for each in cuts)
+
+    def check(self, rows: Rows) -> None:
+        """Check the functions' arguments, and the size of the model."""
+        formula = self.parsed()
+        levels = {each: _levels(each, rows) for each in formula.inputs()}
+        largest = {each: np.abs(values_of(each, rows)).max() for each in levels if not levels[each]}
+        for term in formula.terms:
+            verify_size(":".join(map(str, term)), np.array([math.prod(largest.get(each, 1.0) for each in term)]))
+        if formula.offset:
+            values_of(formula.offset, rows)
+        sizes = {each: len(found) - (each.function != "cut") if found else 1 for each, found in levels.items()}
+        widths = {term: math.prod(sizes[each] for each in term) for term in formula.terms}
+        if sum(widths.values()) > MAX_WIDTH:
+            widest = ":".join(map(str, max(widths, key=widths.__getitem__)))
+            raise InvalidConfig(f"the model has more than {MAX_WIDTH} columns, most from {widest}; leave terms out")
+
+
+def part_of(factor: Factor) -> Part:
+    """Return a factor that is a number as a part of a model."""
+    if factor.function in ("C", "cut"):
+        raise InvalidConfig(f"the formula needs a number where it has {factor.function}({factor.column})")
+    return Part.model_validate({"column": factor.column, "function": factor.function})
+
+
+def values_of(factor: Factor, rows: Rows) -> Array:
+    """Return the values of a factor that is a number."""
+    values = part_of(factor).of(rows[factor.column].numbers())
+    advice = "for a column with zeros use log1p, or leave these rows out with --where"
+    verify_rows(~np.isfinite(values), f"{factor} is not defined, because {factor.column!r} is too low", advice)
+    return values
+
+
+def _levels(factor: Factor, rows: Rows) -> dict[str, Part]:
+    """Return the indicator of each level by its name; nothing for a number."""
+    name = factor.column
+    if factor.function == "cut":
+        rows[name].numbers()
+        ends = [-ENDLESS, *(math.nextafter(cut, math.inf) for cut in factor.cuts), ENDLESS]
+        texts = [f"{cut:.15g}" for cut in factor.cuts]
+        labels = [f"<={texts[0]}", *(f">{low} to {high}" for low, high in itertools.pairwise(texts)), f">{texts[-1]}"]
+        ranges = zip(labels, itertools.pairwise(ends), strict=True)
+    else:
+        levels = rows[name].levels if factor.function in ("", "C") else ()
+        ranges = zip(levels, itertools.pairwise(map(float, range(len(levels) + 1))), strict=True)
+    return {f"{name}[{label}]": Part(column=name, ranges=(each,)) for label, each in ranges}
+
+
+class Columns(NamedTuple):
+    """The columns of a design: each is a product of parts. `unknown` has the levels that no member has."""
+
+    parts: dict[str, tuple[Part, ...]]
+    x: Array
+    unknown: tuple[Part, ...]
+    notes: list[str]
+
+
+def columns_of(seat: Seat, model: Model, rows: Rows) -> Sums[Columns]:
+    """Return the columns of a formula, with x as [columns, rows]. The first level with rows is the reference."""
+    formula = model.parsed()
+    levels = {each: found for each in formula.inputs() if (found := _levels(each, rows))}
+
+    def value(part: Part) -> Array:
+        is_level = any(part.column == each.column and not each.cuts for each in levels) and part.ranges is not None
+        return part.of(rows[part.column].values if is_level else rows[part.column].numbers())
+
+    own = [np.array([value(part).sum() for part in found.values()], np.int64) for found in levels.values()]
+    small = split_like((yield from few(seat, joined(own))), own)
+    filled = split_like((yield from has_rows(seat, joined(own))), own)
+    notes, unknown, cells = [], [], {}
+    for (factor, found), is_small, is_filled in zip(levels.items(), small, filled, strict=True):
+        rare, kept = [*itertools.compress(found, is_small)], [*itertools.compress(found, is_filled & ~is_small)]
+        if rare and not (model.merge_rare and kept):
+            advice = "join them with the reference by --merge-rare, or leave them out by --where"
+            raise NoAnswer(f"too few rows have {', '.join(rare)}; {advice if kept else 'leave the column out'}")
+        unknown += itertools.compress(found.values(), ~is_filled)
+        ranges = tuple(each for name in (kept[0], *rare) for each in found[name].ranges or ())
+        cells[factor] = {name: found[name] for name in kept} | {kept[0]: Part(column=factor.column, ranges=ranges)}
+        notes.append(f"{kept[0]} is the reference{f', with the rare {chr(44).join(rare)}' * bool(rare)}.")
+
+    def products(terms: Sequence[tuple[Factor, ...]], skipped: int) -> dict[str, tuple[Part, ...]]:
+        choices = [[[*cells[f].items()][skipped:] if f in cells else [(str(f), part_of(f))] for f in t] for t in terms]
+        found = itertools.chain(*(itertools.product(*each) for each in choices))
+        return {":".join(name for name, _ in cell): tuple(part for _, part in cell) for cell in found}
+
+    # With the references: their rows follow from the other cells.
+    crossed = products([term for term in formula.terms if len(term) > 1], 0)
+    counts = np.array([np.count_nonzero(math.prod(map(value, parts))) for parts in crossed.values()], np.int64)
+    if rare := [*itertools.compress(crossed, (yield from few(seat, counts)))]:
+        raise NoAnswer(f"too few rows have {', '.join(rare)}; leave the interaction out, or merge values")
+    parts = products(formula.terms, 1)
+    x = np.empty((len(parts), count(rows)))
+    for out, each in zip(x, parts.values(), strict=True):
+        out[:] = math.prod(map(value, each))
+    return Columns(parts, x, tuple(unknown), notes)
+
+
+def center(seat: Seat, names: Sequence[str], x: Sequence[Array]) -> Sums[tuple[int, Array]]:
+    """Return the pooled number of rows and the columns' means, unless few rows would decide a column's sums."""
+    own = len(x[0])
+    if (yield from few(seat, np.array([own]), ROWS_PER_COLUMN * len(x) if seat.min_rows > 1 else 1))[0]:
+        raise NoAnswer(f"too few rows for {len(x)} columns: each needs {ROWS_PER_COLUMN} rows of the other members")
+
+    def verify(counts: Sequence[Sequence[Any]]) -> Sums[None]:
+        is_small = (yield from few(seat, np.array(counts, np.int64))).any(1)
+        if is_small.any():
+            raise NoAnswer(f"too few rows differ from the others in {', '.join(itertools.compress(names, is_small))}")
+
+    yield from verify([[np.count_nonzero(each != 0), np.count_nonzero(each != 1)] for each in x])
+    (rows,) = (yield Ask("rows", np.array([own]))).tolist()
+    means = (yield from add_up("means", [each.sum() for each in x]))[0] / rows
+    yield from verify([[np.count_nonzero(a > m), np.count_nonzero(a < m)] for a, m in zip(x, means, strict=True)])
+    return rows, means
+
+
+class Design(NamedTuple):
+    """A member's rows of a design. Over all members, the columns have mean 0 and covariance I.
+
+    Attributes:
+        z: basis' (x - means), as [parameters, rows].
+        used: which columns of x do not follow from earlier ones.
+    """
+
+    z: Array
+    rows: int
+    means: Array
+    basis: Array
+    used: Array
+
+
+def whitened(seat: Seat, names: Sequence[str], x: Array, outcome: tuple[str, Array]) -> Sums[Design]:
+    """Center and whiten x [columns, rows], which is overwritten. Then the columns' units cost no digits."""
+    rows, means = yield from center(seat, [*names, outcome[0]], [*x, outcome[1]])
+    means = means[:-1]
+    x -= means[:, None]
+    (gram,) = yield from add_up("gram", x @ x.T / rows)
+    is_lost = np.diag(gram) <= (1e-14 * means) ** 2
+    while True:
+        basis, used = whiten(np.where(is_lost[:, None] | is_lost, 0.0, gram))
+        z = basis.T @ x
+        squares = z * z
+        # Rounding can leave a trace of a column that follows from others. Its variance is then far from 1.
+        is_trace = (yield from add_up("variances", squares.sum(1) / rows))[0] < 0.5
+        if not is_trace.any():
+            break
+        is_lost[np.flatnonzero(used)[is_trace.argmax()]] = True
+    if seat.min_rows > 1 and len(z):
+        # A combination of columns can single out a row, too. Then its outcome must not enter a sum.
+        alone = squares[:, squares.sum(0) > MAX_LEVERAGE * rows].argmax(0)
+        if (is_alone := (yield from has_rows(seat, np.bincount(alone, minlength=len(z))))).any():
+            columns = ", ".join(names[at] for at in np.flatnonzero(used)[is_alone])
+            raise NoAnswer(f"a single row decides the estimate of {columns}; correct it, or transform the column")
+    return Design(z, rows, means, basis, used)
+
+
+def coefficients(
+    names: Sequence[str], used: Array, back: Array, estimates: Array, covariance: Array, freedom: float, ratio: str
+) -> tuple[Table, Plot, list[str]]:
+    """Return the table of coefficients, their forest plot, and a note on columns without an estimate.
+
+    Args:
+        names: of the columns.
+        used: which of them have an estimate.
+        back: [names, parameters]; leads from the parameters to the coefficients.
+        estimates: the coefficients.
+        covariance: of the parameters.
+        freedom: the degrees of freedom of Student's t; infinite for normal statistics.
+        ratio: the name of exp(coefficient); empty if that has no meaning.
+    """
+    with np.errstate(all="ignore"):
+        estimates = np.where(used, estimates, np.nan)
+        errors = np.where(used, np.sqrt((times(back, covariance) * back).sum(1)), np.nan)
+        low, high = estimates - margin(freedom) * errors, estimates + margin(freedom) * errors
+        statistic = estimates / errors
+        found = {"term": names, "estimate": estimates, "error": errors, "z" if freedom == math.inf else "t": statistic}
+        found |= {"p": two_sided(statistic, freedom), "2.5 %": low, "97.5 %": high}
+        if ratio:
+            found |= {ratio: np.exp(estimates), "ratio 2.5 %": np.exp(low), "ratio 97.5 %": np.exp(high)}
+    table = Table("coefficients", "Coefficients", [*found], [*zip(*found.values(), strict=True)])
+    drawn = slice(names[0] == "Intercept", None)
+    series = Series("", [*estimates[drawn]], low=[*low[drawn]], high=[*high[drawn]], names=names[drawn])
+    label = f"log of the {ratio}" if ratio else "estimate"
+    lost = ", ".join(itertools.compress(names, ~used))
+    notes = [f"No estimate for {lost}: constant, or collinear with earlier columns."] * bool(lost)
+    return table, Plot("forest", "Estimates with 95 % intervals", "forest", label, "", [series]), notes

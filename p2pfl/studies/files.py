@@ -1,0 +1,145 @@
+"""Reads a member's table for a study, and drafts what its columns hold.
+
+Other members see the levels that a member names. So it names only values that it has in at least `min_rows` rows, and
+those of an outcome. All other values count as "(other)".
+"""
+
+import math
+from collections.abc import Sequence
+from difflib import get_close_matches
+from pathlib import Path
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms
+from p2pfl.studies.levels import Schema, listing, united
+from p2pfl.studies.rows import NUMBER, OTHER, Column, Rows, numeral
+from p2pfl.studies.study import MAX_LEVELS, Study
+from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.draft import draft_terms
+from p2pfl.tables.matching import folded, plain_text
+from p2pfl.tables.missing import ALL_MISSING
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN
+from p2pfl.tables.table import Table, read_column, read_table
+
+
+def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[Study, Schema, list[str]]:
+    """Return the study with all its columns named, what these hold in the files, and notes for their owner.
+
+    Raises:
+        InvalidConfig: a file cannot be read, or lacks a column.
+    """
+    notes: list[str] = []
+
+    def usable() -> Schema:
+        terms, review = draft_terms(paths, None, options)
+        notes.extend(line for line in review if ": left out: " in line)
+        return terms
+
+    study = study.completed(usable)
+    needs = study.all_needs()
+    if unused := sorted(set(study.levels) - set(needs.names())):
+        raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
+    files = [_opened(path, needs.names(), options) for path in paths]
+    schema = {}
+    for name in needs.names():
+        if name in study.levels:
+            schema[name] = listing(name, study.levels[name])
+        elif (
+            name in needs.categories or any(_is_text(file, name) for file in files) or _has_classes(files, name, study)
+        ):
+            schema[name] = _drafted(study, name, files)
+        else:
+            schema[name] = NUMBER
+    return study, schema, notes
+
+
+def _opened(path: Path, names: Sequence[str], options: ReadOptions) -> Columns:
+    file = read_columns(path, names, options)
+    for name in names:
+        if name not in file.names:
+            close = get_close_matches(name, file.names, 1)
+            hint = f"is it {close[0]!r}?" if close else f"the columns are {', '.join(file.names[:20])}"
+            raise InvalidConfig(f"{path}: there is no column {name!r}; {hint}")
+    if not len(file):
+        raise InvalidConfig(f"{path}: has no rows below the header")
+    return file
+
+
+def _is_text(file: Columns, name: str) -> bool:
+    """Return whether a column holds text. A few texts among numbers are errors, which reading reports."""
+    number = file.numbers(name)
+    foreign = (np.isnan(number.values) & ~number.empty).sum()
+    return not number.doubt and (file.has_codes(name) or bool(foreign > MAX_FOREIGN * (~number.empty).sum()))
+
+
+def _has_classes(files: Sequence[Columns], name: str, study: Study) -> bool:
+    if name != study.needs().target:
+        return False
+    values = np.unique(np.concatenate([file.numbers(name).values for file in files]))
+    return bool((~np.isnan(values)).sum() <= MAX_CLASSES)
+
+
+def _drafted(study: Study, name: str, files: Sequence[Columns]) -> ColumnTerms:
+    """Return a category with the values that any of the files may name."""
+    levels: list[str] = []
+    for file in files:
+        levels = united(levels, _unlisted(study, file, name, listing(name, levels) if levels else None))
+    if not levels:
+        raise InvalidConfig(
+            f"column {name!r} has no value in {study.min_rows} rows of a file; is it a key or free text?"
+        )
+    if name in study.needs().outcomes and set(levels) < {"0", "1"}:
+        levels = ["0", "1"]
+    return listing(name, levels)
+
+
+def _unlisted(study: Study, file: Columns, name: str, terms: ColumnTerms | None) -> list[str]:
+    """Return the values of a column that `terms` does not list, and that its owner may name."""
+    text = file.text(name)
+    is_new = text.codes >= 0
+    if terms is not None:
+        is_new &= read_column(file, name, terms).column.values == len(terms.values or ())
+    counts: dict[str, int] = {}
+    spelled: dict[str, str] = {}
+    own = np.bincount(text.codes[is_new], minlength=len(text.values))
+    for at in np.argsort(-own, kind="stable")[: np.count_nonzero(own)].tolist():
+        value = plain_text(text.values[at]).strip()
+        if value not in ALL_MISSING and value != OTHER and 0 < len(value) <= LONGEST_TEXT and value.isprintable():
+            key = folded(value)
+            spelled.setdefault(key, value if math.isnan(numeral(key)) else key)  # 1.0 is written 1
+            counts[key] = counts.get(key, 0) + int(own[at])
+    needs = study.needs()
+    is_outcome = name in (*needs.outcomes, needs.target)
+    if is_outcome and len(counts) > MAX_LEVELS:
+        raise InvalidConfig(f"the outcome {name!r} has {len(counts):,} different values; choose one with classes")
+    return [spelled[key] for key, rows in counts.items() if is_outcome or rows >= study.min_rows]
+
+
+def unlisted(study: Study, schema: Schema, path: Path, options: ReadOptions) -> dict[str, list[str]]:
+    """Return by column the values that a member would add to a proposal. The lists of `study.levels` stay."""
+    names = [name for name, terms in schema.items() if terms.values and name not in study.levels]
+    if not names:
+        return {}
+    file = _opened(path, names, options)
+    return {name: found for name in names if (found := _unlisted(study, file, name, schema[name]))}
+
+
+def rows_of(table: Table) -> Rows:
+    """Return a table's columns as a study reads them."""
+    return {
+        name: Column(name, np.where(each.values < 0, np.nan, each.values) if each.levels else each.values, each.terms)
+        for name, each in table.columns.items()
+    }
+
+
+def read_rows(path: Path, schema: Schema, options: ReadOptions) -> tuple[Rows, tuple[str, ...]]:
+    """Return a member's rows, and how its file was read.
+
+    Raises:
+        InvalidConfig: the file does not fit the columns.
+    """
+    table = read_table(path, schema, options)
+    return rows_of(table), table.notes

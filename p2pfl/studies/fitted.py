@@ -1,0 +1,153 @@
+"""The model that a study has fitted, and its file. Trees are in XGBoost's format, with ours among its attributes."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import numpy as np
+from pydantic import Field
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import Settings, validate
+from p2pfl.core.study import Array
+from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.studies.additive import Additive, Part
+from p2pfl.studies.answer import MODEL_FILE
+from p2pfl.studies.boosting.forest import Forest
+from p2pfl.studies.rows import OTHER, Column, Rows, count
+
+MAX_BYTES = 1 << 28
+
+
+class About(Settings):
+    """What a model reads and predicts.
+
+    Attributes:
+        columns: its inputs. A category's value is its position in `values`; other values come after them.
+        target: the column that it predicts, with the function that a formula applies to it.
+        classes: the names of its classes; empty for a number. Of two, the second is the event.
+        held_out: the share of rows that it has not been trained on; see `p2pfl.studies.rows.held_out`.
+    """
+
+    format: Literal["p2pfl-model/1"] = "p2pfl-model/1"
+    kind: Literal["regression", "scorecard", "trees"]
+    columns: dict[str, ColumnTerms]
+    target: Part
+    target_terms: ColumnTerms
+    classes: Annotated[tuple[str, ...], Field(strict=False)] = ()
+    held_out: Annotated[float, Field(ge=0, lt=1)] = 0.0
+
+
+def about(kind: str, rows: Rows, names: Sequence[str], target: Part, **more: Any) -> About:
+    """Describe a model of these columns."""
+    columns, terms = {name: rows[name].terms for name in names}, rows[target.column].terms
+    return About.model_validate({"kind": kind, "columns": columns, "target": target, "target_terms": terms, **more})
+
+
+@dataclass(frozen=True)
+class Fitted:
+    """A model of a study. Its methods take `x`: each of its columns as float64 [rows], NaN where missing."""
+
+    about: About
+    body: Additive | Forest
+
+    def inputs(self, rows: Rows) -> dict[str, Array]:
+        """Return `x` for rows whose categories may list their levels in another order."""
+        return {name: _as_in(terms, rows[name]) for name, terms in self.about.columns.items()}
+
+    def truth(self, target: Column) -> Array:
+        """Return what the model should predict: numbers, or positions in `about.classes`; NaN if unknown."""
+        classes = self.about.classes
+        if not classes:
+            return self.about.target.of(target.numbers())
+        known = self.about.target_terms.values or ()
+        places = {name: classes.index(name) if name in classes else 0 for name in known}  # All but the event are 0.
+        return target.recoded([places.get(level, np.nan) for level in target.levels])
+
+    def margins(self, x: dict[str, Array], rows: int) -> Array:
+        """Return [rows, 1], or [rows, classes] for more than two classes; NaN for rows without a prediction."""
+        if isinstance(self.body, Additive):
+            return self.body.margins(x, rows)[:, None]
+        return self.body.margins(np.array([x[name] for name in self.body.names]).T)
+
+    def from_margins(self, margins: Array) -> Array:
+        """Return numbers [rows], or the probabilities of the classes [rows, classes]."""
+        with np.errstate(all="ignore"):
+            if not self.about.classes:
+                is_log = isinstance(self.body, Additive) and self.body.link == "log"
+                return np.asarray(np.exp(margins[:, 0]) if is_log else margins[:, 0])
+            logits = np.c_[np.zeros(len(margins)), margins] if len(self.about.classes) == 2 else margins
+            odds = np.exp(logits - logits.max(1, keepdims=True))
+            return np.asarray(odds / odds.sum(1, keepdims=True))
+
+    def predict(self, rows: Rows) -> Array:
+        """Return `from_margins` for rows."""
+        return self.from_margins(self.margins(self.inputs(rows), count(rows)))
+
+    def effects(self, x: dict[str, Array], rows: int) -> Array:
+        """Return by how much each column moves each margin from its mean, as [rows, columns, margins]."""
+        if isinstance(self.body, Additive):
+            return np.array([*self.body.effects(x, rows).values()]).reshape(len(x), rows).T[..., None]
+        return self.body.effects(np.array([x[name] for name in self.body.names]).T)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the content of the model's file."""
+        values = self.about.model_dump(mode="json", exclude_none=True)
+        if isinstance(self.body, Forest):
+            return self.body.to_xgboost({"p2pfl": json.dumps(values)})
+        return values | {"model": self.body.model_dump(mode="json", exclude_none=True)}
+
+
+def _as_in(terms: ColumnTerms, column: Column) -> Array:
+    if terms.values is None:
+        return column.numbers()
+    places = {level: at for at, level in enumerate((*terms.values, OTHER))}
+    return column.recoded([places.get(level, places[OTHER]) for level in column.levels])
+
+
+def read_fitted(values: Any, where: str) -> Fitted:
+    """Return the model that `Fitted.to_json` has given.
+
+    Raises:
+        InvalidConfig: the values are something else.
+    """
+    body: Additive | Forest
+    try:
+        if "learner" in values:
+            described = validate(About, json.loads(values["learner"]["attributes"]["p2pfl"]), where)
+            body = Forest.from_xgboost(values)
+            kinds = tuple(each.kind == "category" for each in described.columns.values())
+            fits = (body.names, body.categories, body.classes) == (
+                tuple(described.columns),
+                kinds,
+                len(described.classes),
+            )
+        else:
+            body = validate(Additive, values["model"], where)
+            described = validate(About, {key: value for key, value in values.items() if key != "model"}, where)
+            parts = [*body.unknown, *(part for term in body.terms for part in term.parts)]
+            fits = len(described.classes) == 2 * (body.link == "logit")
+            fits &= all(part.column in described.columns for part in parts)
+        if fits and len(described.classes) != 1:
+            return Fitted(described, body)
+    except (KeyError, TypeError, ValueError, RecursionError):
+        pass
+    raise InvalidConfig(f"{where}: is no model of a study; name the {MODEL_FILE} of a regression, scorecard or trees")
+
+
+def load_fitted(path: Path | str) -> Fitted:
+    """Read a model from its file, or from the folder of its study.
+
+    Raises:
+        InvalidConfig: there is no such model.
+    """
+    file = Path(path) / MODEL_FILE if Path(path).is_dir() else Path(path)
+    if not file.is_file() or file.stat().st_size > MAX_BYTES:
+        raise InvalidConfig(f"{file}: there is no such model; name the folder of a regression, a scorecard or trees")
+    try:
+        values = json.loads(file.read_bytes())
+    except (ValueError, RecursionError):
+        values = None
+    return read_fitted(values, str(file))

@@ -1,0 +1,1 @@
+"""The studies, one in each file. `p2pfl.studies.catalog` lists them."""

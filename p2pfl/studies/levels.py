@@ -1,0 +1,41 @@
+"""The levels of categories: their order, and how those of several members are joined."""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.studies.rows import EVENTS, OTHER, category, numeral
+from p2pfl.studies.study import MAX_LEVELS
+from p2pfl.tables.matching import folded
+
+Schema = dict[str, ColumnTerms]
+
+
+def listing(name: str, levels: Sequence[str]) -> ColumnTerms:
+    """Return the terms of a column with these levels."""
+    if len(levels) > MAX_LEVELS:
+        raise InvalidConfig(f"column {name!r} has more than {MAX_LEVELS} values, too many for a category; merge them")
+    if wrong := [each for each in levels if each == OTHER or each != each.strip() or not each.isprintable()]:
+        raise InvalidConfig(f"column {name!r} cannot have the value {wrong[0]!r}; rename it")
+    return category(levels)
+
+
+def united(levels: Iterable[str], more: Iterable[str]) -> list[str]:
+    """Return the levels of both, each once: numerals by their size, then texts, and a word for yes last of two."""
+    found: dict[str, str] = {}
+    for level in (*levels, *more):
+        found.setdefault(folded(level), level)
+
+    def place(level: str) -> tuple[bool, float, str]:
+        number = numeral(level)
+        return len(found) == 2 and level.casefold() in EVENTS, math.inf if math.isnan(number) else number, level
+
+    return sorted(found.values(), key=place)
+
+
+def extended(schema: Schema, more: Mapping[str, Iterable[str]]) -> Schema:
+    """Return the columns with further levels."""
+    if wrong := [name for name in more if name not in schema or not schema[name].values]:
+        raise InvalidConfig(f"an approval names values of {wrong[0]!r}, which is no category of the study")
+    return schema | {name: listing(name, united(schema[name].values or (), each)) for name, each in more.items()}

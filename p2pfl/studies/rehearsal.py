@@ -1,0 +1,145 @@
+"""Runs a study for several tables in one process, with the code and the rules of real members."""
+
+import hashlib
+import os
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from p2pfl.core.errors import InvalidConfig, OutOfTurn
+from p2pfl.core.study import Array, Ask, Seat, Sums
+from p2pfl.crypto.exact_sums import add_words, from_words, to_words
+from p2pfl.studies.answer import Answer
+from p2pfl.studies.rows import OTHER, Rows
+from p2pfl.studies.study import Study
+
+Result = TypeVar("Result")
+Tell = Callable[[str, int, int], None]
+
+
+def _silent(text: str, done: int, total: int) -> None:
+    """Show no progress."""
+
+
+def seats(names: Sequence[str], min_rows: int, tell: Tell = _silent) -> list[Seat]:
+    """Return a seat for each member of a rehearsal. Only the first shows progress."""
+
+    def expand(secret: bytes, length: int) -> bytes:
+        return hashlib.shake_256(secret).digest(length)
+
+    return [
+        Seat(name, place, len(names), min_rows, os.urandom, expand, _silent if place else tell)
+        for place, name in enumerate(names)
+    ]
+
+
+def run_together(running: Sequence[Sums[Result]], see: Callable[[str, Array], None] = lambda *_: None) -> list[Result]:
+    """Run each member's part of a study, and return their results. `see` gets the label and the total of each sum."""
+    total: Array | None = None
+    while True:
+        asks: list[Ask] = []
+        results: list[Result] = []
+        for each in running:
+            try:
+                asks.append(next(each) if total is None else each.send(total.copy()))
+            except StopIteration as end:
+                results.append(end.value)
+        if not asks:
+            return results
+        if results or len({(ask.label, ask.values.shape, ask.values.dtype.kind) for ask in asks}) > 1:
+            raise OutOfTurn(f"members differ at the sum {asks[0].label!r}: the study has branched on their own rows")
+        total = asks[0].values
+        if total.size:
+            first, *others = (to_words(ask.values, os.urandom) for ask in asks)
+            total = from_words(add_words(first, others), total, len(asks))
+            see(asks[0].label, total)
+
+
+def rehearse_rows(study: Study, tables: Mapping[str, Rows], tell: Tell = _silent) -> Answer:
+    """Return the answer for rows that are read already, by member."""
+    study.verify_members(len(tables))
+    prepared = []
+    for name, rows in tables.items():
+        try:
+            prepared.append(study.prepare(rows))
+        except InvalidConfig as error:
+            raise InvalidConfig(f"{name}: {error}") from error
+    labels: list[str] = []
+    running = [*map(study.run, seats([*tables], study.min_rows, tell), prepared)]
+    answers = run_together(running, lambda label, _: labels.append(label))
+    shared = [
+        replace(table, rows=[row for each in answers for row in each[table.name].rows]) if table.is_own else table
+        for table in answers[0].tables
+    ]
+    return replace(answers[0], tables=shared, members=[*tables], sums=len(labels))
+
+
+def rehearse(
+    study: Study, tables: Sequence[Any], *, reading: Mapping[str, Any] | None = None, tell: Tell = _silent
+) -> Answer:
+    """Return the answer that members with these tables would get.
+
+    Args:
+        study: the question.
+        tables: one for each member: the path of a file, a DataFrame, or a dict of columns.
+        reading: how to read the files, as `reading` in `peer.toml` says it.
+        tell: shows progress; see `Seat`.
+
+    Raises:
+        InvalidConfig: a table does not fit, or the study has no answer.
+    """
+    from p2pfl.studies.files import draft, read_rows, unlisted  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    if not isinstance(tables, list | tuple) or not tables:
+        raise InvalidConfig("a rehearsal needs a list of tables, one for each member")
+    study.verify_members(len(tables))
+    options = options_of({"reading": dict(reading or {})})
+    with tempfile.TemporaryDirectory() as folder:
+        paths = [_file(each, Path(folder) / f"table {number}.parquet") for number, each in enumerate(tables, 1)]
+        if len({path.resolve() for path in paths}) < len(paths):
+            raise InvalidConfig("a file is named twice, so its rows would count twice; remove one")
+        names = [path.stem if path.parent == Path(folder) else str(path) for path in paths]
+        try:
+            study, schema, notes = draft(study, paths, options)
+            read = {name: read_rows(path, schema, options) for name, path in zip(names, paths, strict=True)}
+            for name, terms in schema.items():
+                if (
+                    terms.values
+                    and any(rows[name].counts()[-1] for rows, _ in read.values())
+                    and name not in study.levels
+                ):
+                    every = study.changed(min_rows=1)
+                    rare = [v for path in paths for v in unlisted(every, {name: terms}, path, options).get(name, ())]
+                    notes.append(_rare_note(name, sorted(set(rare)), study.min_rows))
+        except InvalidConfig as error:
+            raise InvalidConfig(str(error).replace(f"{folder}{os.sep}", "")) from error
+    told = [f"{name}: {note}" for name, (_, own) in read.items() for note in own if "counts as other" not in note]
+    try:
+        answer = rehearse_rows(study, {name: rows for name, (rows, _) in read.items()}, tell)
+    except InvalidConfig as error:
+        causes = [note for note in notes if f"{note.partition(OTHER)[0]}{OTHER}]" in str(error)]
+        raise type(error)(". ".join([str(error), *causes])) from error
+    return replace(answer, notes=[*answer.notes, *notes, *told])
+
+
+def _rare_note(name: str, values: Sequence[str], min_rows: int) -> str:
+    listed = f"{', '.join(values[:8])}{', ...' * (len(values) > 8)}"
+    return f"{name}[{OTHER}] is {listed}: no table has such a value in {min_rows} rows. --levels can name them."
+
+
+def _file(table: Any, path: Path) -> Path:
+    """Return a table's file. One in memory is written to `path`, so that the same code reads all."""
+    if isinstance(table, str | os.PathLike):
+        return Path(table)
+    import pyarrow as pa  # noqa: PLC0415
+    import pyarrow.parquet as pq  # noqa: PLC0415
+
+    try:
+        columns = {str(name): pa.array(each, from_pandas=True) for name, each in table.items()}
+        pq.write_table(pa.table(columns), path)
+    except (AttributeError, TypeError, pa.ArrowException) as error:
+        raise InvalidConfig(f"{path.stem}: give a path, a DataFrame or a dict, with one type in each column") from error
+    return path

@@ -1,0 +1,152 @@
+"""A member's rows as a study sees them: columns of float64."""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.study import Array
+from p2pfl.core.table_terms import ColumnTerms
+
+OTHER = "(other)"
+"""The last level of each category, for values that the study does not list."""
+LARGEST = 1e30
+NUMBER = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
+EVENTS = frozenset({"1", "yes", "y", "true", "t", "bad", "dead", "died", "ja", "oui", "是"})
+"""Values of an outcome that count as the event without `positive`."""
+
+
+def category(levels: Iterable[str]) -> ColumnTerms:
+    """Return the terms of a category with these levels, and `OTHER`."""
+    return ColumnTerms(kind="category", values=tuple(levels), other=True, missing="zero")
+
+
+def numeral(text: str) -> float:
+    """Return the number that a level stands for; NaN if it is none."""
+    try:
+        return float(text) if math.isfinite(float(text)) else math.nan
+    except ValueError:
+        return math.nan
+
+
+@dataclass(frozen=True)
+class Column:
+    """A column: float64 [rows], NaN where missing. A category holds positions in `levels`."""
+
+    name: str
+    values: Array
+    terms: ColumnTerms = NUMBER
+
+    @property
+    def levels(self) -> tuple[str, ...]:
+        """The values of a category, and `OTHER`; empty for a number."""
+        return (*self.terms.values, OTHER) if self.terms.values else ()
+
+    def counts(self) -> Array:
+        """Return the rows of each level."""
+        return np.bincount(self.present().astype(int), minlength=len(self.levels))
+
+    def present(self) -> Array:
+        """Return the values that are not missing."""
+        return self.values[~np.isnan(self.values)]
+
+    def recoded(self, by_level: Sequence[float]) -> Array:
+        """Return for each row of a category its level's entry in `by_level`; NaN stays."""
+        return np.array([*by_level, math.nan], float)[np.nan_to_num(self.values, nan=-1).astype(int)]
+
+    def numbers(self) -> Array:
+        """Return the numbers, also of a category whose levels are numerals.
+
+        Raises:
+            InvalidConfig: it has other levels.
+        """
+        if not self.levels:
+            return self.values
+        by_level = [*map(numeral, self.levels)]
+        if np.isnan(by_level[:-1]).any():
+            raise InvalidConfig(f"column {self.name!r} must hold numbers here, but it holds text")
+        self.verify_listed()
+        return self.recoded(by_level)
+
+    def verify_listed(self) -> None:
+        """Check that no row has a value that the study does not list."""
+        if self.counts()[-1]:
+            raise InvalidConfig(f"column {self.name!r} has values that the study does not list; give all with --levels")
+
+    def event(self, positive: str) -> str:
+        """Return the level of an outcome that counts as the event: `positive`, or the one that says yes.
+
+        Raises:
+            InvalidConfig: there is no such level, or no way to tell.
+        """
+        levels = self.levels[:-1]
+        found = [each for each in levels if (each == positive if positive else each.casefold() in EVENTS)]
+        is_coded = not positive and any(numeral(each) not in (0, 1) for each in levels if not math.isnan(numeral(each)))
+        if len(found) != 1 or is_coded or (len(levels) > 2 and not positive):
+            wanted = f"has no value {positive!r}" if positive else "is not 0 or 1, or no or yes"
+            listed = f"{', '.join(levels[:5])}{', ...' * (len(levels) > 5)}"
+            raise InvalidConfig(f"outcome {self.name!r} {wanted}: it has {listed}; name the event with --positive")
+        return found[0]
+
+    def labels(self, positive: str) -> Array:
+        """Return 1 for each row with the `event`, and 0 for the others."""
+        self.verify_listed()
+        return (self.values == self.levels.index(self.event(positive))).astype(float)
+
+    def classes(self, positive: str) -> tuple[str, str]:
+        """Return names for the `labels` 0 and 1."""
+        event = self.event(positive)
+        others = [each for each in self.levels[:-1] if each != event]
+        return others[0] if len(others) == 1 else f"not {event}", event
+
+
+Rows = Mapping[str, Column]
+"""Columns of equal length by name; at least one."""
+
+
+def count(rows: Rows) -> int:
+    """Return the number of rows."""
+    return len(next(iter(rows.values())).values)
+
+
+def take(rows: Rows, chosen: Array) -> Rows:
+    """Return the rows where `chosen` is true."""
+    return rows if chosen.all() else {name: replace(each, values=each.values[chosen]) for name, each in rows.items()}
+
+
+def verify_rows(is_wrong: Array, what: str, advice: str) -> None:
+    """Raise one line if any of a member's own rows is wrong. It stays with that member."""
+    if wrong := int(is_wrong.sum()):
+        raise InvalidConfig(f"{what} in {wrong:,} row{'s' * (wrong > 1)}; {advice}")
+
+
+def verify_size(name: str, values: Array) -> None:
+    """Check that the squares of a column fit the words of a sum."""
+    largest = float(np.nanmax(np.abs(values), initial=0))
+    if largest and not 1e-22 <= largest <= LARGEST:
+        raise InvalidConfig(f"{name} has values of about {largest:.0e}; choose a unit that gives 1e-22 to 1e30")
+
+
+def mixed(words: Array) -> Array:
+    """Return a hash of each uint64, by the last step of SplitMix64. It is not cryptographic."""
+    words = (words ^ words >> 30) * np.uint64(0xBF58476D1CE4E5B9)
+    words = (words ^ words >> 27) * np.uint64(0x94D049BB133111EB)
+    return np.asarray(words ^ words >> 31)
+
+
+def bits_of(values: Array) -> Array:
+    """Return float64 values as uint64, with one form for 0 and one for NaN."""
+    return np.where(np.isnan(values), np.inf, values + 0.0).view(np.uint64)
+
+
+def held_out(columns: Sequence[Array], share: float) -> Array:
+    """Return which rows are held out. That follows from their values, so it does not depend on who has them."""
+    keys = np.zeros(len(columns[0]), np.uint64)
+    for values in columns if share else ():
+        keys = mixed(keys + bits_of(values) + np.uint64(0x9E3779B97F4A7C15))
+    order = np.argsort(keys, kind="stable")
+    # Equal rows are numbered. Otherwise a table with few different rows would lose whole cells.
+    keys[order] += (np.arange(len(keys)) - np.searchsorted(keys[order], keys[order])).astype(np.uint64)
+    return np.asarray(mixed(keys) >> 11 < share * 2**53)
