@@ -1,0 +1,217 @@
+"""`p2pfl study KIND`: a command for each study, made from its terms."""
+
+import csv
+import inspect
+import itertools
+import time
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
+
+import typer
+from typer.core import TyperGroup
+
+from p2pfl.commands.common import AsJson, ReadingConfig, data_of, emit, page
+from p2pfl.commands.consortium import DatasetName, Invited, MinMembers, say_all, show_proposed
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import printable, quoted
+
+if TYPE_CHECKING:
+    from pydantic.fields import FieldInfo
+
+    from p2pfl.studies.answer import Answer
+    from p2pfl.studies.study import Study
+
+PAUSE = 2.0
+"""Seconds between two lines of progress."""
+
+
+class _Studies(TyperGroup):
+    """Makes its commands when they are needed, because other commands should not wait for numpy and the terms."""
+
+    @property
+    def commands(self) -> Any:
+        return _commands()
+
+    @commands.setter
+    def commands(self, _: Any) -> None:
+        pass
+
+
+study_app = typer.Typer(
+    cls=_Studies,
+    help="Compute a statistic or fit a model over all members' rows, from masked sums.",
+    epilog=f"Next: p2pfl study describe --rehearse FILE..., or {page('studies.md')}.",
+    no_args_is_help=True,
+)
+
+
+@cache
+def _commands() -> Any:
+    from p2pfl.studies.catalog import STUDIES
+
+    app = typer.Typer()
+    for name, study in STUDIES.items():
+        epilog = "Next: the other members run p2pfl approve. Or try it first, with --rehearse and files."
+        app.command(name, help=" ".join((study.__doc__ or "").split()), epilog=epilog)(_command(study))
+    return typer.main.get_group(app).commands
+
+
+def _command(study: "type[Study]") -> Callable[..., None]:
+    """Return `_run` for one study, with an option for each of its terms that has a description."""
+    from p2pfl.studies.study import Study
+
+    fields = {name: field for name, field in study.model_fields.items() if field.description and name != "formula"}
+    has_formula = "formula" in study.model_fields
+
+    def command(places: list[str], **given: Any) -> None:
+        terms = {name: _value(name, field, given.pop(name)) for name, field in fields.items()}
+        if has_formula:
+            formulas = [each for each in places if "~" in each and not Path(each).exists()]
+            if len(formulas) != 1 or len(places) < 2:
+                raise InvalidConfig('give a folder or files, and one formula in quotes, such as "y ~ age + job"')
+            terms["formula"], places = formulas[0], [each for each in places if each != formulas[0]]
+        _run(study, {name: value for name, value in terms.items() if value is not None}, [*map(Path, places)], **given)
+
+    def parameter(name: str, annotation: Any, default: Any = inspect.Parameter.empty) -> inspect.Parameter:
+        return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default)
+
+    text = "This member's folder; with --rehearse, a table for each member."
+    text += f" Then the formula. {study.model_fields['formula'].description}" if has_formula else ""
+    argument = typer.Argument(metavar="FOLDER|FILE..." + " FORMULA" * has_formula, help=text)
+    parameters = [parameter("places", Annotated[list[str], argument])]
+    for name in sorted(fields, key=lambda name: name in Study.model_fields):
+        parameters.append(parameter(name, _option(name, fields[name]), *[None] * (not fields[name].is_required())))
+    parameters += [each for each in inspect.signature(_run).parameters.values() if each.kind is each.KEYWORD_ONLY]
+    command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    command.__annotations__ = {each.name: each.annotation for each in parameters}
+    return command
+
+
+def _option(name: str, field: "FieldInfo") -> Any:
+    kind, origin, text = field.annotation, get_origin(field.annotation), field.description or ""
+    if origin is Literal:
+        text = f"{', '.join(get_args(kind))}. {text}"
+    if not field.is_required() and field.default and not field.default_factory:
+        default = ",".join(map(str, field.default)) if origin is tuple else field.default
+        text += f" Default: {default}."
+    shown: Any = list[str] if origin in (tuple, dict) else kind if kind in (int, float, bool) else str
+    metavar = {tuple: "A,B,...", dict: "COLUMN=A,B"}.get(origin)  # type: ignore[arg-type]
+    return Annotated[shown | None, typer.Option(f"--{name.replace('_', '-')}", help=text, metavar=metavar)]
+
+
+def _value(name: str, field: "FieldInfo", given: Any) -> Any:
+    """Return an option as its term takes it. Items are separated by commas, and one with a comma is in quotes."""
+
+    def items(text: str) -> list[Any]:
+        found = [each.strip() for each in next(csv.reader([" ".join(text.splitlines())], skipinitialspace=True), [])]
+        try:
+            return [*map(float, found)] if "float" in str(field.annotation) else found
+        except ValueError:
+            raise InvalidConfig(f"--{name}: needs numbers, separated by commas; got {text!r}") from None
+
+    if given and get_origin(field.annotation) is dict:
+        pairs = [each.partition("=") for each in given]
+        if not all(sign for _, sign, _ in pairs) or len({key for key, *_ in pairs}) < len(pairs):
+            raise InvalidConfig(f"--{name}: needs COLUMN=A,B,..., once for each column")
+        return {key.strip(): items(values) for key, _, values in pairs}
+    return [item for each in given for item in items(each)] or None if isinstance(given, list) else given
+
+
+def _run(
+    kind: "type[Study]",
+    terms: dict[str, Any],
+    places: list[Path],
+    *,
+    rehearse: Annotated[
+        bool, typer.Option("--rehearse", help="Run it here on files, one for each member, under the same rules.")
+    ] = False,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="The folder for the answer. Default: the job's, or in runs/.")
+    ] = None,
+    as_json: AsJson = False,
+    config: ReadingConfig = None,
+    dataset: DatasetName = None,
+    member: Invited = None,
+    min_members: MinMembers = None,
+    consent: Annotated[
+        list[str] | None, typer.Option(help="Agree that this member's sums follow from two studies. Repeatable.")
+    ] = None,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Only propose it; p2pfl jobs shows the answer.")] = False,
+) -> None:
+    from p2pfl.node.jobs.study import ANSWER_FOLDER, save_answer
+
+    proposing = {
+        "dataset": dataset,
+        "member": member,
+        "min-members": min_members,
+        "consent": consent,
+        "no-wait": no_wait,
+    }
+    if rehearse and (wrong := [name for name, value in proposing.items() if value]):
+        raise InvalidConfig(f"--{wrong[0]} is for a proposal, and --rehearse makes none; remove one of them")
+    if not rehearse and (config or len(places) > 1 or (places[0].is_file() and places[0].suffix != ".toml")):
+        raise InvalidConfig("name only this member's folder; or add --rehearse to run the study on files")
+    if output is not None and no_wait:
+        raise InvalidConfig("--output needs the answer, and --no-wait does not wait for it; remove one of them")
+    verify_new_folder(output)
+    study = kind(**terms)
+    if rehearse:
+        answer, folder = _rehearsed(study, places, config), output or _new_folder(kind.kind)
+    else:
+        from p2pfl.node.consortium.client import Consortium
+
+        consortium = Consortium(places[0])
+        if (model := terms.get("model")) and not Path(model).exists():
+            study = study.changed(model=str(consortium.job(model).finished().folder / ANSWER_FOLDER))
+        options = {"consent": consent} if consent else {}
+        job = consortium.propose(
+            study, dataset=dataset, members=member, min_members=min_members, options=options, tell=_aside
+        )
+        if not as_json:
+            show_proposed(job)
+        if no_wait:
+            return emit(job.view().to_json()) if as_json else None
+        answer = job.wait(tell=_aside).result()
+        folder = output or job.finished().folder / ANSWER_FOLDER
+    if rehearse or output:
+        save_answer(answer, folder)
+    lines = [f"the answer's files are in {folder}"]
+    if "model.json" in answer.models:
+        lines.append(f"next: p2pfl predict {quoted(folder)} FILE, or p2pfl evaluate, importance or export")
+    if as_json:
+        emit(answer.to_json() | {"folder": str(folder)})
+    else:
+        say_all([*answer.lines(), "", *lines])
+    return None
+
+
+def verify_new_folder(output: Path | None) -> None:
+    """Check that an answer's files can go there."""
+    if output is not None and output.exists() and (not output.is_dir() or any(output.iterdir())):
+        raise InvalidConfig(f"{output}: is not empty, and files of two answers would mix; name a new folder")
+
+
+def _rehearsed(study: "Study", files: list[Path], config: Path | None) -> "Answer":
+    from p2pfl.studies import rehearse
+
+    told = time.monotonic()
+
+    def tell(text: str, done: int, total: int) -> None:
+        nonlocal told
+        if time.monotonic() - told >= PAUSE:
+            told = time.monotonic()
+            _aside(f"{text}: {done} of {total}" if total else text)
+
+    return rehearse(study, files, reading=data_of(config).get("reading"), tell=tell)
+
+
+def _new_folder(kind: str) -> Path:
+    first = Path("runs") / time.strftime(f"{kind}-%Y%m%d-%H%M%S")
+    numbered = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
+    return next(path for path in itertools.chain([first], numbered) if not path.exists())
+
+
+def _aside(line: str) -> None:
+    typer.echo(printable(line), err=True)

@@ -1,0 +1,339 @@
+"""A study as a job of a consortium."""
+
+import json
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.settings import Settings, validate
+from p2pfl.core.study import NoAnswer, Seat, Sums
+from p2pfl.core.upload_log import Answered, Record
+from p2pfl.crypto.suite import suite
+from p2pfl.gossip.study.machine import MAX_STARTS, Party, StudyMachine
+from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.store import read_bytes, write_atomic
+from p2pfl.node.jobs import kind
+from p2pfl.node.jobs.kind import Checked, Job, JobFailed, OwnJob, Result, Values
+from p2pfl.node.jobs.study_history import OwnRows, exposed_members, keep_own_rows, near_jobs, read_own_rows
+from p2pfl.studies.answer import ANSWER_FILE, MODEL_FILE, Answer
+from p2pfl.studies.catalog import StudyCharter, study_of
+from p2pfl.studies.fitted import load_fitted
+from p2pfl.studies.levels import Schema, extended
+from p2pfl.studies.overlap import digest_of, sketch_of
+from p2pfl.studies.study import MAX_MIN_ROWS, Levels, Name, Names, Prepared, Study
+
+ANSWER_FOLDER, ENDINGS_FOLDER, CHAIN_FILE = "answer", "endings", "chain.txt"
+MAX_CONDITION_BYTES = 4000
+ONLY_IF_HONEST = (
+    "The rules for small cells hold only while all members run this program on their real rows. "
+    "A member that cheats can read single rows, and falsify the answer."
+)
+MinRows = Annotated[int, Field(ge=1, le=MAX_MIN_ROWS)]
+
+
+class StudyOptions(Settings):
+    """What an approver may give.
+
+    Attributes:
+        min_rows: raises the study's for all members.
+        consent: the members whose sums may be exposed, because earlier studies had other members.
+    """
+
+    min_rows: MinRows = 1
+    consent: Names = ()
+
+
+class _Conditions(Settings):
+    """What an approval adds to the charter. With `exposed`, the approver agrees to that for its own sums."""
+
+    min_rows: MinRows = 1
+    levels: dict[Name, Levels] = Field(default_factory=dict)
+    exposed: bool = False
+
+
+def save_answer(answer: Answer, folder: Path, *, plots: bool = True) -> list[Path]:
+    """Write an answer's files into a folder, and return them."""
+    folder.mkdir(parents=True, exist_ok=True)
+    written = []
+    for name, content in answer.files(plots=plots):
+        write_atomic(folder / name, content)
+        written.append(folder / name)
+    return written
+
+
+class StudyKind(kind.Kind[StudyCharter]):
+    """All studies. See `Kind` for the methods."""
+
+    charter_type = StudyCharter
+    options = StudyOptions
+    shared_result = CHAIN_FILE
+    """Only the name of the result is fetched. Others cannot end before this member has written its own answer."""
+
+    def draft(self, request: kind.Request) -> tuple[str, Values]:
+        """See `Kind`."""
+        from p2pfl.studies.files import draft  # noqa: PLC0415 - a standing peer reads no tables
+        from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+        floor = max(Study.model_fields["min_rows"].default, request.dataset.limits.min_rows)
+        study = study_of({"min_rows": floor, **request.values, "kind": request.kind})
+        if model := getattr(study, "model", ""):
+            content = json.dumps(load_fitted(request.beside / model).to_json()).encode()
+            write_atomic(request.files / MODEL_FILE, content)
+        study, columns, notes = draft(
+            _at(study, request.files), [_path(request.dataset)], options_of(request.dataset.data)
+        )
+        for note in notes:
+            request.tell(note)
+        terms = {name: each.model_dump(mode="json", exclude_none=True) for name, each in columns.items()}
+        title = " ".join(study.title().split())
+        return title if len(title) <= 100 else f"{title[:97]}...", {
+            "study": _at(study, Path()).to_json(),
+            "columns": terms,
+        }
+
+    def charter(self, values: Values, proposer: str, conditions: Mapping[str, Values]) -> StudyCharter:
+        """See `Kind`."""
+        charter = super().charter(values, proposer, conditions)
+        given = {
+            name: validate(_Conditions, dict(conditions[name]), f"{name}'s approval") for name in sorted(conditions)
+        }
+        columns = charter.columns
+        for each in given.values():
+            columns = extended(
+                columns, {name: more for name, more in each.levels.items() if name not in charter.study.levels}
+            )
+        study = charter.study.changed(
+            min_rows=max([charter.study.min_rows, *(each.min_rows for each in given.values())])
+        )
+        exposed = tuple(name for name, each in given.items() if each.exposed)
+        return charter.model_copy(update={"study": study, "columns": columns, "exposed": exposed})
+
+    def name_of(self, charter: StudyCharter) -> str:
+        """See `Kind`."""
+        return charter.study.kind
+
+    def colluders(self, charter: StudyCharter) -> int:
+        """See `Kind`."""
+        return charter.study.colluders
+
+    def summary(self, job: Job[StudyCharter]) -> kind.Summary:
+        """See `Kind`."""
+        study = job.charter.study
+        rules = f"Cells with fewer than {study.min_rows} rows of others are hidden; that they are small shows"
+        if study.detail():
+            rules = f"It shows small cells: {study.detail()}"
+        elif study.min_rows == 1:
+            rules = "min_rows is 1, so no small cell is hidden"
+        is_open = job.min_members < study.colluders + 2
+        opened = f"With {job.min_members} members, the others can work out this member's own sums. " * is_open
+        defaults = {
+            name: field.get_default(call_default_factory=True) for name, field in type(study).model_fields.items()
+        }
+        named = {"formula", "columns", "where", "by", "min_rows", "model"}
+        further = [
+            f"{key} = {json.dumps(value, ensure_ascii=False)}"
+            for key, value in study
+            if key not in named and value != defaults[key]
+        ]
+        return kind.Summary(
+            reads=f"The columns {', '.join(job.charter.columns)}, for: {'; '.join([study.title(), *further])}.",
+            sends=f"Masked sums, and no row. {opened}An approval names frequent values that the proposal lacks.",
+            others_learn=f"Of all rows together: {study.reveals}. {rules}. {ONLY_IF_HONEST}",
+            noise="None: the answer is exact. Several studies together can reveal more than each of them.",
+            code="Only p2pfl's own. Formulas, filters and models are read as data, and never run.",
+            members=job.who(),
+        )
+
+    def scope(self, job: Job[StudyCharter]) -> kind.Scope:
+        """See `Kind`."""
+        study = job.charter.study
+        is_open = job.min_members < study.colluders + 2
+        why = study.needs_person() or "so few members learn each other's sums" * is_open
+        return kind.Scope(tuple(job.charter.columns), expressions=study.expressions(), needs_person=why)
+
+    def check(self, job: OwnJob[StudyCharter]) -> Checked:
+        """See `Kind`."""
+        from p2pfl.studies.files import unlisted  # noqa: PLC0415
+        from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+        study = job.charter.study.changed(min_rows=max(job.charter.study.min_rows, job.options.min_rows))
+        _verify_terms(job, study)
+        more = unlisted(study, job.charter.columns, _path(job.dataset), options_of(job.dataset.data))
+        prepared, notes = _prepared(job, study, extended(job.charter.columns, more))
+        given = {"min_rows": job.options.min_rows, "levels": more, "exposed": job.member in job.options.consent}
+        conditions = validate(_Conditions, given, "the approval").model_dump(mode="json", exclude_defaults=True)
+        if len(json.dumps(conditions)) > MAX_CONDITION_BYTES:
+            raise InvalidConfig(f"the proposal lacks too many values of {', '.join(more)}; propose it with --levels")
+        sketch = sketch_of(prepared.rows, study.by)
+        near = near_jobs(job, sketch, study.min_rows)
+        if (before := read_own_rows(job.folder)) is None or not before.starts:
+            keep_own_rows(
+                job.folder, OwnRows(dataset=job.dataset.name, digest=digest_of(prepared.rows), near=[*near]), sketch
+            )
+        warnings = [
+            f"approving tells all members that {name} has the values {', '.join(each)} here"
+            for name, each in more.items()
+        ]
+        warnings += [
+            f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows"
+            for other, rows in near.items()
+        ]
+        warnings += filter(None, [_exposure(job)])
+        rows = len(next(iter(prepared.rows.values())).values)
+        told = f"{rows:,} rows take part{f'; {prepared.dropped:,} more lack a value' * bool(prepared.dropped)}"
+        return Checked((*notes, told), tuple(warnings), conditions)
+
+    def verify_members(self, job: OwnJob[StudyCharter]) -> None:
+        """See `Kind`."""
+        _verify_terms(job, job.charter.study)
+        if exposure := _exposure(job):
+            raise InvalidConfig(exposure)
+
+    def run(self, job: OwnJob[StudyCharter], runtime: kind.Runtime) -> Result:
+        """See `Kind`."""
+        from p2pfl.node.jobs.machine_job import run_machine  # noqa: PLC0415
+
+        if not (job.folder / CHAIN_FILE).exists():
+            runtime.progress("reads its table")
+            machine = _machine(job, runtime)
+            runtime.progress("waits for the other members")
+            try:
+                run_machine(job, runtime, machine, lambda record: _keep_ending(job.folder, record))
+            except (RoundFailed, InvalidConfig) as error:
+                raise JobFailed(str(error)) from error  # Another start would give a cheater another try.
+            if machine.agreed is not None:
+                write_atomic(job.folder / CHAIN_FILE, machine.agreed.chain.hex().encode())
+        answer = _agreed(job)
+        save_answer(answer, job.folder / ANSWER_FOLDER)
+        return Result(answer.chain, answer.sums)
+
+    def digest_of(self, path: Path) -> str:
+        """See `Kind`."""
+        return read_bytes(path, "the name of an answer").decode("ascii", "replace")
+
+    def fetched(self, job: OwnJob[StudyCharter], result: Result) -> None:
+        """See `Kind`."""
+        if (job.folder / ENDINGS_FOLDER / result.digest).exists():
+            save_answer(_agreed(job), job.folder / ANSWER_FOLDER, plots=False)
+
+    def result(self, job: OwnJob[StudyCharter]) -> Answer:
+        """See `Kind`."""
+        return _agreed(job)
+
+    def describe(self, job: OwnJob[StudyCharter]) -> list[str]:
+        """See `Kind`."""
+        return [*_agreed(job).lines(), "", f"{ANSWER_FILE} and the other files are in {job.folder / ANSWER_FOLDER}"]
+
+    def report(self, job: OwnJob[StudyCharter], out: Path | None) -> list[Path]:
+        """See `Kind`."""
+        return save_answer(_agreed(job), out or job.folder / ANSWER_FOLDER)
+
+
+def _path(dataset: Dataset) -> Path:
+    if not isinstance(path := dataset.data.get("path"), str | os.PathLike):
+        raise InvalidConfig(f"the data set {dataset.name} has no path; a study needs a table, so add it in peer.toml")
+    return Path(path)
+
+
+def _at(study: Study, folder: Path) -> Study:
+    """Return the study with its model, if it has one, in this folder. No path from a proposal is ever opened."""
+    return study.changed(model=str(folder / MODEL_FILE)) if getattr(study, "model", "") else study
+
+
+def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
+    study.verify_members(job.min_members)
+    study.verify_members(len(job.charter.members))
+    if study.min_rows < (floor := job.dataset.limits.min_rows):
+        what = f"the study has min_rows = {study.min_rows}, and the data set {job.dataset.name} needs {floor}"
+        raise InvalidConfig(f"{what}; approve with --min-rows {floor}")
+
+
+def _exposure(job: OwnJob[StudyCharter]) -> str:
+    agreed = {*job.charter.exposed, *job.options.consent}
+    if not (names := [name for name in exposed_members(job, job.charter.study.colluders) if name not in agreed]):
+        return ""
+    who, flags = " and ".join(names), " ".join(f"--consent {name}" for name in names)
+    return (
+        f"earlier studies of this data set had other members, so the differences expose the sums of {who}; "
+        f"it starts only if {who}, or else each member, approves with {flags}"
+    )
+
+
+def _prepared(job: OwnJob[StudyCharter], study: Study, columns: Schema) -> tuple[Prepared, Iterable[str]]:
+    from p2pfl.studies.files import read_rows  # noqa: PLC0415
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    rows, notes = read_rows(_path(job.dataset), columns, options_of(job.dataset.data))
+    try:
+        return _at(study, job.files).prepare(rows), notes
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{_path(job.dataset)}: {error}") from error
+
+
+def _next_start(job: OwnJob[StudyCharter], prepared: Prepared) -> int:
+    """Write down that the study starts with these rows, and return how often it has before."""
+    before, digest, sketch = read_own_rows(job.folder), digest_of(prepared.rows), None
+    if before is None or (before.starts and before.digest != digest):
+        raise JobFailed(
+            "the rows have changed since the study began; two answers would show the change. Propose it anew"
+        )
+    if before.starts >= MAX_STARTS:
+        raise JobFailed(f"the study has started {MAX_STARTS} times; propose it anew")
+    if before.digest != digest:
+        sketch = sketch_of(prepared.rows, job.charter.study.by)
+        if near := near_jobs(job, sketch, job.charter.study.min_rows).keys() - set(before.near):
+            raise JobFailed(f"the rows have changed, and now differ by few from job {min(near)[:8]}; propose it anew")
+    keep_own_rows(job.folder, before.model_copy(update={"digest": digest, "starts": before.starts + 1}), sketch)
+    return before.starts
+
+
+def _machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine:
+    charter, study = job.charter, _at(job.charter.study, job.files)
+    prepared, _ = _prepared(job, charter.study, charter.columns)
+
+    def answer(seat: Seat) -> Sums[bytes]:
+        try:
+            found: dict[str, Any] = (yield from study.run(seat, prepared)).to_json(models=True)
+        except NoAnswer as error:  # All members find it, and end in the usual way.
+            found = {"no_answer": str(error)}
+        return json.dumps(found, allow_nan=False).encode()
+
+    names = dict(zip(charter.roster(), charter.names(), strict=True))
+    me = PeerId(charter.roster()[charter.names().index(job.member)])
+    # Its steps take longer than those of a round for the same bytes, and must not keep the links waiting.
+    size = 16 * sum(each.values.nbytes for each in prepared.rows.values())
+    party = Party(charter.hash(), me, names, study.min_rows, _next_start(job, prepared), size)
+    earlier = [_ending(path) for path in (job.folder / ENDINGS_FOLDER).glob("[0-9a-f]" * 64)]
+    return StudyMachine(party, suite(charter.security.suite), answer, os.urandom, earlier, runtime.progress)
+
+
+def _keep_ending(folder: Path, record: Record) -> None:
+    if isinstance(record, Answered):
+        (folder / ENDINGS_FOLDER).mkdir(exist_ok=True)
+        write_atomic(folder / ENDINGS_FOLDER / record.chain.hex(), b"%d\n%s" % (record.round, record.answer), 0o600)
+
+
+def _ending(path: Path) -> Answered:
+    sums, _, answer = path.read_bytes().partition(b"\n")
+    return Answered(Round(int(sums)), bytes.fromhex(path.name), answer)
+
+
+def _agreed(job: OwnJob[StudyCharter]) -> Answer:
+    """Return this member's answer under the chain on which all have agreed."""
+    try:
+        ending = _ending(job.folder / ENDINGS_FOLDER / bytes.fromhex((job.folder / CHAIN_FILE).read_text()).hex())
+        values = json.loads(ending.answer)
+    except (OSError, ValueError) as error:
+        raise JobFailed(f"{job.folder}: this member's copy of the answer is lost; ask another member for it") from error
+    if "no_answer" in values:
+        raise JobFailed(values["no_answer"])
+    return replace(Answer.from_json(values), members=job.charter.names(), sums=ending.round, chain=ending.chain.hex())
+
+
+KIND = StudyKind()
