@@ -21,6 +21,7 @@ from p2pfl.commands.privacy import privacy_app
 from p2pfl.commands.replay import replay_app
 from p2pfl.commands.results import results_app
 from p2pfl.commands.service import service_app
+from p2pfl.commands.study import study_app
 from p2pfl.commands.suites import suites_app
 from p2pfl.commands.topology.command import topology_app
 from p2pfl.commands.vertical import vertical_app
@@ -56,6 +57,7 @@ GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (service_app, "service", MEMBER),
     (consortium_app, None, JOBS),
     (vertical_app, "vertical", JOBS),
+    (study_app, "study", JOBS),
     (ledger_app, None, JOBS),
     (results_app, None, MODEL),
     (curves_app, None, MODEL),

@@ -67,6 +67,9 @@ COMMANDS = [
             "privacy",
         )
     ),
+    ["study"],
+    *(["study", name] for name in ("describe", "crosstab", "compare", "correlation", "regression", "survival", "cox")),
+    *(["study", name] for name in ("iv", "scorecard", "evaluate", "trees")),
     ["service"],
     ["service", "install"],
     ["status"],

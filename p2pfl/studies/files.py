@@ -70,6 +70,8 @@ def _opened(path: Path, names: Sequence[str], options: ReadOptions) -> Columns:
 
 def _is_text(file: Columns, name: str) -> bool:
     """Return whether a column holds text. A few texts among numbers are errors, which reading reports."""
+    if said := file.options.of(name).kind:
+        return said == "category"
     number = file.numbers(name)
     foreign = (np.isnan(number.values) & ~number.empty).sum()
     return not number.doubt and (file.has_codes(name) or bool(foreign > MAX_FOREIGN * (~number.empty).sum()))

@@ -113,7 +113,7 @@ class Study(Settings):
 
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
-        if self.by and self.by in self.needs().names():
+        if self.by in self.needs().names():
             raise ValueError(f"{self.by!r} divides the rows, and so cannot be studied too; remove it from one of them")
         parse_filter(self.where)
         return self

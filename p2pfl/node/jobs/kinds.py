@@ -9,6 +9,8 @@ from p2pfl.node.jobs.kind import Kind
 KINDS = {
     "training": "training_job",
     "vertical": "vertical.job",
+    **dict.fromkeys(("describe", "crosstab", "compare", "correlation", "regression", "survival", "cox"), "study"),
+    **dict.fromkeys(("iv", "scorecard", "evaluate", "trees"), "study"),
 }
 """The names in proposals and policies, each with the file in this folder whose `KIND` implements it."""
 

@@ -1,0 +1,94 @@
+"""Studies among four real peers."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from p2pfl import studies
+from p2pfl.core.errors import P2pflError
+from tests.living import BANKS, living  # noqa: F401
+from tests.studies.tables import cancer, shares
+
+pytestmark = pytest.mark.slow
+COLUMNS = ["age", "tgrade", "pnodes", "progrec"]
+EACH = [
+    studies.Describe(by="horTh"),
+    studies.Crosstab(columns=["tgrade", "cens"]),
+    studies.Compare(by="horTh", columns=["age", "tsize"]),
+    studies.Correlation(),
+    studies.Survival(time="time", event="cens", by="horTh"),
+    studies.Cox("time + cens ~ age + tgrade"),
+    studies.InformationValue(target="cens", columns=COLUMNS),
+    studies.Scorecard(target="cens", columns=COLUMNS),
+    studies.Evaluate(score="pnodes", target="cens"),
+]
+
+
+@pytest.fixture
+def files(living, tmp_path, request):  # noqa: F811
+    """Give each bank a share of the patients, as a data set of this test's own."""
+    paths = [tmp_path / f"{name}.csv" for name in BANKS]
+    for name, path, part in zip(BANKS, paths, shares(cancer()), strict=True):
+        part.to_csv(path, index=False)
+        living.add_dataset(name, tmp_path.name, path)
+    yield paths
+    for job in living["bank-a"].jobs():
+        if job.state.is_open and job.kind != "training":
+            job.withdraw()
+    for name in BANKS:  # Other tests use the same rows, and must not be warned of these.
+        for path in living.folders[name].glob("jobs/*/rows.sketch"):
+            path.unlink()
+
+
+def started(living, study, files, **more):  # noqa: F811
+    dataset = files[0].parent.name
+    return living.approve(living["bank-a"].propose(study, dataset=dataset, **more), dataset=dataset)
+
+
+def assert_as_rehearsed(living, job, study, files):  # noqa: F811
+    wanted, answers = studies.rehearse(study, files), [living.job(name, job).result() for name in BANKS]
+    assert len({answer.chain for answer in answers}) == 1
+    for answer in answers:
+        assert answer.sums == wanted.sums
+        for table in (table for table in wanted.tables if not table.is_own):
+            assert answer[table.name].rows == [pytest.approx(row, rel=1e-7, abs=1e-12) for row in table.rows]
+    return answers, wanted
+
+
+def test_four_peers_get_the_rehearsals_regression(living, files):  # noqa: F811
+    study = studies.Regression("cens ~ age + tgrade * horTh + log(pnodes)", family="logistic")
+    job = living.finish(started(living, study, files))
+    assert_as_rehearsed(living, job, study, files)
+    assert "A member that cheats can read single rows" in job.summary().others_learn
+    assert {"answer.json", "coefficients.csv", "model.json"} <= set(os.listdir(job.finished().folder / "answer"))  # noqa: PTH208
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("study", EACH, ids=lambda study: study.kind)
+def test_four_peers_get_the_rehearsals_answer(living, files, study):  # noqa: F811
+    assert_as_rehearsed(living, living.finish(started(living, study, files)), study, files)
+
+
+@pytest.mark.long
+def test_trees_are_those_of_the_rehearsal_also_if_a_peer_is_killed(living, files):  # noqa: F811
+    study = studies.Trees(target="cens", columns=COLUMNS, trees=120, held_out=0.2)
+    job = started(living, study, files)
+    living.until(lambda: (step := living.job("bank-c", job).step) and step.done > 3, "trees grow")
+    living.kill("bank-c", signal.SIGKILL)
+    living.start("bank-c")
+    answers, wanted = assert_as_rehearsed(living, living.finish(job), study, files)
+    assert all(json.dumps(answer.models) == json.dumps(wanted.models) for answer in answers)
+    assert json.loads((living.job("bank-c", job).finished().folder / "rows.json").read_text())["starts"] == 2
+    measure = studies.Evaluate(model=str(job.finished().folder / "answer"))
+    answers, _ = assert_as_rehearsed(living, living.finish(started(living, measure, files)), measure, files)
+    assert answers[0]["metrics"]["rows"] == wanted["fit"]["held out"]
+
+
+@pytest.mark.long
+def test_all_members_learn_why_a_study_has_no_answer(living, files):  # noqa: F811
+    job = living.finish(started(living, studies.Regression("age ~ cut(pnodes, 40)"), files))
+    for name in BANKS:
+        with pytest.raises(P2pflError, match=r"too few rows have pnodes\[>40\]"):
+            living.job(name, job).result()

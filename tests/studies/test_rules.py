@@ -1,0 +1,196 @@
+"""What studies keep from the members: in their answers, and in the totals on the way there."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from p2pfl import studies
+from p2pfl.core.errors import InvalidConfig, OutOfTurn
+from p2pfl.core.study import Ask
+from p2pfl.crypto.small_cells import few
+from p2pfl.studies import HIDDEN, NoAnswer
+from p2pfl.studies.overlap import closest, digest_of, sketch_of
+from p2pfl.studies.pooled import merge_until_enough
+from p2pfl.studies.rehearsal import run_together, seats
+from tests.studies.tables import answer_of, members_of, shares, totals_of
+
+
+def people(rows=400, **columns):
+    draw = np.random.default_rng(0)
+    found = {"age": draw.normal(50, 10, rows), "income": draw.lognormal(10, 1, rows), "y": draw.integers(0, 2, rows)}
+    table = pd.DataFrame(found | {"job": draw.choice(["baker", "clerk", "nurse"], rows)})
+    for name, cells in columns.items():
+        table.loc[[*cells], name] = [*cells.values()]
+    return table
+
+
+JUDGES = people(job={3: "judge", 399: "judge"}, y={3: 1, 399: 1})
+
+
+@pytest.mark.parametrize("members", [1, 2, 3, 7])
+def test_a_cell_is_small_if_any_member_would_see_few_rows_of_others(members):
+    counts = np.random.default_rng(members).geometric(0.5 if members > 3 else 0.25, (members, 300)) - 1
+    others = counts.sum(0) - counts * (members > 1)
+    found = run_together([few(seat, own) for seat, own in zip(seats("abcdefg"[:members], 5), counts, strict=True)])
+    assert all((each == ((others > 0) & (others < 5)).any(0)).all() for each in found)
+    assert 0 < found[0].sum() < 300
+
+
+def test_a_study_that_branches_on_its_own_rows_fails_in_a_rehearsal():
+    with pytest.raises(OutOfTurn, match="branched"):
+        run_together([(each for each in [Ask("sum", np.zeros(size))]) for size in (1, 2)])
+
+
+def test_a_crosstab_hides_all_cells_of_a_small_level_and_has_no_margins():
+    answer = answer_of(studies.Crosstab(columns=["job", "y"]), JUDGES)
+    assert answer["counts"].rows[2] == ["judge", HIDDEN, HIDDEN]
+    assert len(answer["counts"].rows) == 4
+    assert answer["test"]["df"] == [2]
+    assert not any(
+        (total == 2).any()
+        for label, total in totals_of(studies.Crosstab(columns=["job", "y"]), shares(JUDGES))
+        if label == "counts"
+    )
+
+
+def test_a_total_does_not_give_a_hidden_level_away():
+    answer = answer_of(studies.Describe(columns=["job"]), JUDGES)
+    assert [count == HIDDEN for count in answer["levels"]["count"]] == [False, False, True, True]
+
+
+def test_the_whole_is_not_shown_beside_a_hidden_group_or_cell():
+    answer = answer_of(studies.Describe(columns=["age"], by="job"), JUDGES)
+    assert answer["numbers"]["group"] == ["job = baker", "job = clerk", "job = nurse"]
+    answer = answer_of(studies.Describe(columns=["age", "job"], by="y"), JUDGES)
+    assert "all" in answer["numbers"]["group"]
+    assert "all" not in answer["levels"]["group"]
+
+
+@pytest.mark.parametrize(
+    "study",
+    [
+        studies.Describe(columns=["age"], quantiles=[0.001, 0.012, 0.5, 0.999]),
+        studies.Evaluate(score="age", target="y"),
+    ],
+)
+def test_neither_a_quantile_nor_its_search_depends_on_a_members_extremes(study):
+    seen = [totals_of(study, shares(people(age={0: -far, 1: far}))) for far in (500, 1e9)]
+    searches = [[total.tolist() for label, total in each if label == "ranks"] for each in seen]
+    assert searches[0] == searches[1]
+    if study.kind == "describe":
+        assert [cell == HIDDEN for cell in answer_of(study, people())["numbers"].rows[0][-4:]] == [
+            True,
+            False,
+            False,
+            True,
+        ]
+
+
+@pytest.mark.parametrize("usual", [0, 1, 7])
+def test_the_mean_of_a_column_in_which_few_rows_differ_is_hidden(usual):
+    table = people().assign(ill=usual + 3.0 * (np.arange(400) == 9))
+    assert answer_of(studies.Describe(columns=["ill"]), table)["numbers"]["mean"] == [HIDDEN]
+    for study in (
+        studies.Regression("age ~ ill"),
+        studies.Regression("ill ~ age"),
+        studies.Correlation(columns=["age", "ill"]),
+    ):
+        with pytest.raises(NoAnswer, match="too few rows differ from the others in ill"):
+            answer_of(study, table)
+        assert usual == 7 or "means" not in dict(totals_of(study, shares(table)))
+
+
+def test_a_model_names_a_rare_level_or_joins_it_with_the_reference():
+    with pytest.raises(NoAnswer, match=r"too few rows have job\[judge\]; .* --merge-rare"):
+        answer_of(studies.Regression("age ~ job"), JUDGES)
+    merged = answer_of(studies.Regression("age ~ job * y", merge_rare=True), JUDGES)
+    wanted = answer_of(studies.Regression("age ~ job * y"), JUDGES.replace("judge", "baker"))
+    assert merged["coefficients"]["estimate"] == pytest.approx(wanted["coefficients"]["estimate"])
+    assert "job[baker] is the reference, with the rare job[judge]." in merged.notes
+
+
+def test_a_small_cell_of_an_interaction_is_refused_also_if_it_is_the_reference():
+    table = people()
+    table.loc[table.index[table.job == "baker"][2:], "y"] = 1
+    table.loc[table.index[table.job == "baker"][:2], "y"] = 0
+    with pytest.raises(NoAnswer, match=r"too few rows have job\[baker\]:y\[0\]"):
+        answer_of(studies.Regression("age ~ job * C(y)"), table)
+
+
+def test_columns_that_together_single_out_a_row_are_refused():
+    table = people().assign(again=lambda each: each.age + (each.index == 7))
+    with pytest.raises(NoAnswer, match="a single row decides the estimate of again"):
+        answer_of(studies.Regression("income ~ age + again"), table)
+
+
+def test_a_model_needs_three_rows_of_others_for_each_column():
+    with pytest.raises(NoAnswer, match="too few rows for 6 columns"):
+        answer_of(studies.Regression("y ~ age * income + age^2 + age^3"), [people(21).iloc[at::3] for at in range(3)])
+
+
+def test_bins_join_by_their_rows_before_any_label_is_tested():
+    def tested(classes):
+        own = [np.array([[9, 9], classes if place == 0 else [0, 0], [9, 9]]) for place in range(3)]
+        seen = []
+        running = [merge_until_enough(seat, [each]) for seat, each in zip(seats("abc", 5), own, strict=True)]
+        run_together(running, lambda label, _: seen.append(label))
+        return seen
+
+    assert tested([2, 0]) == tested([0, 2])  # The labels hold the verdicts.
+
+
+def test_no_bin_band_or_interval_is_small():
+    table = people(600)
+    bins = answer_of(studies.InformationValue(target="y", columns=["age", "job"], cuts={"age": [20, 21, 50]}), JUDGES)[
+        "bins"
+    ]
+    bands = answer_of(studies.Evaluate(score="p", target="y"), table.assign(p=table.age / 100))["calibration"]
+    for each in (bins, bands):
+        assert min(*each["events"], *np.subtract(each["rows"], each["events"])) >= 5
+    assert min(answer_of(studies.Survival(time="age", event="y"), table)["curves"]["events"]) >= 5
+
+
+def test_two_members_need_open_sums_and_get_no_detailed_study():
+    with pytest.raises(InvalidConfig, match="--open-sums"):
+        answer_of(studies.Describe(columns=["age"]), people(), 2)
+    with pytest.raises(InvalidConfig, match="at least 4 members"):
+        answer_of(studies.Describe(columns=["age"], colluders=2), people(), 3)
+    assert answer_of(studies.Describe(columns=["age"], open_sums=True), people(), 2)["numbers"]["count"] == [400]
+    for study in (
+        studies.Trees(target="y", columns=["age"]),
+        studies.Survival(time="age", event="y", every_event=True),
+    ):
+        with pytest.raises(InvalidConfig, match="shows small cells, so it needs at least 3 members"):
+            answer_of(study.changed(open_sums=True), people(), 2)
+
+
+def own_rows(study, table):
+    (rows,) = members_of(study, [table]).values()
+    return study.prepare(rows).rows
+
+
+@pytest.mark.parametrize(
+    ("study", "table", "distance"),
+    [
+        (studies.Describe(columns=["age"]), people().sample(frac=1), 0),
+        (studies.Describe(columns=["age"], where="age < 50"), people(), 0),
+        (studies.Describe(columns=["age"], where="age < 99"), people(age={5: 100}), 1),
+        (studies.Describe(columns=["income"], where="age < 99"), people(age={5: 100}), 1),
+        (studies.Regression("age ~ income"), people(income={5: np.nan, 6: np.nan}), 2),
+        (studies.Describe(columns=["age"]), pd.concat([people(), people(3)]), 3),
+        (studies.Describe(columns=["age"]), people(age={5: 100}), 1),
+        (studies.Describe(columns=["age"], where="age > 0"), people().query("job == 'baker'").iloc[1:], 1),
+    ],
+)
+def test_studies_whose_rows_differ_by_few_are_found(study, table, distance):
+    first = sketch_of(own_rows(studies.Describe(columns=["age"], by="job"), people()), "job")
+    assert closest(first, sketch_of(own_rows(study, table), ""), 5, is_same_table=True) == distance
+
+
+def test_the_digest_of_rows_sees_each_cell_but_no_order():
+    study = studies.Describe(columns=["age", "job"])
+    digests = [
+        digest_of(own_rows(study, each)) for each in (people(), people().sample(frac=1), people(age={5: 1}), JUDGES)
+    ]
+    assert len(set(digests)) == 3
+    assert digests[0] == digests[1]
