@@ -5,7 +5,7 @@
 
 import os
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
@@ -38,6 +38,7 @@ from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.run_files import START_FILE
+from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
 from p2pfl.node.script.bridge import with_script
@@ -82,6 +83,8 @@ class Peer:
         started: the first event of its trace.
         plan: what the protocol needs to know of the charter.
         weight: the weight of this member's updates, in units of 1 / WEIGHT_ONE.
+        data: this member's examples.
+        seed: of this training; see `seed_for`.
         notes: how this member's files were read, where that is not plain, one line each.
         is_served: whether it runs in a process of `p2pfl serve`, which does all that is not training.
     """
@@ -95,6 +98,8 @@ class Peer:
     started: PeerStarted
     plan: Plan | GroupPlan
     weight: int
+    data: Data
+    seed: int = field(repr=False)
     notes: tuple[str, ...] = ()
     is_served: bool = False
 
@@ -116,7 +121,8 @@ class Peer:
         task = with_script(federation.of_member(home.data).task.task, charter, home.run_path)
         federation = federation.with_task(task)
         data = read_data(task, home.data)
-        trainer = trainer_of(home, charter, task, data)
+        seed = seed_for(home.run_path, home.config.seed)
+        trainer = trainer_of(home, charter, task, data, seed)
         weight = weight_for(charter.averaging, len(data.train))
         start = home.run_path / START_FILE  # exists only if the charter continues an earlier one
         load_model(start if start.exists() else federation.model_path, trainer.model)
@@ -140,7 +146,10 @@ class Peer:
         )
         is_served = transport is not None
         transport = transport or _own_transport(home, charter, signer, 4 * initial.size)
-        return cls(home, federation, transport, signer, trainer, initial, started, plan, weight, data.notes, is_served)
+        return cls(
+            home, federation, transport, signer, trainer, initial, started, plan, weight, data, seed, data.notes,
+            is_served,
+        )  # fmt: skip
 
     def machine(self, initial: Vector, resume: Resume | None) -> GroupMachine | StarMachine | PeerMachine:
         """Return the peer's protocol, at round 0 or where `resume` says."""
@@ -182,7 +191,7 @@ def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: in
     return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
 
 
-def trainer_of(home: Home, charter: Charter, task: Task, data: Data) -> Trainer | MaskedTrainer:
+def trainer_of(home: Home, charter: Charter, task: Task, data: Data, seed: int = 0) -> Trainer | MaskedTrainer:
     """Return the trainer of a member's peer.
 
     Raises:
@@ -190,7 +199,7 @@ def trainer_of(home: Home, charter: Charter, task: Task, data: Data) -> Trainer 
     """
     verify_copies(task, data)
     noise, device = ExampleNoise.of(charter, os.urandom), device_of(home.config.device)
-    trainer = make_trainer(task, data, charter.training, charter.averaging, home.config.seed, noise, device)
+    trainer = make_trainer(task, data, charter.training, charter.averaging, seed, noise, device)
     return for_sums(trainer, charter)
 
 

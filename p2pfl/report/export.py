@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import printable
 from p2pfl.learning.loading.starting_point import CARRIED, FILE, carried_by, write_files
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.vector import save_model
@@ -33,12 +34,23 @@ def export_run(
             cannot be written as ONNX.
     """
     trained = open_model(path, member, finetuned=finetuned)
-    export_model(trained, output, every_name)
+    if output.suffix.lower() == ".onnx":
+        from p2pfl.report.onnx_model import save_onnx  # noqa: PLC0415 - needs the extra `onnx`
+
+        save_onnx(output, trained)
+    elif (output.is_dir() or not output.suffix) and any(key.startswith(FILE) for key in carried_by(trained.task)):
+        _save_pretrained(output, trained)
+    else:
+        charter = trained.run.charter
+        purpose = purpose_of(charter.task, charter.model.parameters)
+        save_model(output, trained.model, metadata_of(trained) | {CREATED_FOR: purpose}, every_name)
     return trained.peer.name, _doubt(trained.peer)
 
 
 def _doubt(peer: PeerRun) -> str:
     rounds = [ended for _, ended in peer.rounds_ended()]
+    if peer.outcome.reason:
+        return printable(peer.outcome.reason)
     if peer.outcome.agreed:
         return ""
     if peer.outcome.kind != "done":
@@ -51,20 +63,6 @@ def _doubt(peer: PeerRun) -> str:
         f"{name} {'missed the end' if name in heard or peer.first_round else 'never took part'}" for name in absent
     ]
     return f"{', '.join(missed)}; who lacks the model gets it with p2pfl fetch"
-
-
-def export_model(trained: TrainedModel, output: Path, every_name: bool = True) -> None:
-    """Write a model that is loaded already; see `export_run`."""
-    if output.suffix.lower() == ".onnx":
-        from p2pfl.report.onnx_model import save_onnx  # noqa: PLC0415 - needs the extra `onnx`
-
-        save_onnx(output, trained)
-    elif (output.is_dir() or not output.suffix) and any(key.startswith(FILE) for key in carried_by(trained.task)):
-        _save_pretrained(output, trained)
-    else:
-        charter = trained.run.charter
-        purpose = purpose_of(charter.task, charter.model.parameters)
-        save_model(output, trained.model, metadata_of(trained) | {CREATED_FOR: purpose}, every_name)
 
 
 def _save_pretrained(folder: Path, trained: TrainedModel) -> None:

@@ -25,7 +25,7 @@ class Counting:
 
     def train(self, vector: Vector, round: Round, seconds: float, mixed: bool) -> Any:
         self.count += 1
-        return type("Trained", (), {"vector": vector, "loss": 0.0, "steps": 1, "note": ""})()
+        return type("Trained", (), {"vector": vector, "loss": 0.0, "steps": 1, "note": "", "ended_in": None})()
 
     def begin_state(self) -> partial[bytes]:
         return partial(bytes, [self.count])

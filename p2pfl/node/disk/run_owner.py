@@ -25,7 +25,7 @@ def run_folder(base: Path, charter: BaseCharter) -> Path:
         base: the folder that `run` in `peer.toml` names. The first charter gets it.
         charter: the charter.
     """
-    digest = charter.hash().hex()
+    digest, base = charter.hash().hex(), base if base.name else base.absolute()  # "." has no name to extend
     second = base.with_name(f"{base.name}-{charter.version}")
     names = (base, second, second.with_name(f"{second.name}-{digest[:8]}"))
     owners = [owner_of(name) for name in names]

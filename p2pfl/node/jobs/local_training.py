@@ -13,6 +13,7 @@ from p2pfl.core.upload_log import Stepped
 from p2pfl.learning.trainers.ranges import MaskedTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.node.disk.checkpoints import Checkpoints
+from p2pfl.node.jobs.own_best import OwnBest
 from p2pfl.node.memory import keeping_blocks
 
 SPENT = (
@@ -32,6 +33,7 @@ class LocalTraining:
             them; see `pay_for_steps`. None without noise in the gradients.
         threads: the number of torch's threads. Set in each call, because torch and its libraries keep the number per
             calling thread.
+        best: is shown the models that are evaluated, and the one before the last round.
     """
 
     def __init__(
@@ -41,8 +43,9 @@ class LocalTraining:
         state: bytes | None = None,
         pay: Callable[[Round], bool] | None = None,
         threads: int = 1,
+        best: OwnBest | None = None,
     ) -> None:
-        self._threads = threads
+        self._threads, self._best = threads, best
         self._states: tuple[tuple[int, Callable[[], bytes | None]], ...] = ((-1, lambda: state),)
         """The trainer's state after each of the last two rounds with training. It leaves a GPU while peers average."""
         self._trainer = trainer
@@ -61,8 +64,14 @@ class LocalTraining:
 
     def _train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
         events: list[Event] = []
-        if not round % self._evaluate_every:
-            events.append(Evaluated(round, self._trainer.evaluate(self._trainer.model_after(vector, mixed))))
+        is_due = not round % self._evaluate_every
+        if is_due or (self._best is not None and round == self._best.last_round):
+            model = self._trainer.model_after(vector, mixed)
+            metrics = self._trainer.evaluate(model)
+            events += [Evaluated(round, metrics)] if is_due else []
+            if self._best is not None:
+                self._best.see(round, model, metrics.get("loss"))
+            del model  # before the steps, which need the most memory
         if self._pay is not None and not self._pay(round):
             events += [] if self._reported_spent else [Note(SPENT)]
             self._reported_spent = True

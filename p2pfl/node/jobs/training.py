@@ -15,7 +15,7 @@ import trio
 from p2pfl.core.errors import InvalidConfig, StoreFailed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
-from p2pfl.core.trace import Evaluated, Event, Note, PeerFinished, Refused, State, Waiting
+from p2pfl.core.trace import Evaluated, Event, Note, PeerFinished, Refused, RoundEnded, State, Waiting
 from p2pfl.core.upload_log import Checkpoint, Record
 from p2pfl.core.wire import VERSION
 from p2pfl.gossip.group.machine import GroupMachine
@@ -28,13 +28,16 @@ from p2pfl.node.attendant import Attendant
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.port_lock import RUNNING
-from p2pfl.node.disk.run_files import FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
+from p2pfl.node.disk.run_files import CONTRIBUTORS_FILE, FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
+from p2pfl.node.disk.seed_file import keep_seed
 from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, write_atomic, write_quickly
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.doctor.messages import RELEASE
 from p2pfl.node.driver import Driver, Hooks
+from p2pfl.node.jobs.contributors import Contributors
 from p2pfl.node.jobs.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.model_keeper import ModelKeeper, open_history
+from p2pfl.node.jobs.own_best import Chosen, OwnBest
 from p2pfl.node.joining.last_average import save_average
 from p2pfl.node.memory import mapped, return_large_blocks, reusing_chunks
 from p2pfl.node.monitoring.health import Endpoint, listen
@@ -120,6 +123,8 @@ class _Run:
         metrics: the values for monitoring.
         resumed_at: the first round of this run.
         notes: what was noticed while the files were opened, for the trace.
+        best: judges its models.
+        contributors: whose data is in them.
         finished: the protocol's last event.
         has_next_charter, absent: see `Ended`.
         watch: see `run_charter`.
@@ -135,6 +140,8 @@ class _Run:
     metrics: Metrics
     resumed_at: Round
     notes: tuple[str, ...]
+    best: OwnBest
+    contributors: Contributors
     finished: PeerFinished | None = None
     has_next_charter: bool = False
     absent: frozenset[str] = frozenset()
@@ -150,6 +157,7 @@ class _Run:
         initial = mapped(peer.initial.take(), run_path)
         charter = peer.federation.charter
         budget, examples = charter.budget, charter.example_budget
+        found = keep_seed(run_path, peer.seed, config.seed)  # before there is a ledger; see `seed_for`
         opened = Checkpoints.open(
             run_path / STATE_FOLDER,
             peer.plan.charter,
@@ -161,7 +169,7 @@ class _Run:
         files.callback(opened.checkpoints.close)
         trace = TraceWriter(run_path / TRACE_FILE, partial(_traffic, peer), config.logging.trace_bytes)
         files.callback(trace.close)
-        found = list(opened.notes)
+        found += opened.notes
         if opened.trainer is not None:
             found += peer.trainer.restore(opened.trainer)
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
@@ -181,6 +189,8 @@ class _Run:
             _metrics_of(peer, status, opened.checkpoints),
             checkpoint.round,
             tuple(found),
+            OwnBest(peer),
+            Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member),
         )
 
     async def run(self) -> bool:
@@ -190,15 +200,21 @@ class _Run:
         for text in (*(f"read: {line}" for line in peer.notes), *notes(peer.trainer.model), *self.notes):
             self.record(Note(text))
         is_training = await self._take_part()
-        if not is_training:
-            self.record(Evaluated(keeper.rounds, peer.trainer.evaluate(keeper.vector)))
-        self._save_model()
-        save_average(peer, self.machine.last_average)
-        if self.finished is None:
+        if (finished := self.finished) is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
-        if self.finished.outcome == "done":
+        chosen = Chosen(keeper.vector, None, ())
+        if not is_training:
+            metrics = peer.trainer.evaluate(keeper.vector)
+            chosen = self.best.choose(keeper.vector, metrics.get("loss"), is_done=finished.outcome == "done")
+            self.record(
+                Evaluated(keeper.rounds, metrics if chosen.earlier is None else peer.trainer.evaluate(chosen.model))
+            )
+        warning = "; ".join(filter(None, (finished.reason, *chosen.warnings)))
+        self._save_model(chosen, warning)
+        save_average(peer, self.machine.last_average)
+        if finished.outcome == "done":
             write_atomic(peer.home.run_path / FINISHED_FILE, f"{peer.plan.charter.hex()}\n".encode())
-        self.record(self.finished)
+        self.record(replace(finished, agreed=finished.agreed and chosen.earlier is None, reason=warning))
         return is_training
 
     def record(self, event: Event) -> None:
@@ -211,6 +227,8 @@ class _Run:
         self.status.note(event)
         self.metrics.note(event, time.time())
         log_event(event)
+        if isinstance(event, RoundEnded):
+            self.contributors.note(event)
         self.watch(event)
         if isinstance(event, PeerFinished):
             self.status.write()
@@ -231,7 +249,7 @@ class _Run:
 
         budget = charter.example_budget
         pay = None if budget is None else partial(pay_for_steps, budget, self.checkpoints)
-        worker = LocalTraining(peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads)
+        worker = LocalTraining(peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best)
 
         def persist(record: Record) -> MappedCheckpoint | None:
             state = worker.state_before(record.round) if isinstance(record, Checkpoint) else None
@@ -314,12 +332,17 @@ class _Run:
         if progress.state == State.LINKING and missing and left > 0:
             self.record(Waiting(self.resumed_at, missing, 0, left))
 
-    def _save_model(self) -> None:
+    def _save_model(self, chosen: Chosen, warning: str) -> None:
         peer, keeper = self.peer, self.keeper
         model = make_model(peer.federation.task.task)
         share_the_rest(peer.trainer.model, model)
-        assign(model, keeper.vector)
+        assign(model, chosen.model)
         metadata = {"charter": peer.plan.charter.hex(), "member": peer.started.member, "rounds": str(keeper.rounds)}
+        metadata["contributors"] = ",".join(
+            self.contributors.before(keeper.rounds if chosen.earlier is None else chosen.earlier)
+        )
+        metadata |= {"warning": warning} if warning else {}
+        metadata |= {} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)}
         save_model(peer.home.run_path / MODEL_FILE, model, metadata)
 
 

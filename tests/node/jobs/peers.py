@@ -11,6 +11,7 @@ from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.local_training import LocalTraining
+from p2pfl.node.jobs.own_best import OwnBest
 from p2pfl.node.peer import Peer
 from tests.pump import Pump
 
@@ -31,18 +32,21 @@ def found(folder, members, task, terms=None, table=None, data=None):
     return homes
 
 
-def found_banks(folder, members, terms=None, seed=0):
+def found_banks(folder, members, terms=None, alpha=1.0):
     """The same with the default task for the table of made-up credits."""
-    banks = write_credits(folder, members, 1.0, seed).banks
+    banks = write_credits(folder, members, alpha, 0).banks
     return found(folder, members, "tabular", terms, TABLE, [{"path": str(path)} for path in banks])
 
 
 class Peers(Pump):
     """The peers of some folders. `lie` changes what a member contributes in a round."""
 
-    def __init__(self, homes, lie=lambda place, round, vector: None):
+    def __init__(self, homes, lie=lambda place, round, vector: None, *, judges=False):
         self.prepared, self.lie, self.trained = [Peer.prepare(home) for home in homes], lie, {}
-        self.workers = [LocalTraining(peer.trainer, 10**6) for peer in self.prepared]
+        self.workers = [
+            LocalTraining(peer.trainer, 1 if judges else 10**6, best=OwnBest(peer) if judges else None)
+            for peer in self.prepared
+        ]
         super().__init__(self.prepared[0].federation.charter, tuple(range(len(homes))))
 
     def build(self, place, known):

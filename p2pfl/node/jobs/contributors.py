@@ -1,0 +1,37 @@
+"""Whose data is in a model: the members that a peer has seen in a sum with local steps."""
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from p2pfl.core.trace import RoundEnded
+from p2pfl.node.disk.store import replace_durably
+
+
+class Contributors:
+    """The first such round of each member. It is kept in a file, because a trace is cut and a peer restarts."""
+
+    def __init__(self, path: Path, me: str) -> None:
+        self._path, self._me = path, me
+        self._first: dict[str, int] = {}
+        with suppress(OSError, ValueError):
+            self._first = {name: int(round) for name, round in json.loads(path.read_bytes()).items()}
+
+    def note(self, ended: RoundEnded) -> None:
+        """Count a round.
+
+        Raises:
+            StoreFailed: the file cannot be written.
+        """
+        # Noise hides the steps of a group. Gossip with neighbors has no outcome.
+        has_steps = ended.steps if ended.group_steps is None else ended.group_steps
+        if ended.settling or not has_steps or ended.outcome in ("skip", "void"):
+            return
+        members = ended.heard if ended.outcome == "late" else (*ended.heard, self._me)
+        if new := set(members) - self._first.keys():
+            self._first |= dict.fromkeys(new, ended.round)
+            replace_durably(self._path, [json.dumps(self._first, sort_keys=True).encode()])
+
+    def before(self, rounds: int) -> list[str]:
+        """Return the members whose data is in the model after so many rounds."""
+        return sorted(name for name, round in self._first.items() if round < rounds)

@@ -1,0 +1,122 @@
+"""Keeps the average that was best on a member's held-out data, and ends with it if that data rejects the last one.
+
+Among three to eight members no median and no norm check stops a liar, and one lie in the last round can ruin a model.
+This needs no message, so it holds under every charter. It finds no backdoor.
+"""
+
+import math
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from safetensors import SafetensorError, safe_open
+from safetensors.numpy import save
+
+from p2pfl.core.errors import P2pflError
+from p2pfl.core.machine import Vector
+from p2pfl.learning.baselines import Training, alone_models
+from p2pfl.learning.loop_task import LoopTask
+from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
+from p2pfl.learning.task import make_model
+from p2pfl.learning.vector import assign, flatten, load_model
+from p2pfl.node.disk.run_files import BEST_FILE
+from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.peer import Peer
+
+SPACING = 1.1
+"""By which factor the rounds of two judgments differ at least: each may cost a pass over the data, and a file."""
+SETTLED = 5
+"""From this round on, an average's bias is the federation's, and not that of the initial model."""
+ALONE_PARAMETERS, ALONE_STEPS, ALONE_SECONDS = 10**6, 1000, 10.0
+"""The most that a peer spends on a model of its own data alone. `p2pfl alone` has no such limits."""
+
+REPLACED = (
+    "this member's held-out data clearly rejects the last average, so its model is the average after {rounds} rounds, "
+    "the best that it saw; a member may have lied, or training went on too long: tell the other operators"
+)
+WORSE_THAN_ALONE = (
+    "on this member's held-out data, the model is clearly worse than one trained on its own data alone; a member may "
+    "have lied, or the members' data differ widely: compare them with p2pfl alone and p2pfl evaluate"
+)
+
+
+class Chosen(NamedTuple):
+    """The model that a member ends with, float32 [size]; its rounds if it is an earlier one; and what to warn of."""
+
+    model: Vector
+    earlier: int | None
+    warnings: tuple[str, ...]
+
+
+class OwnBest:
+    """Judges the models of a peer. The best one is on the disk only, where it also survives a restart."""
+
+    def __init__(self, peer: Peer) -> None:
+        self._peer, self._path = peer, peer.home.run_path / BEST_FILE
+        self._best: Losses | None = None
+        self._rounds = self._next = 0
+        self.last_round = peer.plan.rounds - 1
+        with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
+            about = file.metadata() or {}
+            if about["charter"] == peer.started.charter:
+                self._rounds = int(about["rounds"])
+                self._best = Losses(file.get_tensor("own"), file.get_tensor("blank"))
+
+    def see(self, rounds: int, model: Vector, loss: float | None) -> None:
+        """Judge the model after so many rounds, given its mean held-out loss, if that is due.
+
+        Raises:
+            StoreFailed: it is the best, and cannot be written.
+        """
+        if rounds < min(self._next, self.last_round):
+            return
+        self._next = math.floor(SPACING * rounds) + 1
+        losses = self._losses(model, loss)
+        if losses is None or self._rejects(losses) or (self._best is not None and not losses.are_as_low_as(self._best)):
+            return
+        self._best, self._rounds = losses, rounds
+        tensors = {"model": model, "own": losses.own.numpy(), "blank": losses.blank.numpy()}
+        replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
+
+    def choose(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
+        """Return what this member ends with, given the last model and its mean held-out loss."""
+        chosen, losses = Chosen(last, None, ()), self._losses(last, loss)
+        if losses is not None and self._rejects(losses):
+            with safe_open(self._path, "numpy") as file:
+                chosen = Chosen(file.get_tensor("model"), self._rounds, (REPLACED.format(rounds=self._rounds),))
+            losses = self._best
+        alone = self._alone() if is_done and losses is not None else None
+        if losses is not None and alone is not None and losses.are_clearly_above(alone, counts_bias=False):
+            return chosen._replace(warnings=(*chosen.warnings, WORSE_THAN_ALONE))
+        return chosen
+
+    def _rejects(self, losses: Losses) -> bool:
+        return self._best is not None and losses.are_clearly_above(self._best, counts_bias=self._rounds >= SETTLED)
+
+    def _losses(self, model: Vector, loss: float | None) -> Losses | None:
+        peer = self._peer
+        assign(peer.trainer.model, model)
+        losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
+        return losses if losses is not None or loss is None else losses_of_mean(loss, self._best)
+
+    def _alone(self) -> Losses | None:
+        """Return the losses of a model trained on this member's data alone; None if that is too costly, or diverges.
+
+        Noise costs accuracy on purpose, so a model with noise is not compared. A user's own loop may do anything, so it
+        does not run unasked.
+        """
+        peer, federation = self._peer, self._peer.federation
+        terms, task = federation.charter.training, federation.task.task
+        if peer.trainer.size > ALONE_PARAMETERS or federation.charter.privacy is not None or isinstance(task, LoopTask):
+            return None
+        rounds, until = min(terms.rounds, math.ceil(ALONE_STEPS / terms.local_steps)), time.monotonic() + ALONE_SECONDS
+        training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.seed)
+        try:
+            model = make_model(task)
+            load_model(federation.model_path, model)
+            for vector in alone_models(task, peer.data, flatten(model), rounds, training):  # noqa: B007 - the last
+                if time.monotonic() > until:
+                    break
+            return self._losses(vector, peer.trainer.evaluate(vector).get("loss"))
+        except P2pflError:
+            return None

@@ -1,0 +1,100 @@
+"""No member ends, without a word, with a model that its own held-out data clearly rejects."""
+
+import subprocess
+import sys
+
+import pytest
+from safetensors import safe_open
+from typer.testing import CliRunner
+
+from p2pfl.cli import app
+from p2pfl.demo.launcher import create_federation
+from p2pfl.learning.own_judgment import losses_of_mean
+from p2pfl.node.jobs.own_best import WORSE_THAN_ALONE, OwnBest
+from tests.node.jobs.peers import Peers, found, found_banks
+
+LIAR = 2
+
+
+def chosen(pump, place, *, is_done=False):
+    """Return what a member ends with after a restart."""
+    peer, model = pump.prepared[place], pump.model(place)
+    return OwnBest(peer).choose(model, peer.trainer.evaluate(model)["loss"], is_done=is_done)
+
+
+def test_one_lie_in_the_last_round_leaves_each_member_its_best_average(tmp_path):
+    def turn_last_layer_round(place, round, vector):
+        if (place, round) == (LIAR, 7):
+            vector[size - 66 : size] *= -5
+
+    pump = Peers(
+        found_banks(tmp_path, 3, {"training": {"rounds": 8, "local_steps": 15}}), turn_last_layer_round, judges=True
+    )
+    size = pump.prepared[0].trainer.size
+    pump.finish()
+    for place in range(LIAR):
+        trainer, (model, earlier, (warning,)) = pump.prepared[place].trainer, chosen(pump, place)
+        assert trainer.evaluate(pump.model(place))["auc"] < 0.4
+        assert trainer.evaluate(model)["auc"] > 0.6
+        assert f"after {earlier} rounds" in warning
+
+
+def test_honest_members_with_unequal_data_keep_the_last_average(tmp_path):
+    homes = found_banks(tmp_path, 3, {"training": {"rounds": 8, "local_steps": 15}}, alpha=0.1)
+    pump = Peers(homes, judges=True).finish()
+    assert [chosen(pump, place, is_done=True)[1:] for place in range(3)] == [(None, ())] * 3
+
+
+def test_a_liar_that_undoes_every_round_is_found_by_the_model_trained_alone(tmp_path):
+    def undo(place, round, vector):
+        if place == LIAR:
+            vector[:] = 3 * pump.nodes[LIAR].asked[-1].vector - 2 * vector
+
+    pump = Peers(found(tmp_path, 3, "digits", {"training": {"rounds": 1, "local_steps": 60}}), undo, judges=True)
+    assert WORSE_THAN_ALONE in chosen(pump.finish(), 0, is_done=True).warnings
+
+
+def test_a_task_with_only_a_mean_loss_is_judged_by_what_it_has_learned():
+    first = losses_of_mean(2.0, None)
+    best = losses_of_mean(0.4, first)
+    verdicts = [
+        losses_of_mean(loss, best).are_clearly_above(best, counts_bias=True) for loss in (1.1, 1.3, float("nan"))
+    ]
+    assert verdicts == [False, True, True]
+
+
+SOURING = """
+import torch
+from p2pfl.learning.tasks.digits import Digits
+
+class Souring(Digits):
+    '''Learns for 60 steps, and then the opposite.'''
+
+    def optimizer(self, parameters):
+        optimizer = torch.optim.SGD(parameters, lr=0.3)
+        steps = iter(range(10**6))
+        optimizer.register_step_pre_hook(lambda own, *_: own.param_groups[0].update(maximize=next(steps) >= 60))
+        return optimizer
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_log_status_report_and_export_say_that_the_model_is_an_earlier_average(tmp_path):
+    (tmp_path / "souring.py").write_text(SOURING)
+    terms = {"training": {"rounds": 4, "local_steps": 20}}
+    homes = create_federation(
+        tmp_path, "souring.py:Souring", terms, [{"peers": 3, "index": n} for n in range(3)], 0
+    ).homes
+    command, folder = [sys.executable, "-m", "p2pfl"], str(homes[0].path)
+    peers = [subprocess.Popen([*command, "peer"], cwd=home.path, stderr=subprocess.PIPE, text=True) for home in homes]
+    logs = [peer.communicate(timeout=600)[1] for peer in peers]
+    said = [
+        CliRunner().invoke(app, [name, folder, *more]).output
+        for name, *more in (["status"], ["report"], ["export", str(tmp_path / "out.safetensors")])
+    ]
+    for text in (logs[0], *said):
+        assert "the average after 3 rounds" in " ".join(text.split())
+    assert "data of   peer-0, peer-1, peer-2" in said[0]
+    with safe_open(tmp_path / "out.safetensors", "numpy") as file:
+        assert file.metadata()["best_rounds"] == "3"
