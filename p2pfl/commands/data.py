@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import CharterFile, ReadingConfig, counted, read_options, say
+from p2pfl.commands.common import CharterFile, ReadingConfig, counted, say
+from p2pfl.commands.reading import READ_HINT, ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ data_app = typer.Typer(
 )
 
 TableFile = Annotated[
-    Path, typer.Argument(metavar="FILE", help="The table: CSV, Excel, Parquet, or a query in a .sql file.")
+    Path, typer.Argument(metavar="FILE", help="The table: CSV, Excel, Parquet, SAS and others, or a .sql file.")
 ]
 
 
@@ -30,9 +31,10 @@ def data_describe(
         Path | None, typer.Option("--output", "-o", help="The summary to write. Default: FILE with the ending .toml.")
     ] = None,
     target: Annotated[
-        str | None, typer.Option(help="The column to predict. Its classes are told even if few rows have them.")
+        str | None, typer.Option(help="The column to predict. Of two classes, both are told even if one is rare.")
     ] = None,
     config: ReadingConfig = None,
+    read: ReadAnswers = None,
 ) -> None:
     """Write a small summary of a table, from which p2pfl charter new drafts columns that fit all members.
 
@@ -42,8 +44,8 @@ def data_describe(
     from p2pfl.node.disk.summary_file import save_summary
     from p2pfl.tables.summary import describe_table
 
-    path = output or Path(f"{data.name.removesuffix('.gz').rpartition('.')[0]}.toml")
-    described = describe_table(data, target, read_options(config))
+    path = output or Path(f"{Path(data.resolve().name.removesuffix('.gz')).stem}.toml")
+    described = describe_table(data, target, answers_of(config, read))
     if target is not None and target not in described.summary.columns:
         raise InvalidConfig(
             f"{data}: there is no column {target!r}; the columns are {_names(described.summary.columns)}"
@@ -51,6 +53,8 @@ def data_describe(
     save_summary(path, described.summary)
     for note in described.notes:
         say(f"- {note}")
+    if any("reading." in note for note in described.notes):
+        say(READ_HINT)
     columns = described.summary.columns.values()
     unused = sum(column.kind == "unused" for column in columns)
     say(f"{path}: {counted(len(columns), 'column')}, {len(columns) - unused} that a model can use")
@@ -58,7 +62,7 @@ def data_describe(
 
 
 @data_app.command("check", epilog="Next: p2pfl charter sign, or p2pfl peer.")
-def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = None) -> None:
+def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = None, read: ReadAnswers = None) -> None:
     """Check a table against the columns that the charter describes, and show what the model will learn from.
 
     Prints a line for each problem; the exit code is 2 if there are any. The data stays on this machine.
@@ -69,7 +73,7 @@ def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = No
     table = load_charter(charter).task.table
     if table is None:
         raise InvalidConfig(f"{charter}: describes no table (task.table), so there is nothing to check a file against")
-    found = check_table(data, table, read_options(config), with_inputs=False)
+    found = check_table(data, table, answers_of(config, read), with_inputs=False)
     for line in _lines(found.profiles):
         say(line)
     for note in found.notes:
@@ -80,8 +84,9 @@ def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = No
         say(f"- {fault}")
     if found.unread:
         say(f"ignored columns, which the charter does not name: {_names(found.unread)}")
-    if config is None and any("reading." in fault for fault in found.faults):
-        say("add --config FOLDER to read the answers in that folder's peer.toml")
+    warnings = [warning for profile in found.profiles for warning in profile.warnings]
+    if any("reading." in line for line in (*found.faults, *warnings)):
+        say(READ_HINT)
     if found.faults:
         raise InvalidConfig(f"{data}: does not fit the charter: {counted(len(found.faults), 'problem')}")
     say(f"{data}: fits the charter: {found.rows} rows")

@@ -12,10 +12,11 @@ from p2pfl.commands.common import (
     TOPOLOGIES_HELP,
     ReadingConfig,
     page,
-    read_options,
     say,
     show,
 )
+from p2pfl.commands.reading import ReadAnswers, answers_of
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 demo_app = typer.Typer()
@@ -45,6 +46,7 @@ def demo(
         str, typer.Option(help="For --task tabular and a table of your own in --data: the column to predict.")
     ] = "",
     config: ReadingConfig = None,
+    read: ReadAnswers = None,
     patience: Annotated[
         int | None,
         typer.Option(
@@ -94,6 +96,8 @@ def demo(
     """Train one model with several real peers on this machine, and show what each peer gained."""
     from p2pfl.demo.launcher import interrupted_by_signals, preload
 
+    if read and not target:
+        raise InvalidConfig("--read: is for a table of your own; add --task tabular --data FILE --target COLUMN")
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
     with interrupted_by_signals():
         if vertical:
@@ -112,7 +116,7 @@ def demo(
             task=task,
             data="" if data is None else str(data),
             target=target,
-            reading=read_options(config).model_dump(mode="json", exclude_defaults=True) or None,
+            reading=answers_of(config, read).model_dump(mode="json", exclude_defaults=True) or None,
             patience=patience,
             alpha=alpha,
             seed=seed,
@@ -129,7 +133,6 @@ def demo(
 
 
 def _run_vertical(context: typer.Context, path: Path, numbered: bool, suite: str, seed: int) -> None:
-    from p2pfl.core.errors import InvalidConfig
     from p2pfl.demo.run import first_free
     from p2pfl.demo.vertical import run_demo
 
@@ -175,7 +178,6 @@ def _run(path: Path, numbered: bool, *, debug: bool, **settings: Any) -> None:
 def _run_liars(path: Path, numbered: bool, *, debug: bool, liar: str, **settings: Any) -> None:
     """Run one federation in which nobody lies, and one for each lie; print what came of each as soon as it is known."""
     from p2pfl.commands.text.liar import finding_lines
-    from p2pfl.core.errors import InvalidConfig
     from p2pfl.demo.liar import DEMO_LIES, HONEST, run_liar, verify_lie
     from p2pfl.demo.run import DemoSettings, first_free
 

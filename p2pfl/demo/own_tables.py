@@ -14,6 +14,7 @@ from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import Columns, read_columns
 from p2pfl.tables.draft import draft_table
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.table import read_column, target_column
 
 TEST_FRACTION = 0.2
 """Of each class's rows; held out from all peers. Customary."""
@@ -53,7 +54,7 @@ def divide_table(
     Raises:
         InvalidConfig: the table cannot be read, does not fit its own draft, or has too few rows.
     """
-    draft = draft_table(source, target, options)
+    draft = draft_table(source, target, options, stays_here=True)
     checked = check_table(source, draft.terms, options)
     if checked.targets is None:
         more = len(checked.faults) - 1
@@ -89,13 +90,9 @@ def _plain_table(columns: Columns, terms: TableTerms) -> Any:
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load
 
     cells = {}
-    ranges = {name: (column.low, column.high) for name, column in terms.columns.items() if column.kind == "number"}
-    if terms.target.classes is None:
-        ranges[terms.target.column] = (terms.target.low, terms.target.high)
-    for name in (*terms.columns, terms.target.column):
-        if name in ranges:
-            low, high = ranges[name]
-            cells[name] = pa.array(columns.numbers(name, (low or 0.0, high or 0.0)).values, from_pandas=True)
+    for name, column in {**terms.columns, terms.target.column: target_column(terms.target)}.items():
+        if column.kind == "number":
+            cells[name] = pa.array(read_column(columns, name, column).column.values, from_pandas=True)
         else:
             text = columns.text(name)
             codes = pa.array(text.codes, mask=text.codes < 0)

@@ -1,16 +1,20 @@
-"""Reads single columns of a member's table from a text file, a workbook or a Parquet file, and hides the differences.
+"""Reads single columns of a member's table from a file of any format, and hides the differences.
 
 Cells are numbers, or text without surrounding spaces. Rows are counted from 1, the first one below the header. Rows
-without any content are not part of the table, and neither are repeated headers and totals at its end.
+without any content are not part of the table, and neither are repeated headers and totals at its end. A note counts
+the rows that are left out for each reason.
 """
 
 import csv
 import re
+import zipfile
+import zlib
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +23,10 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.core.text import size_text
-from p2pfl.tables.database import QUERY, read_query
+from p2pfl.tables.database import read_query
 from p2pfl.tables.delimited import read_cells, read_layout
-from p2pfl.tables.header import name_of
+from p2pfl.tables.formats import MAX_BYTES, format_of, read_typed, unpacked, verify_width
+from p2pfl.tables.header import is_remark, name_of
 from p2pfl.tables.matching import same_texts
 from p2pfl.tables.missing import ALL_MISSING, FIGURES, MARKS, MISSING, TOTALS
 from p2pfl.tables.numerals import (
@@ -30,20 +34,20 @@ from p2pfl.tables.numerals import (
     PROBE,
     decimal_mark,
     has_proof,
+    is_number,
     read_decimal_commas,
     read_numerals,
 )
 from p2pfl.tables.numerals import MARKS as NUMBER_PATTERNS
 from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
 from p2pfl.tables.serial_dates import DATES_NOTE, are_dates, as_years
-from p2pfl.tables.spreadsheet import WORKBOOKS, read_sheet
-from p2pfl.tables.values import STORED
+from p2pfl.tables.spreadsheet import read_sheet
+from p2pfl.tables.values import STORED, cell_text
 
 __all__ = ["MISSING", "Columns", "NumberColumn", "TextColumn", "read_columns"]
 
-TEXT_FILES = (".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".txt.gz")
-MAX_BYTES = 64 << 30
-"""The largest file. A guess far above what members have: 300 million rows of 30 columns."""
+_ALL = ()
+"""As `wanted`: all columns, however many."""
 _PLAIN = re.compile(r"[-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?")
 MAX_FOOT = 10
 """Rows at the end that may have totals and remarks. A guess."""
@@ -89,6 +93,8 @@ class Columns:
         decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
         table: the Arrow table; its columns are named by their position in `names`.
         options: the member's answers about its files.
+        left_out: what each row has that is not part of the table, by its number.
+        every_row: whether the rows are read for scoring, so that no rule for whole files may concern them.
     """
 
     names: tuple[str, ...]
@@ -98,6 +104,8 @@ class Columns:
     decimal: str | None
     table: Any
     options: ReadOptions = NO_OPTIONS
+    left_out: Mapping[int, str] = field(default_factory=dict)
+    every_row: bool = False
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -108,8 +116,8 @@ class Columns:
         """The names that occur more than once."""
         return frozenset(name for name, count in Counter(self.names).items() if count > 1)
 
-    def text(self, name: str) -> TextColumn:
-        """Return a column as text.
+    def text(self, name: str, *, of_anything: bool = False) -> TextColumn:
+        """Return a column as text; with `of_anything` also lists and records, as Python writes them.
 
         Raises:
             InvalidConfig: the cells hold lists or other values that are not text.
@@ -117,6 +125,8 @@ class Columns:
         import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
         cells = self._cells(name)
+        if of_anything and pa.types.is_nested(cells.type):
+            cells = pa.chunked_array([list(map(cell_text, cells.to_pylist()))], pa.string())
         try:
             cells = _as_text(cells).dictionary_encode().unify_dictionaries().combine_chunks()
         except pa.ArrowException as error:
@@ -187,12 +197,16 @@ class Columns:
         values = np.append(found.values, np.nan)[codes]  # the code of an empty cell is -1, which selects the last entry
         return NumberColumn(values, _flags(missing), (*found.notes, *marked), doubt, doubtful)
 
-    def has_codes(self, name: str) -> bool:
-        """Return whether whole numbers in a column begin with a zero, as in keys and postal codes."""
+    def padded(self, name: str) -> float:
+        """Return the share of cells that are whole numbers with a leading zero, as keys and postal codes have."""
         import pyarrow.compute as pc  # noqa: PLC0415
 
         cells = self._cells(name)
-        return _is_text(cells) and bool(pc.any(pc.match_substring_regex(cells, r"^\s*0\d+\s*$")).as_py())
+        return (pc.mean(pc.match_substring_regex(cells, r"^\s*0\d+\s*$")).as_py() or 0.0) if _is_text(cells) else 0.0
+
+    def head(self, name: str, rows: int) -> list[str]:
+        """Return the first cells of a column as text, for a quick look."""
+        return [_cell(cell) for cell in self.table[str(self.names.index(name))].slice(0, rows)]
 
     def named_as(self, wanted: Collection[str]) -> "Columns":
         """Return the same columns under the charter's names, where names differ in letter case only."""
@@ -219,32 +233,33 @@ class Columns:
         )
 
 
-def read_columns(path: Path, wanted: Collection[str] | None = None, options: ReadOptions = NO_OPTIONS) -> Columns:
-    """Read all columns of a text file with a header, of a workbook or of a Parquet file, or only those `wanted`.
+def read_columns(
+    path: Path, wanted: Collection[str] | None = None, options: ReadOptions = NO_OPTIONS, *, every_row: bool = False
+) -> Columns:
+    """Read all columns of a table, or only those `wanted`. With `every_row`, no row counts as totals or as a remark.
 
     Raises:
-        InvalidConfig: the file cannot be read, or has another format.
+        InvalidConfig: the file cannot be read, or holds no table.
     """
-    name = path.name.lower()
-    if not name.endswith((*TEXT_FILES, *WORKBOOKS, QUERY, ".parquet")):
-        raise InvalidConfig(f"{path}: not a .csv, .xlsx, .parquet or .sql file; convert it")
-    with _readable(path):
-        if path.stat().st_size > MAX_BYTES:
-            raise InvalidConfig(f"{path}: is larger than {size_text(MAX_BYTES)}; split it")
-        read = _read_text if name.endswith(TEXT_FILES) else _read_parquet
-        read = _read_workbook if name.endswith(WORKBOOKS) else read
-        read = _read_query if name.endswith(QUERY) else read
-        columns = read(path, wanted, options)
+    with _readable(path, "a table"):
+        kind = format_of(path)
+        if kind == "zip":
+            with unpacked(path) as inner:
+                if format_of(inner) == "zip":
+                    raise InvalidConfig(f"{path}: has another zip file in it; unpack it")
+                return read_columns(inner, wanted, options, every_row=every_row)
+    with _readable(path, kind):
+        columns = _read(path, kind, wanted, options)
         is_part = len(columns.table.columns) < len(columns.names)
-        if (outside := _outside(columns)) and is_part:
-            columns = read(path, None, options)  # only all cells show whether a row is empty, or has totals
-            outside = _outside(columns)
-    columns = replace(_without(columns, outside) if outside else columns, options=options)
+        if (outside := _outside(columns, every_row)) and is_part:
+            columns = _read(path, kind, _ALL, options)  # only all cells show whether a row is empty, or has totals
+            outside = _outside(columns, every_row)
+    columns = _without(replace(columns, options=options, every_row=every_row), outside)
     return columns if wanted is None else columns.named_as(wanted)
 
 
 @contextmanager
-def _readable(path: Path) -> Iterator[None]:
+def _readable(path: Path, kind: str) -> Iterator[None]:
     import pyarrow as pa  # noqa: PLC0415
 
     try:
@@ -253,47 +268,42 @@ def _readable(path: Path) -> Iterator[None]:
         raise InvalidConfig(f"there is no file {path}; correct the path") from error
     except UnicodeDecodeError as error:
         raise InvalidConfig(f"{path}: is not in the encoding {error.encoding}; save it as CSV in UTF-8") from error
-    except (OSError, EOFError, pa.ArrowException, csv.Error) as error:
-        # Arrow's messages quote cells, which may be confidential, so only the type of the error is reported.
-        what = error.strerror if isinstance(error, OSError) and error.strerror else type(error).__name__
-        kind = path.suffix.lower()[1:]
-        raise InvalidConfig(f"{path}: cannot be read as {kind} ({what}); check the file") from error
+    except (
+        OSError,
+        EOFError,
+        pa.ArrowException,
+        csv.Error,
+        zipfile.BadZipFile,
+        zlib.error,
+        NotImplementedError,
+    ) as error:
+        # Arrow's messages quote cells, which may be confidential.
+        what = error.strerror if isinstance(error, OSError) and error.strerror else "it is damaged or incomplete"
+        raise InvalidConfig(f"{path}: cannot be read as {kind}: {what}; check the file") from error
 
 
-def _read_text(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:
-    layout = read_layout(path, options)
-    names, _ = _matched(layout.names, wanted)
-    # The first column tells rows with content from empty ones, and holds the word for a total.
-    places = [place for place, name in enumerate(names) if wanted is None or name in wanted or place == 0]
-    found = read_cells(path, layout, places, options)
-    layout = found.layout
-    numbers = np.arange(found.table.num_rows + len(found.ragged) + len(found.blank)) + 1
-    numbers = numbers[~np.isin(numbers, [*found.ragged, *found.blank])]
-    return Columns(layout.names, found.ragged, numbers, layout.notes, layout.decimal, found.table)
+def _read(path: Path, kind: str, wanted: Collection[str] | None, options: ReadOptions) -> Columns:
+    def choose(names: Collection[str]) -> list[int]:
+        if wanted is None:
+            verify_width(path, len(names))
+        matched, _ = _matched(tuple(map(name_of, names)), wanted)
+        # The first column tells rows with content from empty ones, and holds the word for a total.
+        return [place for place, name in enumerate(matched) if not wanted or name in wanted or place == 0]
 
-
-def _read_parquet(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:  # noqa: ARG001
-    import pyarrow.parquet as pq  # noqa: PLC0415
-
-    with pq.ParquetFile(path) as file:
-        names = tuple(file.schema_arrow.names)
-        shown = tuple(map(name_of, names))
-        matched, _ = _matched(shown, wanted)
-        pairs = enumerate(zip(names, matched, strict=True))
-        chosen = [name for place, (name, meant) in pairs if wanted is None or meant in wanted or place == 0]
-        table = file.read(columns=chosen)
-    table = table.rename_columns([str(names.index(name)) for name in table.column_names])
-    return Columns(shown, (), np.arange(len(table)) + 1, (), None, table)
-
-
-def _read_workbook(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:  # noqa: ARG001 - a sheet is read as a whole
-    names, table, notes = read_sheet(path, options.sheet)
+    if kind == "text":
+        layout = read_layout(path, options)
+        found = read_cells(path, layout, choose(layout.names), options)
+        names, notes, decimal = found.layout.names, found.layout.notes, found.layout.decimal
+        return Columns(names, found.ragged, found.numbers(), notes, decimal, found.table, left_out=found.others)
+    notes = ()
+    if kind == "workbook":
+        names, table, notes = read_sheet(path, options)
+    elif kind == "query":
+        names, table = read_query(path, MAX_BYTES, options.encoding)
+    else:
+        written, table = read_typed(path, kind, choose, options.encoding)
+        names = tuple(map(name_of, written))
     return Columns(names, (), np.arange(len(table)) + 1, notes, _decimal_of(table), table)
-
-
-def _read_query(path: Path, wanted: Collection[str] | None, options: ReadOptions) -> Columns:  # noqa: ARG001 - the query says what is read
-    names, table = read_query(path, MAX_BYTES, options.encoding)
-    return Columns(names, (), np.arange(len(table)) + 1, (), _decimal_of(table), table)
 
 
 def _decimal_of(table: Any) -> str | None:
@@ -310,8 +320,8 @@ def _matched(names: tuple[str, ...], wanted: Collection[str] | None) -> tuple[tu
     return tuple(same.get(name, name) for name in names), notes
 
 
-def _outside(columns: Columns) -> dict[str, NDArray[np.int64]]:
-    """Return the positions of the rows that are not part of the table, by what they have; "" for no content.
+def _outside(columns: Columns, every_row: bool) -> dict[str, NDArray[np.int64]]:
+    """Return the positions of the rows that are not part of the table, by what they have.
 
     Unless all columns were read, it may return too many.
     """
@@ -321,18 +331,45 @@ def _outside(columns: Columns) -> dict[str, NDArray[np.int64]]:
         filled |= _has_content(cells)
         if filled.all():
             break
-    found, rows = {"": np.flatnonzero(~filled)}, np.flatnonzero(filled)
+    found, rows = {"no content": np.flatnonzero(~filled)}, np.flatnonzero(filled)
     if len(rows) > 1:
+        found["the header again"] = _headers(columns)
+    if len(rows) > 1 and not every_row:
         if all(cell in ALL_MISSING or not cell.strip("-") for cell in _row(table, rows[0])):
             found["no values"] = rows[:1]  # a row of units, all of them "-", or a line below the header
-        found["the header again"] = _headers(columns)
-        foot = _foot(columns, rows[1:][-MAX_FOOT:])
+        elif _has_units(table, rows):
+            found["units or labels"] = rows[:1]
+        last = rows[1:][-MAX_FOOT:]
+        foot = _foot(columns, last)
         found |= {"totals": foot[:1], "a remark below the totals": foot[1:]}
+        if not len(foot) and len(columns.names) > 2:
+            found["a remark"] = np.array([*takewhile(lambda row: _is_remark(table, row), last[::-1])][::-1], np.int64)
     return {what: places for what, places in found.items() if len(places)}
 
 
+def _has_units(table: Any, rows: NDArray[np.int64]) -> bool:
+    """Return whether the first row has no number, and texts in several columns that have numbers below."""
+    first, *below = (_row(table, row) for row in rows[:4])
+    if len(below) < 3 or any(map(is_number, first)):
+        return False
+    numbers = [at for at in range(len(first)) if all(is_number(row[at]) for row in below)]
+    return sum(first[at] not in ALL_MISSING for at in numbers) > 1
+
+
+def _is_remark(table: Any, row: int) -> bool:
+    first, *others = _row(table, row)
+    return is_remark(first) and not any(others)
+
+
 def _row(table: Any, place: int) -> list[str]:
-    return [str(cells[int(place)].as_py()).strip() for cells in table.columns]
+    return [_cell(cells[int(place)]) for cells in table.columns]
+
+
+def _cell(scalar: Any) -> str:
+    try:
+        return cell_text(scalar.as_py()).strip()
+    except (OverflowError, ValueError):  # a time that Python has no object for
+        return "a time"
 
 
 def _headers(columns: Columns) -> NDArray[np.int64]:
@@ -388,14 +425,27 @@ def _has_content(cells: Any) -> NDArray[np.bool_]:
 def _without(columns: Columns, outside: dict[str, NDArray[np.int64]]) -> Columns:
     import pyarrow as pa  # noqa: PLC0415
 
-    notes, inside = list(columns.notes), np.ones(len(columns), np.bool_)
+    left_out = dict(columns.left_out)
     for what, places in outside.items():
-        inside[places] = False
-        if what:
-            more = f", with {len(places) - 1} more like it" if len(places) > 1 else ""
-            notes.append(f"row {columns.numbers_of_rows[places[0]]} has {what}, and is left out{more}")
-    rows = columns.numbers_of_rows[inside]
-    return replace(columns, numbers_of_rows=rows, notes=tuple(notes), table=columns.table.filter(pa.array(inside)))
+        left_out |= dict.fromkeys(columns.numbers_of_rows[places].tolist(), what)
+    if not columns.every_row:  # rows to score are in another file than the one that the member counted in
+        last = len(columns) + len(columns.ragged) + len(columns.left_out)
+        left_out |= {row: "its number in reading.skip" for row in columns.options.skip if row <= last}
+    if not left_out:
+        return columns
+    notes = []
+    for what, count in Counter(left_out.values()).items():
+        first = min(row for row, why in left_out.items() if why == what)
+        notes.append(f"row {first} has {what}, and is left out{f', with {count - 1} more like it' * (count > 1)}")
+    inside = ~np.isin(columns.numbers_of_rows, list(left_out))
+    return replace(
+        columns,
+        ragged=tuple(row for row in columns.ragged if row not in left_out),
+        numbers_of_rows=columns.numbers_of_rows[inside],
+        notes=(*columns.notes, *notes),
+        table=columns.table.filter(pa.array(inside)),
+        left_out=left_out,
+    )
 
 
 def _has_plain_points(cells: Any) -> bool:

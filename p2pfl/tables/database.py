@@ -25,7 +25,7 @@ _EXAMPLE = "postgresql+psycopg://USER:PASSWORD@HOST/DATABASE"
 
 
 def read_query(path: Path, max_bytes: int, encoding: str | None) -> tuple[tuple[str, ...], Any]:
-    """Run the query in a file, in a transaction that is rolled back.
+    """Run the query in a file, in a transaction that is rolled back. SQLite refuses all that writes.
 
     Args:
         path: the file.
@@ -51,6 +51,8 @@ def read_query(path: Path, max_bytes: int, encoding: str | None) -> tuple[tuple[
     engine = _engine(path)
     try:
         with closing(engine.connect()) as connection:
+            if engine.dialect.name == "sqlite":
+                connection.connection.driver_connection.set_authorizer(_only_reads)
             # Without parameters, drivers leave percent signs in the query as they are.
             options = {"no_parameters": True, "stream_results": True}
             result = connection.exec_driver_sql(query, execution_options=options)
@@ -79,16 +81,30 @@ def _engine(path: Path) -> Any:
     if not address:
         raise InvalidConfig(f"{path}: set the variable {VARIABLE} to the database, such as {_EXAMPLE}")
     try:
-        return sqlalchemy.create_engine(address, poolclass=sqlalchemy.pool.NullPool)
+        engine = sqlalchemy.create_engine(address, poolclass=sqlalchemy.pool.NullPool)
     except ModuleNotFoundError as error:
         raise InvalidConfig(
             f"{path}: the driver {error.name} of the database is not installed; pip install it"
         ) from error
     except (sqlalchemy.exc.ArgumentError, ValueError) as error:  # its message may quote the address
         raise InvalidConfig(f"{path}: {VARIABLE} is no address of a database; write it like {_EXAMPLE}") from error
+    file = engine.url.database if engine.dialect.name == "sqlite" else None
+    if file and file != ":memory:" and not file.startswith("file:") and not Path(file).exists():  # SQLite would make it
+        raise InvalidConfig(f"{path}: there is no database {file}; correct {VARIABLE}")
+    return engine
+
+
+def _only_reads(action: int, table: str | None, *_: object) -> int:
+    """Refuse all but reading. Python's SQLite begins no transaction for DROP, PRAGMA or a WITH before a DELETE."""
+    import sqlite3  # noqa: PLC0415
+
+    reads = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
+    is_declaration = (action, table) == (sqlite3.SQLITE_UPDATE, "sqlite_master")  # as json_each makes when first used
+    return sqlite3.SQLITE_OK if action in reads or is_declaration else sqlite3.SQLITE_DENY
 
 
 def _reason(error: Any, engine: Any) -> str:
     """Return what the driver says, on one line and without the password."""
     text = " ".join(str(getattr(error, "orig", None) or type(error).__name__).split())[:LONGEST_REASON]
+    text = "it may only read; write a SELECT" if text in {"not authorized", "authorization denied"} else text
     return text.replace(engine.url.password, "***") if engine.url.password else text

@@ -9,14 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.faults import listed
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.matching import folded
-from p2pfl.tables.numerals import NO, YES
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.numerals import ANSWERS, NO, YES, read_numerals
+from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
 from p2pfl.tables.summary import ColumnSummary, Described, TableSummary, describe_table
 from p2pfl.tables.table import target_column
 
@@ -27,10 +29,10 @@ MANY_INPUTS = 500
 """With more inputs, a draft has a linear model. A guess: hidden layers then need more rows than members have."""
 STEPS, BATCH = 4, 256
 """Local steps in a round, and their rows. So 60 rounds suffice for the tables of `benchmarks/real_tables.py`."""
+_APART = "reading.columns.NAME.values keeps them apart"
 PATIENCE = 30
 """Rounds without a lower held-out loss, after which training ends. Waiting costs little, because the best model stays.
 Measured on members' held-out rows of six tables: with 10, the noise of the steps ends training up to 0.02 AUC early."""
-ANSWERS = YES | NO | {"0", "1"}
 
 
 @dataclass(frozen=True)
@@ -47,13 +49,13 @@ def training_for(terms: TableTerms) -> dict[str, Any]:
     return {"patience": PATIENCE, "local_steps": STEPS, "batch_size": BATCH}
 
 
-def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS) -> TableDraft:
-    """Propose terms from a single table.
+def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS, *, stays_here: bool = False) -> TableDraft:
+    """Propose terms from a single table. With `stays_here`, as for a rehearsal, they list rare classes, too.
 
     Raises:
         InvalidConfig: see `describe_table` and `draft_columns`.
     """
-    return draft_columns({str(path): describe_table(path, target, options)}, target)
+    return draft_columns({str(path): describe_table(path, target, options, stays_here=stays_here)}, target)
 
 
 def draft_terms(
@@ -74,7 +76,7 @@ def draft_terms(
         InvalidConfig: a file cannot be read, or one of `names` is missing or cannot be used.
     """
     wanted = None if names is None else [*names, *([target] if target else [])]
-    tables = {str(path): describe_table(path, target, options, wanted) for path in paths}
+    tables = {str(path): describe_table(path, target, options, wanted, stays_here=True) for path in paths}
     members = [_Member(file, each.summary) for file, each in tables.items()]
     proposed, review = _inputs(members, target)
     for name in names or ():
@@ -175,7 +177,7 @@ def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None
             return None, [f"left out: it {column.why}{f' ({member.file})' if len(members) > 1 else ''}"]
         columns[member.file] = column
     found = list(columns.values())
-    missing = {"missing": "zero" if any(column.missing for column in found) else "refuse"}
+    missing = {"missing": "zero" if any(column.missing for column in found) else "refuse", **_codes(found)}
     are_flags = all(column.kind == "number" or _are_answers(column.values) for column in found)
     if all(column.kind == "number" for column in found) or (are_flags and _has_flags(found)):
         return {"kind": "number", **_range(found), **missing}, _compared(columns)
@@ -190,27 +192,46 @@ def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None
 
 
 def _target(found: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], str]:
-    if all(column.kind == "number" for column in found) and not all(column.values for column in found):
-        return {"column": name, **_range(found)}, "the target, a number"
+    are_numbers = all(column.kind == "number" for column in found)
+    has_rare = any(column.rare for column in found) and not all(_are_answers(column.values) for column in found)
+    if are_numbers and (has_rare or not all(column.values for column in found)):
+        return {"column": name, **_range(found), **_codes(found)}, "the target, a number"
     if not all(column.values for column in found):
         raise InvalidConfig(f"target {name!r} is a number in some files, and text in others; write all alike")
     values, lines = _united(found)
     if len(values) < 2:
         what = f"target {name!r} has {len(values)} value in {'this file' if len(found) == 1 else 'these files'}"
-        hint = f"; describe the tables with --target {name}, which tells rare classes too" * any(c.rare for c in found)
+        hint = f"; describe the tables with --target {name}, which tells both of two classes" * any(
+            c.rare for c in found
+        )
         raise InvalidConfig(f"{what}; it needs two classes or more{hint}")
-    are_numbers = all(column.kind == "number" for column in found)
-    classes = sorted(values, key=lambda value: (float(value) if are_numbers else 0, value.casefold() in YES, value))
+    classes = sorted(values, key=lambda value: (_size_of(value) if are_numbers else 0, value.casefold() in YES, value))
     ranked = f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
     told = f"the target, {len(classes)} classes{ranked * (len(classes) == 2)}"
-    return {"column": name, "classes": classes}, "; ".join([told, *lines])
+    return {"column": name, "classes": classes, **_codes(found)}, "; ".join([told, *lines])
+
+
+def _size_of(text: str) -> float:
+    """Return a number in any notation, to order classes by."""
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    return float(np.nan_to_num(read_numerals(pa.array([text]), ".", None, ColumnOptions()).values[0]))
+
+
+def _codes(found: Sequence[ColumnSummary]) -> dict[str, Any]:
+    """Return the terms for missing codes that all members have. One member's code may be another's value."""
+    codes = [code for code in found[0].codes if all(code in column.codes for column in found)]
+    return {"missing_codes": codes} if codes else {}
 
 
 def _range(found: Iterable[ColumnSummary]) -> dict[str, Any]:
     """Return the terms for a range that holds the numbers of all members, but for a few that are far away."""
     numbers = [column for column in found if column.kind == "number"]
     low, high = min(column.low or 0.0 for column in numbers), max(column.high or 0.0 for column in numbers)
-    return {"low": low, "high": high, **({"outside": "clip"} if any(column.beyond for column in numbers) else {})}
+    # Members whose tables the draft has not seen have a few such numbers, too. But a flag of 2 is an error.
+    clips = (low, high) != (0, 1) or any(column.beyond for column in numbers)
+    notation = next((column.notation for column in numbers if column.notation), None)
+    return {"low": low, "high": high, "outside": "clip" if clips else None, "notation": notation}
 
 
 def _are_answers(values: Sequence[str]) -> bool:
@@ -239,7 +260,7 @@ def _united(found: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
     told: list[str] = []
     # In a single table, letters alone may be codes: F, N and T.
     has_words = any(len(value) > 1 for value in found[0].values)
-    if (len(found) > 1 or has_words) and all(_are_answers(column.values) for column in found):
+    if (len(found) > 1 or has_words) and all(_are_answers(column.values) and not column.exact for column in found):
         words = [
             [value for column in found for value in column.values if value.casefold() in each]
             for each in (NO | {"0"}, YES | {"1"})
@@ -248,10 +269,13 @@ def _united(found: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
             if any(len(column.values) > 2 for column in found):
                 told = [f"{listed(tuple(dict.fromkeys(each)))} are one value" for each in words if len(set(each)) > 1]
             return [each[0] for each in words], told
+    exact = {value for column in found for value in column.exact}
+    if len({folded(value) for value in found[0].values}) == 1:  # AA, Aa and aa
+        exact.update(found[0].values if len(found[0].values) > 1 else ())
     united: dict[str, str] = {}
     for value in (value for column in found for value in column.values):
-        known = united.setdefault(folded(value), value)
+        known = united.setdefault(f" {value}" if value in exact else folded(value), value)
         if known != value and value not in united.values():
             how = "letter case" if value.casefold() == known.casefold() else "notation"
-            told.append(f"{value!r} and {known!r} differ in {how} only, and are one value")
+            told.append(f"{value!r} and {known!r} differ in {how} only, and are one value; {_APART}")
     return list(united.values()), told

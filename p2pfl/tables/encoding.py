@@ -25,11 +25,19 @@ _FOUR_BYTES = re.compile(rb"(?:[\x81-\xfe][0-9]){2}")
 _HOW = "save it as CSV in UTF-8, or set reading.encoding under [data] in peer.toml"
 
 
+def compression_of(path: Path) -> str | None:
+    """Return with what a file is packed, as Arrow names it."""
+    with path.open("rb") as file:
+        head = file.read(10)
+    packers = {rb"\x1f\x8b": "gzip", rb"BZh\d1AY&SY": "bz2", rb"\x28\xb5\x2f\xfd": "zstd"}
+    return next((name for start, name in packers.items() if re.match(start, head)), None)
+
+
 def open_bytes(path: Path) -> Any:
-    """Open a file as a stream of Arrow, which unpacks `.gz`."""
+    """Open a file as a stream of Arrow, which unpacks gzip, bzip2 and Zstandard."""
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    return pa.input_stream(str(path), compression="gzip" if path.suffix.lower() == ".gz" else None)
+    return pa.input_stream(str(path), compression=compression_of(path))
 
 
 def encoding_of(path: Path, named: str | None) -> tuple[str, str]:
@@ -41,7 +49,7 @@ def encoding_of(path: Path, named: str | None) -> tuple[str, str]:
         InvalidConfig: the text is not UTF-8, and could be of several code pages.
     """
     decoder = codecs.getincrementaldecoder("utf-8")()
-    chunks = _chunks(path)
+    chunks = chunks_of(path)
     first = next(chunks, b"")
     for mark, encoding in MARKS:
         if first.startswith(mark):
@@ -60,7 +68,8 @@ def encoding_of(path: Path, named: str | None) -> tuple[str, str]:
     return "utf-8", ""
 
 
-def _chunks(path: Path) -> Iterator[bytes]:
+def chunks_of(path: Path) -> Iterator[bytes]:
+    """Yield a file's content in pieces."""
     with open_bytes(path) as file:
         while chunk := file.read(CHUNK):
             yield bytes(chunk)

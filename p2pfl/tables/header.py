@@ -2,8 +2,9 @@
 
 import re
 from collections import Counter
+from collections.abc import Sequence
 
-from p2pfl.tables.numerals import is_number
+from p2pfl.tables.numerals import is_date, is_number
 
 MAX_TITLES = 30
 """Rows above the header. A guess: reports have a few lines with a title, a date and an author."""
@@ -17,9 +18,14 @@ def header_of(rows: list[list[str]]) -> int:
     """
     width = Counter(map(len, rows)).most_common(1)[0][0]
     filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
-    if width < 2 or filled[0] > width / 2:
+    if len(rows) > 1 and rows[0][0].startswith("#") and len(rows[0]) != width:  # a comment
+        return 1 + header_of(rows[1:])
+    if width < 2:
         return 0
     used = {place for row in rows if len(row) == width for place, cell in enumerate(row) if cell.strip()}
+    if filled[0] > width / 2:  # Names of groups of columns leave gaps, and have names below them and then numbers.
+        is_grouped = len(rows) > 2 and len(rows[0]) == len(rows[1]) == width and not _has_names(rows[0], used - {0})
+        return int(is_grouped and _has_names(rows[1], used) and any(map(is_number, rows[2])))
     for place, row in enumerate(rows[: MAX_TITLES + 1]):
         if len(row) == width and filled[place] > len(used) / 2 and _has_names(row, used - {0}):
             return place
@@ -30,6 +36,18 @@ def _has_names(row: list[str], places: set[int]) -> bool:
     """Return whether a row has a name in all these places. Of all numbers, only years are names."""
     cells = [cell.strip() for cell in row]
     return all(cells[place] for place in places) and all(map(_YEAR.fullmatch, filter(is_number, cells)))
+
+
+def looks_like_data(name: str, below: Sequence[str]) -> bool:
+    """Return whether a column's name is a number or a date. A year is a name, unless years are below it."""
+    if _YEAR.fullmatch(name):
+        return all(_YEAR.fullmatch(cell) for cell in below if cell)
+    return is_number(name) or is_date(name)
+
+
+def is_remark(cell: str) -> bool:
+    """Return whether a cell that stands alone below a table is a footnote, and not a row that was cut off."""
+    return cell.startswith("*") or bool(re.search(r"[^\W\d](?:: |\uff1a)", cell)) or len(cell.split()) > 3
 
 
 def name_of(cell: str) -> str:

@@ -6,6 +6,7 @@ _WRITTEN = (
     "n/a", "na", "n.a.", "n. a.", "n.a", "nan", "nil", "none", "null", "<na>", "<null>", "(null)", "(blank)", "missing",
     "k.a.", "k. a.", "k.a", "k.A.", "k. A.", "keine Angabe", "-", "--", "---", "\u2013", "\u2014", ".", "?", "\\N",
     "#n/a", "#na", "#nv", "#n/v", "#null!", "#div/0!", "#value!", "#wert!", "#ref!", "#bezug!", "#num!", "#zahl!",
+    *(f".{letter}" for letter in "abcdefghijklmnopqrstuvwxyz_"),  # SAS and Stata
     "空", "空值", "无", "无数据", "缺失", "不详", "暂无",
 )  # fmt: skip
 MARKS = frozenset(form for mark in _WRITTEN for form in (mark, mark.upper(), mark.capitalize())) - MISSING

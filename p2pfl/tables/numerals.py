@@ -64,6 +64,7 @@ NO = frozenset({
     "no", "n", "false", "f", "nein", "falsch", "non", "faux", "não", "nao", "falso", "否", "假", "нет", "nie",
 })  # fmt: skip
 """In lower case."""
+ANSWERS = YES | NO | {"0", "1"}
 _NAMED_MONTH = re.compile(r"(?:(\d{1,2})[ .-]*)?([^\W\d_]{3,9})[ .-]*(?:(\d{1,2})(?:, ?| ))?(\d{4})" + _TIME)
 _MONTH_NAMES = (
     "january jänner", "february", "march märz mrz", "april", "may mai", "june juni", "july juli", "august", "september",

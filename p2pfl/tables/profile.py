@@ -9,7 +9,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.summary import MIN_COUNT, is_key
+from p2pfl.tables.identifiers import is_key
+from p2pfl.tables.special_codes import code_warning
+from p2pfl.tables.summary import MIN_COUNT
 from p2pfl.tables.table import Column
 
 MIN_PART = 200
@@ -54,7 +56,8 @@ def _number(name: str, column: Column, kind: str, missing: float) -> ColumnProfi
         return ColumnProfile(name, kind, missing, None, "", (f"{name!r} has no numbers in this file",))
     low, high = terms.low or 0.0, terms.high or 0.0
     least, most = float(present.min()), float(present.max())
-    warnings = []
+    codes = code_warning(name, present, are_dates=terms.notation == "date")
+    warnings = [f"{name!r}: {codes}"] if codes else []
     if kind != "target" and is_key(name, present):
         warnings.append(
             f"{name!r} looks like an identifier, which says nothing of new rows; remove it from the charter"
@@ -64,7 +67,8 @@ def _number(name: str, column: Column, kind: str, missing: float) -> ColumnProfi
             f"{name!r} hardly varies within the charter's range, {low:.15g} to {high:.15g}; "
             "is the unit the same, or a thousand times as large?"
         )
-    return ColumnProfile(name, kind, missing, None, f"{least:.6g} to {most:.6g}", tuple(warnings))
+    notation = f" ({terms.notation})" if terms.notation else ""
+    return ColumnProfile(name, kind, missing, None, f"{least:.6g} to {most:.6g}{notation}", tuple(warnings))
 
 
 def _category(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:

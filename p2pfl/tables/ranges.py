@@ -1,5 +1,7 @@
 """Compares a column of numbers with its terms: its range, and whether cells may be empty."""
 
+import re
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -10,7 +12,7 @@ from p2pfl.tables.summary import MIN_COUNT
 
 MAX_CLIPPED = 0.01
 """The share of numbers that `outside = "clip"` accepts beyond the range. A guess: more have another cause. In small
-tables it accepts as many as a summary leaves out at both ends."""
+tables it accepts as many as a summary leaves out at both ends, but never half."""
 
 
 def number_faults(
@@ -18,31 +20,34 @@ def number_faults(
 ) -> tuple[tuple[Fault, ...], tuple[str, ...]]:
     """Return what is wrong with a column of numbers, and what its owner should know."""
     what = f"{'target' if is_target else 'column'} {name!r}"
-    if column.doubt:
-        return (Fault(f"{what}: {column.doubt}"),), ()
     faults: list[Fault] = []
+    if column.doubt and column.doubtful is not None:
+        reason = re.sub(r"^row \d+ has ", "", column.doubt)
+        faults.append(Fault(f"{what}: {column.doubt}", column.doubtful, f"{what}: {reason}"))
+        column = NumberColumn(np.where(column.doubtful, terms.low or 0.0, column.values), column.empty)
 
     def fault(rows: NDArray[np.bool_], problem: str, advice: str) -> None:
         line = f"{what}: {problem} in {columns.where(rows)}; {advice}"
         faults.append(Fault(line, rows, f"{what}: {problem}"))
 
     low, high = terms.low or 0.0, terms.high or 0.0
-    foreign = np.isnan(column.values) & ~column.empty
+    foreign = (np.isinf(column.values) & bool(terms.outside) | np.isnan(column.values)) & ~column.empty
     if foreign.any():
         fault(foreign, "not a number", "write numbers with a decimal point, or leave the cell empty")
     if terms.missing == "refuse" and column.empty.any():
         fault(column.empty, "missing", MISSING_ADVICE[is_target])
     with np.errstate(invalid="ignore"):
-        outside = (column.values < low) | (column.values > high)
+        outside = ((column.values < low) | (column.values > high)) & ~foreign
     if not outside.any():
         return tuple(faults), ()
-    count = int(outside.sum())
-    if terms.outside == "clip" and count <= max(2 * MIN_COUNT, MAX_CLIPPED * len(outside)):
+    count, present = int(outside.sum()), column.values[~np.isnan(column.values)]
+    factor = _other_unit(present, low, high) if 2 * count >= len(present) else ""
+    are_few = count <= max(2 * MIN_COUNT, MAX_CLIPPED * len(outside)) and 2 * count < len(present)
+    if terms.outside == "clip" and (are_few or columns.every_row):
+        doubt = "" if are_few else "; is the unit the same?"
         return tuple(faults), (
-            f"outside {low:.15g} to {high:.15g} in {columns.where(outside)}, read as the nearer end",
+            f"outside {low:.15g} to {high:.15g} in {columns.where(outside)}, read as the nearer end{doubt}",
         )
-    present = column.values[~np.isnan(column.values)]
-    factor = _other_unit(present, low, high) if 2 * count > len(present) else ""
     advice = (
         f"they would fit if they were {factor}; is the unit the same?"
         if factor

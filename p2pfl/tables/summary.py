@@ -17,32 +17,38 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
-from p2pfl.core.table_terms import LONGEST_TEXT, MAX_COLUMNS, MAX_VALUES
+from p2pfl.core.table_terms import LONGEST_TEXT, MAX_COLUMNS, MAX_VALUES, Codes, Notation
 from p2pfl.tables.columns import Columns, NumberColumn, TextColumn, read_columns
-from p2pfl.tables.matching import plain_text
+from p2pfl.tables.faults import listed
+from p2pfl.tables.header import looks_like_data
+from p2pfl.tables.identifiers import are_persons, is_key, names_codes
+from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING, MARKS
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.numerals import ANSWERS, FRACTION_NOTE, is_number
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, setting
+from p2pfl.tables.serial_dates import DATES_NOTE
+from p2pfl.tables.special_codes import code_warning
 
 MIN_COUNT = 10
 """What fewer rows hold could identify somebody. The limit is a guess, as customary in statistics."""
-MAX_PROPOSED = 50
-"""The most values of a category. A guess: columns with more hold names, places or keys."""
+MANY_VALUES, MAX_PROPOSED = 50, 300
+"""A draft takes a category with more values than the first only if nearly all rows have common ones, and none with more
+than the second. Guesses: other columns hold names, places or keys."""
+MIN_COMMON, MIN_COMMON_OF_MANY = 0.5, 0.8
+"""The share of rows whose values are common: of a column with more than `MAX_CLASSES` values, and with many."""
 MAX_CLASSES = 20
 """A target with more distinct numbers is a number, not a class. A guess."""
 MAX_FOREIGN = 0.1
 """The share of cells in a column of numbers that may hold something else. A guess at typing errors."""
-KEY_DIGITS = 8
-"""Different whole numbers of one length are keys from this length on: of accounts, patients or telephones. A guess."""
-_KEY_NAME = re.compile(
-    r"(?:\b|_)(?:id|no|key)\W*$|(?-i:[a-z]I[dD]$)|(?:nr\.?|nummer|number|kennung|编号|号码|号)$"
-    r"|^Unnamed: 0$|^__index_level_0__$",
-    re.I,
-)
-"""Names of columns with keys, if all their numbers differ."""
 _LIKE_NUMBER = re.compile(r"[-+<>]? ?\d[\d.,]* ?[^\d\s.,]{1,8}|\d{1,2}[-/.](?:\d{1,2}|[^\W\d]{3})[-/.]\d\d")
 """A number with a unit, or a date without its century."""
+_WORDS = frozenset({"None", "none", "NONE", "nil", "Nil", "NIL", "无"})
+"""Marks of missing values that are values where a category has them often: no pain."""
 _MAYBE_VALUES = MARKS | {"None", "NA"}
-"""Marks of missing values that a category may mean as values: no symptoms, or North America."""
+"""Marks of missing values that a category may mean as values, such as North America."""
+HEAD = 100
+"""The first rows and columns, which show whether a file has a header."""
+_NUMBER, _CATEGORY = '"number"', '"category"'
 LARGEST = 1e27
 """Larger numbers are errors. A range around them would not fit a charter."""
 
@@ -64,6 +70,9 @@ class ColumnSummary(Settings):
         size: how large the numbers typically are: the median of those that are not 0, without signs, to one digit.
         values: the values of a category, or of a number that has only a few.
         rare: whether there are more values, in fewer than `MIN_COUNT` rows each.
+        notation: what the numbers mean, if they are dates or percent, or if the member said so.
+        codes: the cells that the member declared to be missing values.
+        exact: the values that the member declared to be values as they are written.
     """
 
     kind: Literal["number", "category", "unused"]
@@ -75,6 +84,9 @@ class ColumnSummary(Settings):
     size: _Number | None = None
     values: Annotated[tuple[_Text, ...], Field(max_length=MAX_VALUES, strict=False)] = ()
     rare: bool = False
+    notation: Notation | None = None
+    codes: Codes = ()
+    exact: Codes = ()
 
 
 class TableSummary(Settings):
@@ -93,21 +105,35 @@ class Described:
 
 
 def describe_table(
-    path: Path, target: str | None = None, options: ReadOptions = NO_OPTIONS, names: Sequence[str] | None = None
+    path: Path,
+    target: str | None = None,
+    options: ReadOptions = NO_OPTIONS,
+    names: Sequence[str] | None = None,
+    *,
+    stays_here: bool = False,
 ) -> Described:
-    """Summarize the columns of a file, or those in `names`. Of `target`, rare classes are told, too.
+    """Summarize the columns of a file, or those in `names`.
+
+    Of a target with two classes, both are told even if one is rare. With `stays_here`, as for a rehearsal, all are.
 
     Raises:
         InvalidConfig: the file cannot be read, has no rows, or leaves a choice of how to read it.
     """
-    columns = read_columns(path, None, options).named_as(names or ([target] if target else []))
+    columns = read_columns(path, names, options).named_as(names or ([target] if target else []))
     if columns.ragged:
         row = columns.ragged[0]
         raise InvalidConfig(
-            f"{path}: row {row} has more or fewer cells than the header; correct it, or quote its cells"
+            f"{path}: row {row} has more or fewer cells than the header; correct it, quote its cells, "
+            f"or set reading.skip = [{row}]"
         )
     if not len(columns):
         raise InvalidConfig(f"{path}: has no rows below the header")
+    if options.header is None and names is None and _lacks_header(columns):
+        what = "its first row looks like data, and not like the names of columns"
+        raise InvalidConfig(f"{path}: {what}; add a header, or set reading.header to the number of its line")
+    known = set(map(folded, columns.names))
+    if unknown := [name for name in options.columns if folded(name) not in known and names is None]:
+        raise InvalidConfig(f"{path}: reading.columns names {unknown[0]!r}, and there is no such column; correct it")
     notes = [f"{path.name}: {note}" for note in columns.notes]
     found: dict[str, ColumnSummary] = {}
     for name in names or ():
@@ -120,30 +146,55 @@ def describe_table(
             notes.append(f"{shown}: left out: its name is empty, too long or cannot be printed")
             continue
         try:
-            column, told = _column(columns, name, is_target=name == target)
+            column, told = _column(columns, name, is_target=name == target, stays_here=stays_here)
         except InvalidConfig as error:
             if "reading." in str(error):
-                raise InvalidConfig(f"{path}: column {name!r}: {error}; then add --config FOLDER") from error
+                raise InvalidConfig(
+                    f"{path}: column {name!r}: {error}; then add --config FOLDER, or use --read"
+                ) from error
             column, told = _unused(f"cannot be read: {str(error).removeprefix(f'column {name!r}: ')}"), []
-        found[name] = column
+        own = options.of(name)
+        found[name] = column if column.kind == "unused" else column.model_copy(update={"codes": own.missing})
         notes += [f"{shown}: {note}" for note in told]
     if not 0 < len(found) <= MAX_COLUMNS:
         raise InvalidConfig(f"{path}: has {len(found):,} columns with a name; a table needs 1 to {MAX_COLUMNS:,}")
     return Described(TableSummary(summary=1, columns=found), tuple(notes))
 
 
+def _lacks_header(columns: Columns) -> bool:
+    """Return whether the names of the columns are somebody's values, which must not leave in a summary."""
+    names = [name for name in columns.names if name]
+    if (
+        len(names) > 2
+        and names[:3] in (["0", "1", "2"], ["1", "2", "3"])
+        and names[-1] == str(len(names) - (names[0] == "0"))
+    ):
+        return False  # numbered, as by pandas
+    below = {name: columns.head(name, HEAD) for name in names[:HEAD]}
+    recurring = sum(name in cells for name, cells in below.items())
+    return any(looks_like_data(name, cells) for name, cells in below.items()) or 2 * recurring >= max(3, len(below))
+
+
 def _unused(why: str) -> ColumnSummary:
     return ColumnSummary(kind="unused", why=why[:LONGEST_TEXT])
 
 
-def _column(columns: Columns, name: str, *, is_target: bool) -> tuple[ColumnSummary, list[str]]:
+def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -> tuple[ColumnSummary, list[str]]:
     """Return the summary of a column, and notes for the owner.
 
     Raises:
         InvalidConfig: the cells are neither text nor numbers, or leave a choice.
     """
+    own = columns.options.of(name)
+    kind = own.kind or ("number" if own.notation else "category" if own.values else None)
+
+    def category() -> tuple[ColumnSummary, list[str]]:
+        return _category(columns, name, is_target=is_target, tells_rare=is_target and stays_here)
+
     if name in columns.twice:
         return _unused("occurs twice; rename one"), []
+    if kind is not None and kind != "number":
+        return category() if kind == "category" else (_unused("is to be ignored"), [])
     number = columns.numbers(name)
     if number.doubt:
         raise InvalidConfig(number.doubt)
@@ -151,16 +202,29 @@ def _column(columns: Columns, name: str, *, is_target: bool) -> tuple[ColumnSumm
         return _unused("is empty"), []
     notes = list(number.notes)
     foreign = ~(np.abs(number.values) <= LARGEST) & ~number.empty
-    if columns.has_codes(name):
-        return _category(columns, columns.text(name), is_target=is_target)
     if foreign.any():
         text = columns.text(name)
         has_classes = is_target and len(text.values) <= MAX_CLASSES
-        if has_classes or not _is_mostly_numbers(text, number, foreign):
-            return _category(columns, text, is_target=is_target)
+        if kind is None and (has_classes or not _is_mostly_numbers(text, number, foreign)):
+            return category()
         notes.insert(0, f"not a number in {columns.where(foreign)}; correct it, or leave the cell empty")
         number = NumberColumn(number.values, number.empty | foreign)
+    present = number.values[~number.empty]
+    if kind is None and DATES_NOTE not in notes:
+        if not is_target and is_key(name, present):
+            return _unused("looks like a key"), [f"if it is none, set {setting(name, 'kind', _NUMBER)}"]
+        if _are_codes(name, present, columns.padded(name)):
+            summary, told = category()
+            return summary, [*told, f"its numbers count as codes; if not, set {setting(name, 'kind', _NUMBER)}"]
     return _number(columns, name, number, notes, is_target=is_target)
+
+
+def _are_codes(name: str, present: NDArray[np.float64], padded: float) -> bool:
+    """Return whether whole numbers are codes, by their name or by leading zeros. Amounts of host systems have more."""
+    if not padded and not names_codes(name):
+        return False
+    are_amounts = padded > 0.5 and not names_codes(name) and len(np.unique(present)) > MAX_CLASSES
+    return not are_amounts and bool((present == np.floor(present)).all())
 
 
 def _is_mostly_numbers(text: TextColumn, number: NumberColumn, foreign: NDArray[np.bool_]) -> bool:
@@ -168,19 +232,21 @@ def _is_mostly_numbers(text: TextColumn, number: NumberColumn, foreign: NDArray[
     if foreign.sum() > MAX_FOREIGN * (~number.empty).sum():
         return False
     is_rare = np.bincount(text.codes[foreign]).max() < MIN_COUNT
-    return bool(is_rare) or len(np.unique(number.values[~number.empty & ~foreign])) > MAX_PROPOSED
+    return bool(is_rare) or len(np.unique(number.values[~number.empty & ~foreign])) > MANY_VALUES
 
 
 def _number(
     columns: Columns, name: str, number: NumberColumn, notes: list[str], *, is_target: bool
 ) -> tuple[ColumnSummary, list[str]]:
     present = number.values[~number.empty]
-    if is_key(name, present) and not is_target:
-        return _unused("looks like a key, with a different whole number in each row"), []
     values, rare = _few_values(columns, name, number, is_target=is_target)
-    if len(present) < MIN_COUNT and not is_target:
+    if len(present) < MIN_COUNT and not (is_target and values):
         return _unused(f"has values in fewer than {MIN_COUNT} rows"), []
     low, high = wide_range(present)
+    written: Notation | None = "date" if DATES_NOTE in notes else "fraction" if FRACTION_NOTE in notes else None
+    notation = columns.options.of(name).notation or written
+    if warning := code_warning(name, present, are_dates=notation == "date"):
+        notes.append(warning)
     outside = int(((present < low) | (present > high)).sum())
     if outside:
         what = "a number is" if outside == 1 else f"{outside} numbers are"
@@ -194,6 +260,7 @@ def _number(
         size=_size(present),
         values=values,
         rare=rare,
+        notation=notation,
     )
     return summary, notes
 
@@ -203,57 +270,76 @@ def _few_values(columns: Columns, name: str, number: NumberColumn, *, is_target:
     present = number.values[~number.empty]
     if len(np.unique(present[:1000])) > MAX_CLASSES or len(np.unique(present)) > MAX_CLASSES:
         return (), False
+    numbers, firsts, counts = np.unique(present, return_index=True, return_counts=True)
+    is_told = (counts >= MIN_COUNT) | (is_target and bool(np.isin(numbers, (0, 1)).all()))
+    if is_target and (not is_told.all() or columns.options.of(name).kind == "number"):
+        return (), False  # The target is a number then, since rare amounts must not leave as classes.
     text = columns.text(name)
-    codes, firsts, counts = np.unique(text.codes[~number.empty], return_index=True, return_counts=True)
-    order = np.argsort(present[firsts], kind="stable")
-    told = [text.values[codes[place]] for place in order if is_target or counts[place] >= MIN_COUNT]
-    return tuple(told), len(told) < len(codes)
+    codes = text.codes[~number.empty]
+    if is_target:  # each way to write a class
+        firsts = np.unique(codes, return_index=True)[1]
+        return tuple(text.values[codes[first]] for first in firsts[np.argsort(present[firsts], kind="stable")]), False
+    return tuple(text.values[codes[first]] for first in firsts[is_told]), not is_told.all()
 
 
-def _category(columns: Columns, text: TextColumn, *, is_target: bool) -> tuple[ColumnSummary, list[str]]:
+def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool) -> tuple[ColumnSummary, list[str]]:
+    text, own = columns.text(name), columns.options.of(name)
     counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
-    held = [place for place, value in enumerate(text.values) if value not in ALL_MISSING]
-    plain = [plain_text(value) for value in text.values]
-    usable = [place for place in held if 0 < len(plain[place]) <= LONGEST_TEXT and plain[place].isprintable()]
-    told = [place for place in usable if is_target or counts[place] >= MIN_COUNT]
+    common = {value for value, count in zip(text.values, counts.tolist(), strict=True) if count >= MIN_COUNT}
+    marks = ALL_MISSING.difference(own.values, _WORDS & common).union(own.missing)
+    held = {place: plain_text(value) for place, value in enumerate(text.values) if value not in marks}
     notes = []
-    if held and all(_LIKE_NUMBER.fullmatch(plain[place]) for place in held):
+    if held and all(map(_LIKE_NUMBER.fullmatch, held.values())):
         notes.append("is read as text; for numbers leave out the unit, and for dates write years with four digits")
-    if len(held) > MIN_COUNT and counts.max() == 1:
-        return _unused("looks like a key, with a different text in each row"), notes
-    if not told or len(told) > (MAX_VALUES if is_target else MAX_PROPOSED):
-        return _unused(f"has {len(held)} values, like names or keys"), notes
-    is_missing = np.array([value in ALL_MISSING for value in text.values] + [True])[text.codes]
+    if own.kind is None and (why := _no_category(name, list(held.values()), counts[list(held)], is_target=is_target)):
+        return _unused(why), [*notes, f"if it is a category, set {setting(name, 'kind', _CATEGORY)}"]
+    usable = {place: value for place, value in held.items() if 0 < len(value) <= LONGEST_TEXT and value.isprintable()}
+    if is_target:
+        common |= set(own.values)
+        alike = set(map(folded, common))
+        tells_rare |= len(held) <= 2 and not any(is_number(value) and value not in ANSWERS for value in held.values())
+        common |= {value for value in usable.values() if tells_rare or folded(value) in alike | ANSWERS}
+    told = {value for place, value in usable.items() if text.values[place] in common or value in common}
+    told |= set(own.values)
+    if not 0 < len(told) <= MAX_VALUES:
+        return _unused(
+            f"has no value in {MIN_COUNT} rows or more" if not told else f"has over {MAX_VALUES:,} values"
+        ), notes
+    if is_target and (rare := tuple(value for value in held.values() if value not in told)):
+        how = setting(name, "values", "[...]")
+        notes.append(f"{listed(rare)}: too rare to be told as classes; merge or drop them, or list them in {how}")
     notes += [
-        f"{value!r} is read as missing in {columns.where(text.codes == code)}; add it to the values if it is one"
+        f"{value!r} is read as missing in {columns.where(text.codes == code)}; "
+        f"if it is a value, set {setting(name, 'values', f'[{value!r}]')}"
         for code, value in enumerate(text.values)
-        if value in _MAYBE_VALUES
+        if value in _MAYBE_VALUES and value in marks and value not in own.missing
+    ]
+    notes += [
+        f"{value!r} is a value; if it stands for none, set {setting(name, 'missing', f'[{value!r}]')}"
+        for value in sorted(_WORDS.intersection(told).difference(own.values))
     ]
     summary = ColumnSummary(
         kind="category",
-        missing=_share(int(is_missing.sum()), len(columns)),
-        values=tuple(sorted({plain[place] for place in told})),
-        rare=len(told) < len(held),
+        missing=_share(len(columns) - int(counts[list(held)].sum()), len(columns)),
+        values=tuple(sorted(told)),
+        rare=not told.issuperset(held.values()),
+        exact=own.values,
     )
     return summary, notes
 
 
-def is_key(name: str, values: NDArray[np.float64]) -> bool:
-    """Return whether a column identifies rows: by different whole numbers, and by their order, their form or its name.
-
-    The numbers are in order, have few gaps, or all have the same large number of digits; or the name says it.
-    """
-    if len(values) <= MIN_COUNT or any((part != np.floor(part)).any() for part in (values[:1000], values)):
-        return False
-    if (np.diff(values) > 0).all():
-        return True
-    least, most = float(values.min()), float(values.max())
-    is_likely = (
-        most - least < 2 * len(values)
-        or (least >= 10 ** (KEY_DIGITS - 1) and len(f"{least:.0f}") == len(f"{most:.0f}"))
-        or _KEY_NAME.search(name) is not None
+def _no_category(name: str, values: list[str], counts: NDArray[np.int64], *, is_target: bool) -> str:
+    """Return why texts, each in so many rows, are no values of a category; or nothing."""
+    if len(values) > MIN_COUNT and counts.max() == 1:
+        return "looks like a key, with a different text in each row"
+    if is_target:
+        return ""
+    common = counts[counts >= MIN_COUNT]
+    least = MIN_COMMON_OF_MANY if len(common) > MANY_VALUES else MIN_COMMON if len(values) > MAX_CLASSES else 0
+    are_spread = not 0 < len(common) <= MAX_PROPOSED or common.sum() < least * counts.sum()
+    return (
+        f"has {len(values)} values, like names or keys" if are_spread or are_persons(name, values, MANY_VALUES) else ""
     )
-    return is_likely and len(np.unique(values)) == len(values)
 
 
 def wide_range(values: NDArray[np.float64]) -> tuple[float, float]:

@@ -108,7 +108,7 @@ def read_table(
         InvalidConfig: the file cannot be read or lacks a column; without `every_row`, also if a row does not fit.
     """
     wanted = None if texts is None else {*terms, *texts}
-    file = read_columns(path, wanted, options).named_as(terms)
+    file = read_columns(path, wanted, options, every_row=every_row).named_as(terms)
     columns = replace(file, ragged=()) if every_row and len(file) else file
     found = read_each(columns, terms, lambda column: column)
     faults = [*shape_faults(columns, sorted(terms)), *(fault for each in found for fault in each.faults)]
@@ -117,13 +117,14 @@ def read_table(
         raise InvalidConfig(f"{path}: {refused[0].line}{more}")
     if texts is None:
         texts = [name for name in file.names if name not in terms and name not in file.twice]
-    gaps = np.searchsorted(file.numbers_of_rows, file.ragged)
+    absent = _absent(file) if every_row else {}
+    gaps = np.searchsorted(file.numbers_of_rows, list(absent))
     return Table(
         len(file) + len(gaps),
         {each.name: _with_gaps(each.column, gaps) for each in found},
         {name: _texts(path, file, name, gaps) for name in texts},
         notes_of(columns, found),
-        _problems(file, faults, gaps),
+        _problems(file, faults, absent),
     )
 
 
@@ -221,16 +222,21 @@ def _texts(path: Path, file: Columns, name: str, gaps: NDArray[np.intp]) -> list
         raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
     if name in columns.twice:
         raise InvalidConfig(f"{path}: column {name!r} occurs twice; rename one")
-    text = columns.text(name)
+    text = columns.text(name, of_anything=True)
     return [*map((*text.values, "").__getitem__, np.insert(text.codes, gaps, -1).tolist())]
 
 
-def _problems(file: Columns, faults: Iterable[Fault], gaps: NDArray[np.intp]) -> dict[int, str]:
-    places = np.arange(len(file)) + np.searchsorted(file.ragged, file.numbers_of_rows)
-    problems = {
-        int(gaps[before]) + before: f"row {row} has more or fewer cells than the header; quotes may be missing"
-        for before, row in enumerate(file.ragged)
-    }
+def _absent(file: Columns) -> dict[int, str]:
+    """Return why rows of the file are not among the columns' rows, by their numbers in order."""
+    reasons = dict.fromkeys(file.ragged, "more or fewer cells than the header; quotes may be missing")
+    reasons |= file.left_out
+    return {row: f"the row has {reasons[row]}" for row in sorted(reasons)}
+
+
+def _problems(file: Columns, faults: Iterable[Fault], absent: Mapping[int, str]) -> dict[int, str]:
+    places = np.arange(len(file)) + np.searchsorted(list(absent), file.numbers_of_rows)
+    gaps = np.searchsorted(file.numbers_of_rows, list(absent)) + np.arange(len(absent))
+    problems = dict(zip(gaps.tolist(), absent.values(), strict=True))
     for fault in faults:
         for row in places[fault.rows].tolist():
             problems[row] = f"{problems[row]}; {fault.reason}" if row in problems else fault.reason

@@ -13,11 +13,21 @@ def cell_text(cell: Any) -> str:
     """Return a cell as in a CSV file: 3 for a whole number, and dates by ISO 8601."""
     if cell is None:
         return ""
+    if isinstance(cell, bytes | bytearray | memoryview):
+        return _bytes_text(bytes(cell))
     if isinstance(cell, float) and cell.is_integer():
         return str(int(cell))
     if isinstance(cell, datetime.datetime) and cell.time() == datetime.time():
         return str(cell.date())
     return str(cell)
+
+
+def _bytes_text(cell: bytes) -> str:
+    """Return 0 or 1 for a bit, as MySQL gives it; text that was stored without an encoding; else hexadecimal digits."""
+    if cell in {b"\0", b"\1"}:
+        return str(cell[0])
+    text = cell.decode(errors="replace").rstrip("\0")
+    return text if text.isprintable() and "\ufffd" not in text else f"0x{cell.hex()}"
 
 
 def column_part(cells: Sequence[Any]) -> Any:

@@ -203,10 +203,11 @@ def test_numbers_are_never_quoted(tmp_path: Path) -> None:
 
 def test_files_that_cannot_be_read_are_one_line(tmp_path: Path) -> None:
     (tmp_path / "x.parquet").write_bytes(b"PAR1 no")
+    (tmp_path / "x.csv").write_bytes(b"%PDF-1.7")
     for name, line in {
         "gone.csv": "there is no file",
-        "x.parquet": "cannot be read as parquet",
-        "x.docx": "not a .csv, .xlsx, .parquet or .sql file",
+        "x.parquet": "cannot be read as Parquet",
+        "x.csv": "is a PDF file",
     }.items():
         (found,) = check_table(tmp_path / name, TERMS).faults
         assert line in found

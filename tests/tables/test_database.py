@@ -51,10 +51,22 @@ def test_a_query_gives_the_same_inputs_as_its_rows_in_a_file(query: Path, tmp_pa
     assert found.targets.tolist() == [0, 1, 1]
 
 
-def test_a_query_changes_nothing(query: Path) -> None:
-    query.write_text("DELETE FROM policies")
-    with pytest.raises(InvalidConfig, match="the query returns no table; write a SELECT"):
+@pytest.mark.parametrize(
+    "text",
+    [
+        "DELETE FROM policies",
+        "DROP TABLE policies",
+        "WITH x AS (SELECT 1) DELETE FROM policies RETURNING *",
+        "PRAGMA user_version = 7",
+        "VACUUM INTO 'FOLDER/copy.db'",
+    ],
+)
+def test_a_query_changes_nothing(query: Path, text: str) -> None:
+    query.write_text(text.replace("FOLDER", str(query.parent)))
+    before = {file: file.read_bytes() for file in query.parent.iterdir()}
+    with pytest.raises(InvalidConfig, match="it may only read; write a SELECT"):
         read_columns(query)
+    assert {file: file.read_bytes() for file in query.parent.iterdir()} == before
     query.write_text("SELECT * FROM policies")
     assert len(read_columns(query)) == len(ROWS)
 
@@ -81,3 +93,9 @@ def test_what_gives_no_table_is_one_line(
     assert line in str(caught.value)
     assert len(str(caught.value).splitlines()) == 1
     assert "eve" not in str(caught.value)
+
+
+def test_bytes_are_bits_text_or_digits(query: Path) -> None:
+    query.write_text("SELECT x'01' AS bit, CAST('Köln' AS BLOB) AS city, x'ff00aa' AS id, value FROM json_each('[5]')")
+    columns = read_columns(query)
+    assert [columns.text(name).values for name in columns.names] == [("1",), ("Köln",), ("0xff00aa",), ("5",)]

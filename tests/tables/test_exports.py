@@ -147,7 +147,8 @@ def test_names_do_not_leave_as_classes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("cells", "line"),
     [
-        (["None", "mild"], "x: 'None' is read as missing"),
+        (["None", "mild"], "x: 'None' is a value"),
+        (["NA", "EU"], "x: 'NA' is read as missing"),
         (["36 months", "60 months"], "x: is read as text"),
         (["31.01.24", "01-Feb-23"], "x: is read as text"),
     ],
@@ -172,7 +173,12 @@ def test_a_row_with_too_many_or_few_cells_concerns_only_itself(tmp_path: Path) -
     rows = ["id,premium,region", "A,1", "B,0,north", "C,1,5,north", "D,1", "E,9999,north", "F,4000,north"]
     found = read_table(written(tmp_path, "\n".join(rows)), TERMS.columns, texts=None, every_row=True)
     assert found.texts == {"id": ["", "B", "", "", "E", "F"]}
-    assert {row: why[:6] for row, why in found.problems.items()} == {0: "row 1 ", 2: "row 3 ", 3: "row 4 ", 4: "column"}
+    assert {row: why[:7] for row, why in found.problems.items()} == {
+        0: "the row",
+        2: "the row",
+        3: "the row",
+        4: "column ",
+    }
     assert to_inputs(found)[[1, 5], 0].tolist() == [-1, 1]
 
 

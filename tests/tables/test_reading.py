@@ -175,7 +175,7 @@ def test_numbers_and_dates_of_a_workbook_have_one_reading(tmp_path: Path) -> Non
     assert columns.numbers("day").values.tolist() == [2024.5, 2023]
     assert columns.numbers("mixed").empty.tolist() == [False, True]
     with pytest.raises(InvalidConfig, match="cannot be read as a workbook"):
-        read_columns(written(tmp_path, "x,y\n", "b.xlsx"))
+        read_columns(written(tmp_path, b"\xd0\xcf\x11\xe0 cut off", "b.xlsx"))
 
 
 # Numbers
@@ -362,7 +362,7 @@ def test_columns_with_the_same_name_are_told(tmp_path: Path) -> None:
 def test_empty_rows_below_a_table_leave_its_draft_as_it_is(tmp_path: Path) -> None:
     rows = ["1;north;0", "2;south;1"] * 10
     plain = drafted(tmp_path, "x;region;y", rows)
-    assert drafted(tmp_path, "x;region;y", [*rows, ";;", ";;"]) == plain
+    assert drafted(tmp_path, "x;region;y", [*rows, ";;", ";;"]).terms == plain.terms
     assert {terms.missing for terms in plain.terms.columns.values()} == {"refuse"}
     assert check_table(tmp_path / "a.csv", plain.terms).faults == ()
 

@@ -8,7 +8,7 @@ from p2pfl.commands.text.privacy import describe_noise
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
-from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.core.terms import WEIGHT_CLASSES, AveragingTerms
 from p2pfl.core.text import size_text
 from p2pfl.crypto.charter.signatures import charter_faults
@@ -126,19 +126,25 @@ def _option_text(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else ", ".join(value) if isinstance(value, tuple) else str(value)
 
 
+def _reading(terms: ColumnTerms | TargetTerms) -> str:
+    notations = {"date": "; dates, as years", "fraction": "; 12% is 0.12", "percent": "; 12% is 12"}
+    codes = f"; missing if {', '.join(terms.missing_codes)}" if terms.missing_codes else ""
+    return notations.get(terms.notation or "", "") + codes
+
+
 def _describe_table(table: TableTerms) -> Iterator[str]:
     target = table.target
     what = f"a number from {target.low} to {target.high}"
     if target.classes is not None:
         what = ", ".join(f"{place} {value!r}" for place, value in enumerate(target.classes))
-    yield f"target    {target.column}: {what}"
+    yield f"target    {target.column}: {what}{_reading(target)}"
     for name in sorted(table.columns):
         column = table.columns[name]
         if column.kind == "number":
             holds = f"{column.low} to {column.high}"
         else:
             holds = ", ".join(map(repr, column.values or ())) + (", or other" if column.other else "")
-        yield f"column    {name}: {holds}{'; may be empty' if column.missing == 'zero' else ''}"
+        yield f"column    {name}: {holds}{_reading(column)}{'; may be empty' if column.missing == 'zero' else ''}"
     agreed = "the charter" if table.scaling == "charter" else "round 0, which averages the members' statistics"
     layers = ", ".join(map(str, table.hidden))
     yield f"scaling   from {agreed}; {f'hidden layers of {layers}' if layers else 'a linear model'}"

@@ -29,7 +29,7 @@ def table_of(settings: Mapping[str, object]) -> TableTerms:
             "data.settings: the task tabular needs path, a table, and target, its column to predict; add them"
         )
     options = options_of(settings)
-    terms = draft_table(Path(path), target, options).terms
+    terms = draft_table(Path(path), target, options, stays_here=True).terms
     columns = {**terms.columns, target: target_column(terms.target)}
     table = read_table(Path(path), {name: each for name, each in columns.items() if each.kind == "number"}, options)
 

@@ -1,0 +1,49 @@
+"""Warns of numbers that look like codes for a missing value. Only their owner knows, so none is read as missing."""
+
+import re
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.read_options import setting
+
+_CODE = re.compile(r"-?(?:9+[0-9]|8{2,}|7{2,}|9+\.9+)|-[1-9]")
+"""As surveys and credit bureaus write them: 99, 9998, -9999, 999.9, -7."""
+MAX_CODES = 5
+MIN_GAP = 0.25
+"""How far a code is from all other numbers, as a share of their span. A guess."""
+ODD_YEARS = (1900.0, 2200.0)
+"""Dates up to the first and from the second on stand for none: 1899-12-30, 1900-01-01, 9999-12-31."""
+
+
+def code_warning(name: str, values: NDArray[np.float64], *, are_dates: bool) -> str:
+    """Return a line if the least or the greatest of a column's numbers, float64 [n], look like codes; else nothing."""
+    if not len(values):
+        return ""
+    if are_dates:
+        odd = values[(values <= ODD_YEARS[0]) | (values >= ODD_YEARS[1])]
+        if len(odd) < 2 or len(np.unique(odd)) > MAX_CODES:
+            return ""
+        how = setting(name, "missing", '["9999-12-31"]')
+        return f"{len(odd)} dates such as one in {int(odd[0])} may stand for none; if so, list them as written: {how}"
+    rest, codes = values, []
+    for end in (np.min, np.max):
+        found, inner = [], rest
+        while len(inner) and len(found) < MAX_CODES and _CODE.fullmatch(f"{(value := float(end(inner))):.15g}"):
+            found.append(value)
+            inner = inner[inner != value]
+            if len(inner) and _stands_apart(value, inner, float(end(inner)), len(rest) - len(inner)):
+                codes, rest, found = [*codes, *found], inner, []
+    if not codes:
+        return ""
+    listed, rows = ", ".join(f"{code:.15g}" for code in sorted(codes)), len(values) - len(rest)
+    how = setting(name, "missing", f"[{listed}]")
+    return f"{listed} in {rows} row{'s' * (rows > 1)} may stand for a missing value; if so, set {how}"
+
+
+def _stands_apart(value: float, others: NDArray[np.float64], nearest: float, rows: int) -> bool:
+    # Codes at the other end must not widen the span.
+    low, high = np.quantile(others[:: 1 + len(others) // 10_000], [0.25, 0.75])
+    span = min(float(np.ptp(others)), 4 * (high - low) or np.inf)
+    is_only_negative = value < 0 <= nearest and rows >= 10 and span > 20
+    return (rows > 1 or abs(value) > 990) and (abs(value - nearest) > max(1, MIN_GAP * span) or is_only_negative)
