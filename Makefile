@@ -3,7 +3,7 @@
 # make check  the fast part of that: format, lint, types, imports
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
 # make test-long  all that `make test` leaves out: the handbook's commands, the rehearsal, many more random cases
-# make guards switch off one guard of the protocol after another, and name those that no quick test misses
+# make guards switch off one guard of the protocol after another, and name those that no quick test needs
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
 # make soak   run the simulated network under drawn faults, until stopped or for SOAK_SECONDS; keep what fails
 # make matrix what befalls members at every stage of a masked round: 1000 cases of four, 200 of eight

@@ -1,4 +1,4 @@
-"""Mutation testing: switches off one guard after another, and names those that no quick test misses.
+"""Mutation testing: switches off one guard after another, and names those without which all quick tests pass.
 
     python -m tests.guards                          the guards of gossip/round and crypto (make guards)
     python -m tests.guards --source p2pfl/tables/summary.py tests/tables
@@ -13,6 +13,7 @@ forked process switches off one guard, and runs the quickest of the tests that t
 
 import argparse
 import ast
+import faulthandler
 import json
 import os
 import resource
@@ -27,7 +28,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 SOURCES = ["p2pfl/gossip/round", "p2pfl/crypto"]
-TESTS = ["tests/gossip/round", "tests/gossip/group", "tests/simulation", "tests/crypto"]
+TESTS = ["tests/gossip", "tests/simulation", "tests/crypto", "tests/commands/test_charter_copies.py"]
 MAX_MEMORY = 16 << 30
 """Bytes of address space for a test: without its guard, a false length may be allocated."""
 
@@ -148,13 +149,13 @@ class Mutation:
         for guard, line in self.switches.lines.items():
             if guard not in ordinary:
                 tests = [(seconds, items[name]) for seconds, name, tripped in known if guard in tripped]
-                verdict = "never tripped" if not tests else "missed" if self._is_missed(guard, tests) else "survived"
+                verdict = "never tripped" if not tests else "killed" if self._is_killed(guard, tests) else "survived"
                 verdicts[verdict] += 1
-                if verdict != "missed":
+                if verdict != "killed":
                     say(f"{verdict}: {guard.replace(' ', f':{line} ', 1)}")
         say(f"{verdicts.total()} guards: " + ", ".join(f"{count} {verdict}" for verdict, count in verdicts.items()))
 
-    def _is_missed(self, guard, tests):
+    def _is_killed(self, guard, tests):
         """Return whether a test fails without a guard. Tests of different functions come first."""
         tried, cases, ranked = self.tried.setdefault(guard, {}), Counter(), []
         if any(tried.get(item.nodeid) for _, item in tests):
@@ -178,6 +179,7 @@ class Mutation:
             return os.waitpid(child, 0)[1] != 0
         try:
             self.switches.off = guard
+            faulthandler.disable()  # a crash counts as a failure, and needs no report
             resource.setrlimit(resource.RLIMIT_AS, (MAX_MEMORY, MAX_MEMORY))
             signal.setitimer(signal.ITIMER_PROF, 3 + 5 * seconds)  # ends a test that no longer ends
             for step in (item.ihook.pytest_runtest_setup, item.ihook.pytest_runtest_call):
