@@ -8,24 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl import cli
 from tests.living import living  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
 MEMBERS = ("bank-a", "bank-b", "bank-c")
-
-
-@pytest.fixture
-def p2pfl(capsys):
-    def run(*arguments, code=0):
-        with pytest.raises(SystemExit) as ended:
-            cli.main([str(each) for each in arguments])
-        out, error = capsys.readouterr()
-        assert ended.value.code == code, error
-        return out if code == 0 else error
-
-    return run
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,32 @@
+"""What the tests of a member's side share."""
+
+import sys
+
+import pytest
+
+from p2pfl import cli
+from p2pfl.node.jobs.kinds import KINDS
+from tests.living import BANKS, make_consortium
+from tests.node.consortium import offline
+
+
+@pytest.fixture
+def banks(tmp_path, monkeypatch):
+    """Three members without peers, which know the kind `toy`."""
+    monkeypatch.setitem(KINDS, "toy", "toy")
+    monkeypatch.setitem(sys.modules, "p2pfl.node.jobs.toy", offline)
+    return offline.Offline(make_consortium(tmp_path, BANKS[:3]))
+
+
+@pytest.fixture
+def p2pfl(capsys):
+    """Run a command in this process; return its output, or its error if it is to fail with `code`."""
+
+    def run(*arguments, code=0):
+        with pytest.raises(SystemExit) as ended:
+            cli.main([str(each) for each in arguments])
+        out, error = capsys.readouterr()
+        assert ended.value.code == code, out + error
+        return out if code == 0 else error or out
+
+    return run
