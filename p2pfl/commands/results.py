@@ -17,6 +17,7 @@ from p2pfl.commands.job_models import (
     say_written,
     write_passport,
 )
+from p2pfl.commands.study_models import export_study, study_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 from p2pfl.lab.progress_bar import progress_bar
@@ -102,13 +103,14 @@ def evaluate(
     After p2pfl alone, it also shows how good the member's own model is on the same rows.
     """
     chosen = chosen_job(run, job)
-    if other := other_kind(chosen, member=member, output=output):
+    study = study_model(run, chosen, member=member)
+    if not study and (other := other_kind(chosen, member=member, output=output)):
         evaluate_job(other, data)
         return
     from p2pfl.report.quality import evaluate_run
     from p2pfl.report.quality_text import render_quality
 
-    measured = evaluate_run(run_folder(run, chosen), member, data)
+    measured = study.measure(data) if study else evaluate_run(run_folder(run, chosen), member, data)
     _show_notes(measured.notes)
     _show_left_out(measured.left_out)
     show(render_quality(measured))
@@ -123,8 +125,9 @@ def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember =
     """Show how much a table's model needs each column: how far its AUC falls if the column's cells are shuffled."""
     from p2pfl.report.importance import importance_of, render_importances
 
+    study = study_model(run, chosen_job(run, job), member=member)
     with progress_bar("columns") as watch:
-        found = importance_of(run_folder(run, job), member, data, watch)
+        found = study.importance(data, watch) if study else importance_of(run_folder(run, job), member, data, watch)
     _show_notes(found.notes)
     _show_left_out(found.left_out)
     show(render_importances(found))
@@ -160,7 +163,8 @@ def predict(
     label; the column `problem` says why.
     """
     named = chosen_job(run, job)
-    if other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons):
+    study = study_model(run, named, member=member)
+    if not study and (other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons)):
         predict_job(other, data, output)
         return
     from p2pfl.report.cutoffs import choose_cutoff
@@ -171,9 +175,13 @@ def predict(
 
     if output is not None:
         verify_output(output, data)
-    trained = open_model(run_folder(run, named), member)
-    chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
-    found = predict_file(trained, data, keep or (), chosen, Reasons(trained, reasons) if reasons else None)
+    if study:
+        chosen = None if cutoff is None else study.cutoff(cutoff)
+        found = study.predict(data, keep or (), chosen, reasons)
+    else:
+        trained = open_model(run_folder(run, named), member)
+        chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
+        found = predict_file(trained, data, keep or (), chosen, Reasons(trained, reasons) if reasons else None)
     _show_notes(found.notes)
     if chosen is not None:
         typer.echo(f"cut-off {chosen.value:.4g} ({chosen.origin})", err=True)
@@ -218,6 +226,12 @@ def export(
     named = chosen_job(run, job)
     if passport and (named is None or finetuned):
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
+    if study := study_model(run, named, member=member, finetuned=finetuned):
+        export_study(study, output)
+        say(f"{output}: the model of the study")
+        if passport and named is not None:
+            write_passport(named, output, [output])
+        return
     if other := other_kind(named, member=member, finetuned=finetuned):
         files = other.implementation.export(other.finished(), output, None)
         say_written(files)

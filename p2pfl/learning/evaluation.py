@@ -64,10 +64,13 @@ def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
         InvalidConfig: the model fails on these inputs.
         RoundFailed: the outputs are not finite.
     """
+    return evaluation_of(*predict(task, model, examples), examples.targets.numpy())
+
+
+def evaluation_of(labels: NDArray[Any], probabilities: NDArray[np.float64], targets: NDArray[Any]) -> Evaluation:
+    """Evaluate predicted classes [n] and their probabilities [n, classes] against the true classes [n]."""
     from sklearn.metrics import confusion_matrix  # noqa: PLC0415 - slow to load, and training does not need it
 
-    labels, probabilities = predict(task, model, examples)
-    targets = examples.targets.numpy()
     classes = probabilities.shape[1]
     rankings = [ranking(targets == c, probabilities[:, c]) for c in ([1] if classes == 2 else range(classes))]
     defined = [r for r in rankings if not np.isnan(r.auc)]
@@ -76,7 +79,7 @@ def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
         auc=float(np.mean([r.auc for r in defined])) if defined else float("nan"),
         ks=float(np.mean([r.ks for r in defined])) if defined else float("nan"),
         confusion=confusion_matrix(targets, labels, labels=range(classes)).astype(np.int64),
-        n=len(examples),
+        n=len(targets),
     )
 
 

@@ -1,6 +1,7 @@
 """From which probability a row counts as the second of two classes: a number, or a rule for held-out examples."""
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -26,7 +27,20 @@ def choose_cutoff(wanted: str, trained: TrainedModel) -> Cutoff:
         InvalidConfig: there is no such rule, the model does not tell two classes apart, or the rule needs examples that
             are not on this machine.
     """
-    if len(trained.task.classes) != 2:
+
+    def held_out() -> tuple[NDArray[np.float64], NDArray[np.bool_], str]:
+        examples = trained.data().test
+        scores = predict(trained.task, trained.model, examples.inputs)[1][:, 1]
+        return scores, examples.targets.numpy() == 1, "held-out examples"
+
+    return cutoff_for(wanted, len(trained.task.classes), held_out)
+
+
+def cutoff_for(
+    wanted: str, classes: int, examples: Callable[[], tuple[NDArray[np.float64], NDArray[np.bool_], str]]
+) -> Cutoff:
+    """Return `choose_cutoff` for any model. `examples` gives scores, which are of class 1, and what they are."""
+    if classes != 2:
         raise InvalidConfig("--cutoff: is for models with two classes; leave it out")
     name, _, number = wanted.partition("=")
     value = _number(number if name in {*_RULES, "cost"} else wanted)
@@ -40,13 +54,10 @@ def choose_cutoff(wanted: str, trained: TrainedModel) -> Cutoff:
             f"--cutoff {wanted}: must be a probability from 0 to 1, balanced, sensitivity=0.9, share=0.1 or cost=5, "
             "with a number of your own"
         )
-    examples = trained.data().test
-    _, probabilities = predict(trained.task, trained.model, examples.inputs)
-    positive = examples.targets.numpy() == 1
+    scores, positive, what = examples()
     if positive.all() or not positive.any():
-        raise InvalidConfig(f"--cutoff {wanted}: the held-out examples have only one class; give a number")
-    found = _RULES[name](probabilities[:, 1], positive, value)
-    return Cutoff(found, f"{wanted}, from {len(examples)} held-out examples")
+        raise InvalidConfig(f"--cutoff {wanted}: the {what} have only one class; give a number")
+    return Cutoff(_RULES[name](scores, positive, value), f"{wanted}, from {len(scores)} {what}")
 
 
 def _number(text: str) -> float:

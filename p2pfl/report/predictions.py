@@ -1,6 +1,6 @@
 """The answers of a run's model for the rows of a file, with ids, reasons, and why a row has no answer."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 from pathlib import Path
@@ -69,9 +69,15 @@ def predict_file(
     inputs, problems, kept, notes = _read(trained, data, keep)
     count = len(next(tensors(inputs)))
     sound = np.array([row not in problems for row in range(count)], np.bool_)
-    answers = _spread(
-        _answers(trained, on_tensors(itemgetter(torch.from_numpy(sound)), inputs), cutoff, reasons), sound
-    )
+    answers = _answers(trained, on_tensors(itemgetter(torch.from_numpy(sound)), inputs), cutoff, reasons)
+    return predictions_of(answers, count, problems, kept, notes)
+
+
+def predictions_of(
+    answers: Answers, count: int, problems: Mapping[int, str], kept: Mapping[str, list[str]], notes: tuple[str, ...]
+) -> Predictions:
+    """Return the result for `count` rows, given the answers for those without `problems`."""
+    answers = _spread(answers, np.array([row not in problems for row in range(count)], np.bool_))
     if problems:
         answers["problem"] = [problems.get(row, "") for row in range(count)]
     ids = {f"{name} (in the file)" if name in answers else name: cells for name, cells in kept.items()}

@@ -5,6 +5,8 @@ row's score and that of the reference, the mean of the member's training rows, a
 column's effect is its weight times its distance from the mean.
 """
 
+from collections.abc import Sequence
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -79,15 +81,21 @@ class Reasons:
         effects = self.effects(inputs, labels)
         with torch.no_grad():
             is_number = self._model(self._reference).ndim == 1
-        order = (effects.abs() if is_number else effects).argsort(dim=1, descending=True, stable=True)[:, : self._count]
-        found: dict[str, list[str] | NDArray[np.float64]] = {}
-        for rank in range(self._count):
-            chosen = order[:, rank]
-            effect = effects.gather(1, chosen[:, None])[:, 0].double().numpy()
-            speaks = effect != 0 if is_number else effect > 0
-            names = [self._names[each] if given else "" for each, given in zip(chosen.tolist(), speaks, strict=True)]
-            found |= {f"reason {rank + 1}": names, f"effect {rank + 1}": np.where(speaks, effect, np.nan)}
-        return found
+        return reason_columns(effects.double().numpy(), self._names, self._count, is_number=is_number)
+
+
+def reason_columns(
+    effects: NDArray[np.float64], names: Sequence[str], count: int, *, is_number: bool
+) -> dict[str, list[str] | NDArray[np.float64]]:
+    """Return `Reasons.explain` for the effects [rows, columns] of any model."""
+    order = np.argsort(-(np.abs(effects) if is_number else effects), axis=1, kind="stable")[:, :count]
+    found: dict[str, list[str] | NDArray[np.float64]] = {}
+    for rank, chosen in enumerate(order.T, 1):
+        effect = effects[np.arange(len(effects)), chosen]
+        speaks = effect != 0 if is_number else effect > 0
+        reasons = [names[each] if given else "" for each, given in zip(chosen.tolist(), speaks, strict=True)]
+        found |= {f"reason {rank}": reasons, f"effect {rank}": np.where(speaks, effect, np.nan)}
+    return found
 
 
 def score(outputs: Tensor, labels: Tensor | None) -> Tensor:

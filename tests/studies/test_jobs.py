@@ -53,7 +53,8 @@ def assert_as_rehearsed(living, job, study, files):  # noqa: F811
     for answer in answers:
         assert answer.sums == wanted.sums
         for table in (table for table in wanted.tables if not table.is_own):
-            assert answer[table.name].rows == [pytest.approx(row, rel=1e-7, abs=1e-12) for row in table.rows]
+            near = [[pytest.approx(c, 1e-7, 1e-12) if isinstance(c, float) else c for c in row] for row in table.rows]
+            assert answer[table.name].rows == near
     return answers, wanted
 
 

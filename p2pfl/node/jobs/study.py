@@ -86,7 +86,7 @@ class StudyKind(kind.Kind[StudyCharter]):
             content = json.dumps(load_fitted(request.beside / model).to_json()).encode()
             write_atomic(request.files / MODEL_FILE, content)
         study, columns, notes = draft(
-            _at(study, request.files), [_path(request.dataset)], options_of(request.dataset.data)
+            _at(study, request.files), [table_path(request.dataset)], options_of(request.dataset.data)
         )
         for note in notes:
             request.tell(note)
@@ -164,7 +164,7 @@ class StudyKind(kind.Kind[StudyCharter]):
 
         study = job.charter.study.changed(min_rows=max(job.charter.study.min_rows, job.options.min_rows))
         _verify_terms(job, study)
-        more = unlisted(study, job.charter.columns, _path(job.dataset), options_of(job.dataset.data))
+        more = unlisted(study, job.charter.columns, table_path(job.dataset), options_of(job.dataset.data))
         prepared, notes = _prepared(job, study, extended(job.charter.columns, more))
         given = {"min_rows": job.options.min_rows, "levels": more, "exposed": job.member in job.options.consent}
         conditions = validate(_Conditions, given, "the approval").model_dump(mode="json", exclude_defaults=True)
@@ -235,7 +235,8 @@ class StudyKind(kind.Kind[StudyCharter]):
         return save_answer(_agreed(job), out or job.folder / ANSWER_FOLDER)
 
 
-def _path(dataset: Dataset) -> Path:
+def table_path(dataset: Dataset) -> Path:
+    """Return the file of a data set."""
     if not isinstance(path := dataset.data.get("path"), str | os.PathLike):
         raise InvalidConfig(f"the data set {dataset.name} has no path; a study needs a table, so add it in peer.toml")
     return Path(path)
@@ -269,11 +270,11 @@ def _prepared(job: OwnJob[StudyCharter], study: Study, columns: Schema) -> tuple
     from p2pfl.studies.files import read_rows  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
-    rows, notes = read_rows(_path(job.dataset), columns, options_of(job.dataset.data))
+    rows, notes = read_rows(table_path(job.dataset), columns, options_of(job.dataset.data))
     try:
         return _at(study, job.files).prepare(rows), notes
     except InvalidConfig as error:
-        raise InvalidConfig(f"{_path(job.dataset)}: {error}") from error
+        raise InvalidConfig(f"{table_path(job.dataset)}: {error}") from error
 
 
 def _next_start(job: OwnJob[StudyCharter], prepared: Prepared) -> int:
