@@ -96,6 +96,8 @@ def charter_new(
         raise InvalidConfig(f"{path}: exists already; name another folder")
     if (not data) != (target is None) or (task == "tabular" and not data):
         raise InvalidConfig("--task tabular needs both --data FILE and --target COLUMN; other tasks need neither")
+    if regroup != "each-round" and topology != "groups":
+        raise InvalidConfig("--regroup: applies to --topology groups only; leave it out")
     drafted = _draft_columns(data, target, read_options(config)) if data and target is not None else None
     averaging = {**topology_terms(topology), "regroup": regroup, **({} if masks else {"masks": "off"})}
     terms = {"training": {"rounds": rounds}, "averaging": averaging, "security": {"suite": suite}, "invited": invited}

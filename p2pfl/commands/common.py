@@ -3,12 +3,13 @@
 import json
 import math
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 
 if TYPE_CHECKING:
@@ -92,6 +93,17 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(inner) for inner in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def refuse_options(context: typer.Context, names: Collection[str], why: str) -> None:
+    """End the command if one of these parameters does not have its default, because it would have no effect.
+
+    Raises:
+        InvalidConfig: names the option, and says `why`.
+    """
+    for each in context.command.params:
+        if each.name in names and context.params[each.name] not in (each.default, ()):
+            raise InvalidConfig(f"{each.opts[0]}: {why}; leave it out")
 
 
 def counted(count: int, what: str) -> str:

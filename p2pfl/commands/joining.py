@@ -241,11 +241,12 @@ def fetch(
     if offer and not is_finished(home, charter):
         raise InvalidConfig(f"{name} has not finished this training, so it has no result; leave out --offer to get it")
     with privately(), unwrapped():
+        if offer:
+            save_last_average(home)
         if offer and has_peer(home):
             say("nothing to do: the running peer offers the model")
         elif offer:
             with peers_turn(home, say):
-                save_last_average(home)
                 say(f"{name} offers its model for {wait:g} s; Ctrl-C ends that")
                 trio.run(offer_result, home, charter, identity, wait, say)
         elif is_finished(home, charter):

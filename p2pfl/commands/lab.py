@@ -54,6 +54,8 @@ def scenario_explain(
     from p2pfl.lab.settings.explain import explain
     from p2pfl.lab.settings.scenario_files import load
 
+    if changes and scenario is None:
+        raise InvalidConfig("--set: changes a scenario, and none is named; name one, or leave it out")
     for line in explain(None if scenario is None else load(scenario, changes or ())):
         say(line)
 

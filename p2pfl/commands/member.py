@@ -176,6 +176,13 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
     from p2pfl.node.monitoring.status import status_of
 
     found = status_of(open_home(folder))
+    if found.running and found.charter is not None and found.charter.in_force and not found.charter.has_task:
+        from dataclasses import replace
+
+        from p2pfl.node.consortium.client import Consortium
+
+        linked = Consortium(folder).peer.linked  # only a training keeps a status file
+        found = replace(found, members={name: "reachable" if name in linked else "away" for name in found.members})
     if as_json:
         emit(found.to_json())
         return

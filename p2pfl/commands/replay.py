@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from p2pfl.commands.common import say
+from p2pfl.commands.common import refuse_options, say
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 
 replay_app = typer.Typer()
@@ -14,6 +14,7 @@ replay_app = typer.Typer()
 
 @replay_app.command(epilog="Next: p2pfl replay ... --peer m3 --round 1, to see one peer's part in one round.")
 def replay(
+    context: typer.Context,
     trace: Annotated[
         Path | None,
         typer.Argument(
@@ -68,6 +69,15 @@ def replay(
 
     if (trace is None) == (seed is None):
         raise InvalidConfig("give either a trace's file or --seed; see p2pfl replay --help")
+    of_mix = ("mix", "peers", "topology", "group", "masks", "bits", "weighted")
+    if trace is not None:
+        refuse_options(context, (*of_mix, "matrix", "protection"), "applies to --seed, not to a trace's file")
+    if matrix:
+        refuse_options(context, of_mix, "does not apply to --matrix")
+    else:
+        refuse_options(context, ("kill", "lie", "role"), "applies to --matrix only")
+    if save is not None:
+        refuse_options(context, ("peer", "round_", "all_"), "does not apply to --save, which writes the whole trace")
     protection = protection or PROTECTION
     if trace is not None:
         lines, reason = load(trace)

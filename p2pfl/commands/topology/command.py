@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from p2pfl.commands.common import page, say, show
+from p2pfl.commands.common import page, refuse_options, say, show
 from p2pfl.core.errors import InvalidConfig
 
 topology_app = typer.Typer()
@@ -15,6 +15,7 @@ topology_app = typer.Typer()
     epilog=f"Next: p2pfl charter new --topology NAME. {page('secure-averaging.md')} explains the numbers."
 )
 def topology(
+    context: typer.Context,
     name: Annotated[
         str | None,
         typer.Argument(
@@ -65,6 +66,7 @@ def topology(
     from p2pfl.lab.settings.scenario_files import parse_change
 
     if name is None:
+        refuse_options(context, context.params.keys(), "applies to a topology, and none is named")
         for known, what in topologies():
             say(f"{known:<22}{what}")
         return

@@ -26,13 +26,13 @@ class Averages:
             peer: who asks. Attack: somebody who only has an invitation asks for the trained model.
         """
         run, path = self._home.run_path, None
-        if peer not in self._charter.roster():
+        if peer not in self._charter.roster() or not self._is_neighbor(peer):
             return None
         if name == AVERAGE_FILE and (run / FINISHED_FILE).exists():
             path = run / AVERAGE_FILE
-        elif name == START_FILE and self._is_neighbor(peer):
+        elif name == START_FILE:
             path = run / OFFERED_FILE
-        elif name == PROOF_FILE and self._is_neighbor(peer):
+        elif name == PROOF_FILE:
             runs = [each for each in earlier_runs(self._home) if owner_of(each) == self._charter.continues]
             path = runs[0] / PROOF_FILE if runs else None
         return path if path is not None and path.exists() else None

@@ -1,0 +1,115 @@
+"""No option is ignored without a word; and an operator's first steps, with the options that people really give."""
+
+from email.message import EmailMessage
+from pathlib import Path
+
+import pytest
+
+from p2pfl.commands.agreeing import join_draft
+from p2pfl.core.config import PeerConfig
+from p2pfl.core.invitation import Invitation, read_invitation, text_of_mail
+from p2pfl.node.disk.charter_file import load_any_charter, load_charter
+from p2pfl.node.disk.draft_desk import DraftDesk
+from p2pfl.node.disk.first_release import needs_new_release
+from p2pfl.node.disk.home import create_home, open_home
+from p2pfl.node.disk.signing import sign_draft
+from tests.commands.test_change import run
+from tests.commands.test_joining import addresses
+from tests.node.homes import make_folders
+
+INVITATION = Invitation("meadow", "p" * 52, ("/dns/a.example/tcp/4001",), "aes", bytes(range(32)), bytes(16))
+
+
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("words", "option"),
+    [
+        ("scenario explain --set peers=3", "--set"),
+        ("topology --peers 5", "--peers"),
+        ("replay trace.jsonl --peers 5", "--peers"),
+        ("replay --seed 1 --lie header", "--lie"),
+        ("replay --seed 1 --matrix 4 --no-masks", "--masks"),
+        ("replay --seed 1 --save out --round 1", "--round"),
+        ("charter new fed --topology ring --regroup never", "--regroup"),
+        ("invite a --member b --charter fed --target x", "--target"),
+        ("privacy fed --config a", "--config"),
+        ("init a --announce 0.0.0.0:4001", "--announce"),
+    ],
+)
+def test_an_option_without_effect_is_refused(capsys, words, option):
+    run(*words.split(), code=2)
+    assert capsys.readouterr().err.startswith(f"error: {option}")
+    assert not list(Path().iterdir())
+
+
+@pytest.mark.parametrize(
+    ("announce", "port"),
+    [("a.example:5005", 5005), ("/dns/a.example/tcp/443", 4001), ("/dns/a.example/tcp/8443/tls/ws", 4001)],
+)
+def test_a_peer_listens_at_the_port_that_it_announces(announce, port):
+    run("init", "a", "--announce", announce)
+    assert open_home(Path("a")).config.listen == (f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}")
+
+
+def test_inviting_again_takes_another_target_and_name():
+    rows = (f"{number % 50},{'ab'[number % 2]},{'xy'[number // 2 % 2]}" for number in range(200))
+    Path("t.csv").write_text("\n".join(["age,job,purpose", *rows]))
+    words = ("invite", "a", "--member", "b", "--member", "c", "--data", "t.csv", *addresses(), "--wait", "0")
+    run(*words, "--target", "purpose", code=1)
+    run(*words, "--target", "job", "--name", "jobs", code=1)
+    draft = load_charter(Path("a/charter-1/charter.toml"))
+    assert (draft.task.table.target.column, draft.name) == ("job", "jobs")
+
+
+def test_two_members_without_a_task_are_told_what_the_other_learns(capsys):
+    run("invite", "a", "--member", "b", *addresses(), "--wait", "0", code=1)
+    assert "all members need p2pfl 0.2.0 or later for this charter: it has no task" in capsys.readouterr().out
+    desk, other = (
+        DraftDesk(Path("a/charter-1/charter.toml")),
+        create_home(Path("b"), PeerConfig(name="b", announce=addresses()[-1:]))[0],
+    )
+    join_draft(other, desk)
+    for home in (open_home(Path("a")), other):
+        sign_draft(home, desk.path, desk.read())
+    for words, code in (
+        ("status a", 0),
+        ("doctor a", 1),
+        ("charter show a/charter-1", 0),
+        ("charter check a/charter-1", 0),
+    ):
+        run(*words.split(), code=code)
+        assert "the other one can take its own part out of any sum" in capsys.readouterr().out
+    run("change", "a", "--rounds", "3", code=2)
+    run("invite", "a", "--member", "c", "--wait", "0", code=1)
+    assert load_any_charter(Path("a/charter-2/charter.toml")).awaited() == ("b", "c")
+
+
+def test_status_says_unmasked_and_invite_what_needs_the_new_release(tmp_path, capsys):
+    folders = make_folders(tmp_path / "f", "quadratics")
+    run("status", folders.homes["ant"].path)
+    assert "UNMASKED" in capsys.readouterr().out
+    run("privacy", folders.homes["ant"].path)
+    charter = folders.charter()
+    assert needs_new_release(charter) == ""
+    newer = charter.model_copy(update={"averaging": charter.averaging.model_copy(update={"bits": 4})})
+    assert needs_new_release(newer) == "it has averaging.bits"
+
+
+@pytest.mark.parametrize("saved", ["text", "quoted-printable", "base64", "html", "utf-16"])
+def test_an_invitation_is_found_in_a_saved_mail(saved):
+    line = str(INVITATION)
+    text = (
+        f"Grüße, it begins with p2pfl-invitation: as always\n\n> {line[:70]}\n> {line[70:]}\nBest regards.\n"
+        + "x" * 20_000
+    )
+    mail = EmailMessage()
+    if saved == "html":
+        mail.set_content(f"<p>{line[:60]}<wbr>{line[60:]}&nbsp;</p><p>Regards</p>", subtype="html")
+    elif saved in ("quoted-printable", "base64"):
+        mail.set_content(f"Grüße\n{line}.\nRegards", cte=saved)
+    content = text.encode("utf-8" if saved == "text" else saved) if saved in ("text", "utf-16") else mail.as_bytes()
+    assert read_invitation(text_of_mail(content)) == INVITATION
