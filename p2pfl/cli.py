@@ -1,10 +1,12 @@
 """The command line: puts the groups of commands together, and turns every error into one line and an exit code."""
 
+import re
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Annotated, NoReturn
+from typing import Annotated, Any, NoReturn
 
 import typer
+from typer.core import TyperOption
 
 from p2pfl import __version__
 from p2pfl.commands.charter import charter_app
@@ -76,6 +78,15 @@ def _unwrapped(text: str | None) -> str:
     return "\n\n".join(" ".join(paragraph.split()) for paragraph in (text or "").split("\n\n"))
 
 
+def _value_in_help(option: TyperOption, ctx: Any) -> str | None:
+    """Name an option's value as people type it: typer shows a flag as `<bool>`, and a repeatable one as a list."""
+    if option.is_flag:
+        return None
+    return option.metavar or re.sub(r"list\[(.*)]", r"\1", option.display_type(ctx))
+
+
+# typer has no setting for this, and makes the option --help itself. Older versions never call the method.
+TyperOption.display_type_rich = _value_in_help  # type: ignore[method-assign, assignment]
 app = typer.Typer(help=_unwrapped(HELP), no_args_is_help=True, pretty_exceptions_enable=False)
 for _group, _name, _heading in GROUPS:
     for _each in _group.registered_commands:

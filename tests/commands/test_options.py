@@ -113,3 +113,8 @@ def test_an_invitation_is_found_in_a_saved_mail(saved):
         mail.set_content(f"Grüße\n{line}.\nRegards", cte=saved)
     content = text.encode("utf-8" if saved == "text" else saved) if saved in ("text", "utf-16") else mail.as_bytes()
     assert read_invitation(text_of_mail(content)) == INVITATION
+
+
+def test_the_help_shows_no_type_for_a_flag(capsys):
+    run("change", "--help")
+    assert not {"<bool>", "<list[str]>"} & {*capsys.readouterr().out.split()}

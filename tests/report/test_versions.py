@@ -47,6 +47,7 @@ def test_the_own_model_has_the_rounds_of_all_versions_and_each_version_has_its_m
     homes = found(tmp_path, 3, "quadratics", {"training": {"rounds": 20, "local_steps": 1}}, data=[{}] * 3)
     finish(home := second_version(homes, 5))
     (tmp_path / "charter.toml").unlink()
+    (home.path / "run/finished").unlink()  # as in the backup of a peer that was stopped for the change
     assert train_own(home.path, None, lambda *_: None).rounds == 25
     assert train_own(home.path / "run", None, lambda *_: None).rounds == 20
     assert [open_model(home.path / name, None).run.charter.version for name in ("run", "run-2", "")] == [1, 2, 2]

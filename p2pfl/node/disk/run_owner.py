@@ -3,8 +3,10 @@
 from contextlib import suppress
 from pathlib import Path
 
+from safetensors import SafetensorError, safe_open
+
 from p2pfl.core.charter import BaseCharter
-from p2pfl.node.disk.run_files import FINISHED_FILE, STATE_FOLDER
+from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE, STATE_FOLDER
 from p2pfl.node.disk.upload_log import read_owner
 
 
@@ -15,6 +17,9 @@ def owner_of(run: Path) -> str:
         return owner.charter
     with suppress(OSError, UnicodeDecodeError):
         return (run / FINISHED_FILE).read_text().strip()
+    # A backup has the model of a stopped peer, but not its state.
+    with suppress(OSError, SafetensorError), safe_open(run / MODEL_FILE, "numpy") as file:
+        return str((file.metadata() or {}).get("charter", ""))
     return ""
 
 
