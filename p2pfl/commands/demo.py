@@ -1,6 +1,7 @@
 """`p2pfl demo` and `p2pfl verify-wire`: real peers on this machine."""
 
 import time
+from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -92,6 +93,9 @@ def demo(
     vertical: Annotated[
         bool, typer.Option("--vertical", help="Show a bank and a shop with different columns about the same people.")
     ] = False,
+    study: Annotated[
+        bool, typer.Option("--study", help="Show a description, a regression and trees: alone, and together.")
+    ] = False,
 ) -> None:
     """Train one model with several real peers on this machine, and show what each peer gained."""
     from p2pfl.demo.launcher import interrupted_by_signals, preload
@@ -100,8 +104,8 @@ def demo(
         raise InvalidConfig("--read: is for a table of your own; add --task tabular --data FILE --target COLUMN")
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
     with interrupted_by_signals():
-        if vertical:
-            _run_vertical(context, path, run is None, suite, seed)
+        if vertical or study:
+            _run_jobs(context, "vertical" if vertical else "study", path, run is None, suite, seed)
             return
         # Peers load torch and libp2p while the charter is made here.
         preload()
@@ -132,17 +136,16 @@ def demo(
         )
 
 
-def _run_vertical(context: typer.Context, path: Path, numbered: bool, suite: str, seed: int) -> None:
+def _run_jobs(context: typer.Context, kind: str, path: Path, numbered: bool, suite: str, seed: int) -> None:
     from p2pfl.demo.run import first_free
-    from p2pfl.demo.vertical import run_demo
 
     for each in context.command.params:
-        if each.name not in ("vertical", "run", "suite", "seed") and context.params[str(each.name)] != each.default:
-            raise InvalidConfig(f"{each.opts[0]} does not apply to --vertical; leave it out")
+        if each.name not in (kind, "run", "suite", "seed") and context.params[str(each.name)] != each.default:
+            raise InvalidConfig(f"{each.opts[0]} does not apply to --{kind}; leave it out")
     if seed < 0 or (not numbered and path.exists() and any(path.iterdir())):
         raise InvalidConfig("--seed must not be negative" if seed < 0 else f"{path}: is not empty; name a new folder")
     path.parent.mkdir(parents=True, exist_ok=True)
-    run_demo(first_free(path) if numbered else path, suite, seed, say)
+    import_module(f"p2pfl.demo.{kind}").run_demo(first_free(path) if numbered else path, suite, seed, say)
 
 
 def _run(path: Path, numbered: bool, *, debug: bool, **settings: Any) -> None:

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
 import typer
 from typer.core import TyperGroup
 
-from p2pfl.commands.common import AsJson, ReadingConfig, data_of, emit, page
+from p2pfl.commands.common import AsJson, ReadingConfig, emit, page
 from p2pfl.commands.consortium import DatasetName, Invited, MinMembers, say_all, show_proposed
+from p2pfl.commands.reading import ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable, quoted
 
@@ -132,6 +133,7 @@ def _run(
     ] = None,
     as_json: AsJson = False,
     config: ReadingConfig = None,
+    read: ReadAnswers = None,
     dataset: DatasetName = None,
     member: Invited = None,
     min_members: MinMembers = None,
@@ -151,14 +153,14 @@ def _run(
     }
     if rehearse and (wrong := [name for name, value in proposing.items() if value]):
         raise InvalidConfig(f"--{wrong[0]} is for a proposal, and --rehearse makes none; remove one of them")
-    if not rehearse and (config or len(places) > 1 or (places[0].is_file() and places[0].suffix != ".toml")):
+    if not rehearse and (config or read or len(places) > 1 or (places[0].is_file() and places[0].suffix != ".toml")):
         raise InvalidConfig("name only this member's folder; or add --rehearse to run the study on files")
     if output is not None and no_wait:
         raise InvalidConfig("--output needs the answer, and --no-wait does not wait for it; remove one of them")
     verify_new_folder(output)
     study = kind(**terms)
     if rehearse:
-        answer, folder = _rehearsed(study, places, config), output or _new_folder(kind.kind)
+        answer, folder = _rehearsed(study, places, config, read), output or _new_folder(kind.kind)
     else:
         from p2pfl.node.consortium.client import Consortium
 
@@ -193,7 +195,7 @@ def verify_new_folder(output: Path | None) -> None:
         raise InvalidConfig(f"{output}: is not empty, and files of two answers would mix; name a new folder")
 
 
-def _rehearsed(study: "Study", files: list[Path], config: Path | None) -> "Answer":
+def _rehearsed(study: "Study", files: list[Path], config: Path | None, read: list[str] | None) -> "Answer":
     from p2pfl.studies import rehearse
 
     told = time.monotonic()
@@ -204,7 +206,7 @@ def _rehearsed(study: "Study", files: list[Path], config: Path | None) -> "Answe
             told = time.monotonic()
             _aside(f"{text}: {done} of {total}" if total else text)
 
-    return rehearse(study, files, reading=data_of(config).get("reading"), tell=tell)
+    return rehearse(study, files, reading=answers_of(config, read).model_dump(exclude_defaults=True), tell=tell)
 
 
 def _new_folder(kind: str) -> Path:

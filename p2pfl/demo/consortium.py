@@ -1,0 +1,62 @@
+"""A consortium on this machine for a demo: its members' folders, and their standing peers as processes."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from p2pfl.core.charter import ConsortiumCharter
+from p2pfl.core.config import PeerConfig
+from p2pfl.core.errors import RoundFailed
+from p2pfl.core.settings import validate
+from p2pfl.crypto.charter.signatures import sign_charter
+from p2pfl.demo.launcher import free_ports
+from p2pfl.node.disk.charter_file import save_charter
+from p2pfl.node.disk.home import create_home
+from p2pfl.node.disk.table_files import Table, write_table
+
+PATIENCE = 600.0
+Until = Callable[[Callable[[], object]], None]
+
+
+def found(path: Path, suite: str, tables: Mapping[str, tuple[str, Table]]) -> None:
+    """Write the members' folders, each with its data set's name and table, and a charter that all have signed."""
+    charter, homes = validate(ConsortiumCharter, {"name": "demo", "security": {"suite": suite}}, "the demo"), {}
+    for (name, (dataset, table)), port in zip(tables.items(), free_ports(len(tables)), strict=True):
+        address = [f"/ip4/127.0.0.1/tcp/{port}"]
+        settings = {"name": name, "listen": address, "announce": address, "proxy": "none"}
+        config = validate(PeerConfig, {**settings, "datasets": {dataset: {"path": f"{dataset}.csv"}}}, "the demo")
+        homes[name] = create_home(path / name, config)[0]
+        write_table(path / name / f"{dataset}.csv", table)
+    charter = charter.model_copy(update={"members": tuple(home.member(charter) for home in homes.values())})
+    for name, home in homes.items():
+        signer = home.signer(suite)
+        charter = sign_charter(charter, name, signer.identity, signer.sm2_key)
+    for home in homes.values():
+        save_charter(home.charter_path, charter)
+
+
+@contextmanager
+def serving(path: Path, names: Sequence[str]) -> Iterator[Until]:
+    """Run these members' peers. Yields a function that waits for a condition, and fails if a peer ends."""
+    processes: list[subprocess.Popen[bytes]] = []
+
+    def until(condition: Callable[[], object]) -> None:
+        end = time.monotonic() + PATIENCE
+        while not condition():
+            if any(each.poll() is not None for each in processes) or time.monotonic() > end:
+                raise RoundFailed(f"a peer has ended, or does not answer; see the members' logs in {path}")
+            time.sleep(0.1)
+
+    try:
+        for name in names:
+            command = [sys.executable, "-m", "p2pfl", "serve", str(path / name)]
+            with (path / f"{name}.log").open("wb") as log:
+                processes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))  # noqa: S603
+        yield until
+    finally:
+        for process in processes:
+            process.kill()  # Its jobs end with it, and a peer survives a crash at any moment.
+            process.wait()

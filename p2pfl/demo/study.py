@@ -1,0 +1,116 @@
+"""`p2pfl demo --study`: four banks as real peers run three studies, and each compares with what it finds alone."""
+
+import math
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pfl import studies
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import quoted
+from p2pfl.demo.consortium import found, serving
+from p2pfl.learning.credit import SEGMENTS, draw_credits
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.table_files import write_table
+from p2pfl.studies.answer import MODEL_FILE, Answer, Table, number_text
+from p2pfl.studies.fitted import read_fitted
+
+BANKS, TEST_ROWS = {"bank-a": 300, "bank-b": 450, "bank-c": 600, "bank-d": 900}, 10_000
+TOGETHER, FORMULA = "together", "default ~ log(amount) + log(income) + late_payments + months"
+Answers = Mapping[str, Answer | None]
+
+
+def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> None:
+    """Run the demo in the empty folder `path`, and tell each step with the command that does it.
+
+    Raises:
+        P2pflError: a peer or a job has failed.
+    """
+    random = np.random.RandomState(seed)
+
+    def credits_of(segments: Any) -> dict[str, Any]:
+        table = draw_credits(segments.astype(np.int64), random)
+        return {
+            name: each.to_numpy(float) if each.dtype.kind in "if" else each.tolist() for name, each in table.items()
+        }
+
+    # Each bank has customers of its own kind, from young and poor to old and rich.
+    kinds = dict(zip(BANKS, np.array_split(np.arange(SEGMENTS), len(BANKS)), strict=True))
+    found(path, suite, {name: ("loans", credits_of(random.choice(kinds[name], rows))) for name, rows in BANKS.items()})
+    write_table(path / "test.csv", credits_of(random.randint(SEGMENTS, size=TEST_ROWS)))
+    first, *others = (Consortium(path / name) for name in BANKS)
+    say(f"Four banks have {sum(BANKS.values()):,} made-up loans, each with customers of another kind.")
+    say(f"$ {' '.join(f'p2pfl serve {name} &' for name in BANKS)}")
+    with serving(path, [*BANKS]) as until:
+
+        def run(study: Any, *words: str) -> Answers:
+            say("")
+            say(f"$ {shlex.join(['p2pfl', 'study', study.kind, first.name, *words])}")
+            job = first.propose(study, tell=lambda _: None)
+            say(f"$ p2pfl approve FOLDER {job.id[:8]}    # each of the others")
+            for bank in others:
+                # The studies leave out the loans without an income, or not. People would read that warning.
+                bank.job(job.id, patience=60).approve(tell=lambda _: None)
+            alone = {name: _alone(study, path / name / "loans.csv") for name in BANKS}
+            until(lambda: not any(bank.job(job.id).state.is_open for bank in (first, *others)))
+            answer = job.result()
+            say(f"{answer.sums} masked sums; each bank has the same answer, {answer.chain[:8]}")
+            return alone | {TOGETHER: answer}
+
+        def show(table: Table) -> None:
+            for line in table.lines():
+                say(line)
+
+        until(lambda: all(len(bank.peer.linked) == len(others) for bank in (first, *others)))
+        columns = ["age", "income", "late_payments"]
+        show(_descriptions(run(studies.Describe(columns=columns), "--columns", ",".join(columns))))
+        regressions = run(studies.Regression(FORMULA, family="logistic"), FORMULA, "--family", "logistic")
+        show(_coefficients(regressions))
+        trees = studies.Trees(target="default", trees=60, depth=3, rate=0.1)
+        forests = run(trees, *"--target default --trees 60 --depth 3 --rate 0.1".split())  # noqa: SIM905
+        lines = [
+            [name, *_aucs(each, path / "test.csv")] for name, each in (("regression", regressions), ("trees", forests))
+        ]
+        show(Table("auc", f"AUC on {TEST_ROWS:,} new loans of all kinds", ["", *forests], lines))
+    say("")
+    say(f"the banks' folders are in {quoted(path)}; `p2pfl jobs bank-a` there lists the three answers")
+
+
+def _alone(study: Any, file: Path) -> Answer | None:
+    try:
+        return studies.rehearse(study, [file])
+    except InvalidConfig:  # The rules on small cells hold for a single bank, too.
+        return None
+
+
+def _descriptions(answers: Answers) -> Table:
+    columns = [each["table1"].rows for each in answers.values() if each]
+    lines = [[rows[0][0], *(row[1] for row in rows)] for rows in zip(*map(_without_missing, columns), strict=True)]
+    return Table(
+        "described", "Alone, and together", ["", *answers], [line for line in lines if "median" not in line[0]]
+    )
+
+
+def _without_missing(rows: Any) -> list[Any]:
+    return [row for row in rows if row[0].strip() != "missing"]
+
+
+def _coefficients(answers: Answers) -> Table:
+    def cells(answer: Answer | None, count: int) -> list[str]:
+        rows = answer["coefficients"].rows if answer else []
+        return [f"{number_text(row[1])} ({row[2]:.2g})" for row in rows] or ["no answer"] * count
+
+    terms = next(each for each in answers.values() if each)["coefficients"]["term"]
+    lines = [*zip(terms, *(cells(each, len(terms)) for each in answers.values()), strict=True)]
+    return Table("coefficients", "Coefficients (standard errors)", ["", *answers], lines)
+
+
+def _aucs(answers: Answers, test: Path) -> Iterator[float]:
+    from p2pfl.report.study_model import StudyModel  # noqa: PLC0415 - loads torch
+
+    for each in answers.values():
+        measured = each and StudyModel(read_fitted(each.models[MODEL_FILE], MODEL_FILE)).measure(test).evaluation
+        yield getattr(measured, "auc", math.nan)
