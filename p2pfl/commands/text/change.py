@@ -119,4 +119,4 @@ def describe_one_liar(charter: BaseCharter) -> Iterator[str]:
             yield "can forge an average, because averaging.colluders is 0"
         else:
             yield "cannot read another member's update"
-    yield "cannot change this charter, or end the membership of another, without more than half of all"
+    yield "cannot change this charter for the others, or put one of them out: that takes more than half of all"

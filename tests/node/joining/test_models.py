@@ -35,7 +35,7 @@ from p2pfl.node.joining.switch import switch_to_next_charter
 from p2pfl.report.trained_model import open_model
 from tests.commands.test_change import run
 from tests.node.homes import keep_change, propose
-from tests.node.jobs.peers import Peers, found
+from tests.node.jobs.peers import Peers, found, found_banks
 from tests.node.jobs.test_last_average import PERSONAL, keep_checkpoint
 from tests.node.joining.test_drafts import new_home, signed_by
 from tests.node.joining.wires import in_memory
@@ -86,9 +86,9 @@ def homes(_stopped, tmp_path, monkeypatch):
     return [open_home(tmp_path / f"m{number}") for number in range(4)]
 
 
-def changed(homes, *new):
+def changed(homes, *new, rounds=5):
     """Return the members under the next version, before they have asked each other."""
-    draft = signed_by(draft_change(homes[0], 5, invite=[home.config.name for home in new]), [*homes, *new])
+    draft = signed_by(draft_change(homes[0], rounds, invite=[home.config.name for home in new]), [*homes, *new])
     paths = [keep_change(home, draft).path for home in homes]
     for home in new:
         shutil.copytree(paths[0].parent, home.charter_path.parent, dirs_exist_ok=True)
@@ -228,3 +228,17 @@ def test_a_late_member_fetches_the_result_that_enough_members_name(homes, monkey
         open_model(late.path, None)
     assert fetch(*homes[1:3])[1] == ["m1", "m2"]
     assert np.array_equal(open_model(late.path, None).model.state_dict()[SHARED], tensor(homes[1], AVERAGE_FILE))
+
+
+def test_a_version_without_rounds_keeps_the_trained_model(tmp_path, monkeypatch):
+    monkeypatch.setattr(start_model, "LINGER", 0.0)
+    homes = found_banks(tmp_path, 3, {"training": {"rounds": 3, "local_steps": 2}})
+    before = Peers(homes).finish()
+    for place, peer in enumerate(before.prepared):
+        save_average(peer, before.nodes[place].machine.last_average)
+        (peer.home.run_path / FINISHED_FILE).write_text(peer.started.charter)
+    homes = changed(homes, rounds=0)
+    for home in homes:
+        hand_over(monkeypatch, home, [other for other in homes if other is not home])
+    after = Peers(homes).finish()
+    assert all(np.allclose(after.model(place), before.model(0), rtol=1e-6, atol=1e-5) for place in range(3))
