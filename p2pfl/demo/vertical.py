@@ -60,7 +60,7 @@ def made_up_tables(seed: int) -> dict[str, Table]:
     }
 
 
-def _found(path: Path, suite: str, tables: dict[str, Table]) -> None:
+def found(path: Path, suite: str, tables: dict[str, Table]) -> None:
     """Write both members' folders, with a charter that they have signed."""
     charter, homes = validate(ConsortiumCharter, {"name": "demo", "security": {"suite": suite}}, "the demo"), {}
     for (name, dataset), port in zip(TABLES.items(), free_ports(2), strict=True):
@@ -78,7 +78,8 @@ def _found(path: Path, suite: str, tables: dict[str, Table]) -> None:
 
 
 @contextmanager
-def _serving(folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
+def serving(folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    """Keep a member's peer up, and yield its process."""
     command = [sys.executable, "-m", "p2pfl", "serve", str(folder)]
     with folder.with_suffix(".log").open("wb") as log:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)  # noqa: S603 - ourselves
@@ -96,11 +97,11 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
         P2pflError: a peer or a job has failed.
     """
     tables = made_up_tables(seed)
-    _found(path, suite, tables)
+    found(path, suite, tables)
     bank, shop = (Consortium(path / name) for name in TABLES)
     say(f"A bank has {BOTH.stop:,} loans, and a shop {PEOPLE - BOTH.start:,} customers. All of them are made up.")
     say("$ p2pfl serve bank & p2pfl serve shop &")
-    with _serving(path / "bank") as first, _serving(path / "shop") as second:
+    with serving(path / "bank") as first, serving(path / "shop") as second:
 
         def until(condition: Callable[[], object]) -> None:
             end = time.monotonic() + PATIENCE

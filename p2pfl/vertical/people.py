@@ -62,7 +62,8 @@ def numbers_of(table: Table, columns: Mapping[str, ColumnTerms]) -> Array:
     """Return columns as in `People.x`."""
     x = np.empty((len(columns), len(table)))
     for out, name in zip(x, columns, strict=True):
-        out[:] = np.where(table[name].missing, np.nan, table[name].values)
+        column = table[name]
+        out[:] = np.where(column.missing, np.nan, column.values if column.levels else column.clipped())
     return x
 
 
@@ -95,7 +96,8 @@ def read_people(
     target = terms.target if is_holder else None
     columns, notes = _drafted(path, choices, target, options) if terms.has_model else ({}, [])
     table = read_table(path, columns, options, texts=choices.id)
-    y, classes = None, ()
+    y: Array | None = None
+    classes: tuple[str, ...] = ()
     if target is not None:
         y, classes = numbers_of(table, {target: columns.pop(target)})[0], table[target].levels
         if len(classes) > 2 and all(each.lstrip("-").replace(".", "", 1).isdecimal() for each in classes):
@@ -156,14 +158,16 @@ def by_person(
 def _drafted(
     path: Path, choices: Choices, target: str | None, options: ReadOptions
 ) -> tuple[dict[str, ColumnTerms], list[str]]:
-    """Return terms that take any value of the right kind, since people who are scored later may have new ones."""
+    """Return terms that also take new values, as people who are scored later may have. Far numbers are clipped."""
     ids = {folded(name) for name in choices.id}
     if target is not None and folded(target) in ids:
         raise InvalidConfig(f"{target!r} cannot be both the id and the target")
     drafted, review = draft_terms([path], choices.columns or None, options, target)
     columns = {}
     for name, each in drafted.items():
-        wider = {"outside": "clip"} if each.kind == "number" else {} if name == target else {"other": True}
+        wider: dict[str, object] = {"outside": "clip"} if each.kind == "number" else {"other": True}
+        if name == target:
+            wider = {"low": -1e30, "high": 1e30} if each.kind == "number" else {}
         if folded(name) not in ids:
             columns[name] = each.model_copy(update={"missing": "zero", **wider})
     inputs = len(columns) - (target is not None)

@@ -126,7 +126,7 @@ def _lead(side: Side, people: People, sample: Sample) -> Script[Learned]:
         without = {name: measured(y, model.linked(each), sample.is_logistic) for name, each in margins.items()}
         together, single = without.pop(""), measured(y, model.predict(x), sample.is_logistic)
         added = {name: gain(together, without.get(name, single)) for name in side.partners}
-        found = {"alone": single, "together": together, "added": added, "sums": joint.sums}
+        found: dict[str, Any] = {"alone": single, "together": together, "added": added, "sums": joint.sums}
         if (gain(together, single) or 0) < 0:
             found["notes"] = ["together is worse than alone on these people; the partners' columns may not be worth it"]
         return {"model": terms.model, "held_out": sample.people - sample.training_people, **found}

@@ -42,13 +42,13 @@ class Report(Settings):
     def lines(self) -> list[str]:
         """Return the report for a terminal."""
         lines = [] if self.common is None else [f"{self.common:,} people are common to all members"]
-        columns = self.partners or {"alone": self.alone, "together": self.together}
+        columns = self.partners or {"alone": self.alone or {}, "together": self.together or {}}
         if first := next(iter(columns.values())):
             width = max(10, *map(len, columns)) + 2
             lines.append(f"{self.model}, on {self.held_out:,} held-out people:")
             lines.append(" " * 10 + "".join(name.rjust(width) for name in columns))
             for key in first:
-                cells = (_cell((each or {})[key], ".4f").rjust(width) for each in columns.values())
+                cells = (_cell(each[key], ".4f").rjust(width) for each in columns.values())
                 lines.append(f"  {_NAMES[key]:8}{''.join(cells)}")
             for name, gain in (self.added or {}).items():
                 lines.append(f"{name} adds {_cell(gain, '+.4f')} {_NAMES[next(iter(first))]}")

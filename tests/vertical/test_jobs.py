@@ -4,7 +4,7 @@ import csv
 import io
 import json
 import shutil
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 import numpy as np
@@ -119,7 +119,11 @@ class Pipe:
     """One end of a stream in memory."""
 
     def __init__(self, stream, peer):
-        self.stream, self.peer, self.write = stream, peer, stream.send_all
+        self.stream, self.peer = stream, peer
+
+    async def write(self, data):
+        with suppress(trio.BrokenResourceError):
+            await self.stream.send_all(data)
 
     async def read_into(self, view):
         at = 0

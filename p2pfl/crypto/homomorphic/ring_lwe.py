@@ -39,7 +39,7 @@ class _Random:
 
     def error(self, *shape: int) -> Array:
         """Return the number of heads among 42 coins, less 21: the deviation is 3.24."""
-        return np.bitwise_count(self.words(shape, "<u8") & (2**42 - 1)).view(np.int8) - 21
+        return np.asarray(np.bitwise_count(self.words(shape, "<u8") & (2**42 - 1)).view(np.int8) - 21)
 
     def flooded(self, limbs: Array) -> Array:
         """Return the top limb after adding 64 random bits. They drown the noise, which depends on secrets."""

@@ -93,6 +93,7 @@ class ScriptMachine:
 
     Attributes:
         result: what the script has returned.
+        error: why this member has given up.
     """
 
     def __init__(
@@ -115,7 +116,7 @@ class ScriptMachine:
         self._results: dict[int, Any] = {}
         self._begun, self._working = 0, 0
         self._last_sender = ""
-        self._error: P2pflError | None = None
+        self.error: P2pflError | None = None
         self._leave_at, self._is_finished = float("inf"), False
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
@@ -134,7 +135,7 @@ class ScriptMachine:
         states = {other.state if other.attempt == self._attempt else RUNNING for other in self._others.values()}
         if (self._state != RUNNING and RUNNING not in states) or now >= self._leave_at:
             self._is_finished = True
-            effects.append(Finish(self._error))
+            effects.append(Finish(self.error))
         return effects
 
     def _note(self, input: Input, now: float) -> list[Effect]:
@@ -162,7 +163,7 @@ class ScriptMachine:
                 return [SetTimer("tick", Seconds(now + TICK))]
             case StopRequested():
                 self._leave_at = now
-                self._error = self._error or P2pflError("stopped before the end; the job begins again with the peer")
+                self.error = self.error or P2pflError("stopped before the end; the job begins again with the peer")
         return []
 
     def _note_status(self, other: _Other, body: bytes, now: float) -> None:
@@ -211,7 +212,7 @@ class ScriptMachine:
     def _fail(self, error: P2pflError, now: float) -> None:
         if isinstance(error, RemoteError):
             error = RoundFailed(f"{self._last_sender} broke the protocol: {error.reason}")
-        self._state, self._error, self._script = FAILED, self._error or error, None
+        self._state, self.error, self._script = FAILED, self.error or error, None
         self._leave_at = min(self._leave_at, now + FAREWELL)
 
     def _advance(self) -> list[Effect]:

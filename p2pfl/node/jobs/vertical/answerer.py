@@ -85,7 +85,7 @@ class Answerer:
             table.cells.ravel().view(np.uint8),
         )
         while left:
-            message: Fetch | Data = await receive(stream, Fetch, Data)  # type: ignore[arg-type]
+            message: Fetch | Data = await receive(stream, Fetch, Data)
             if isinstance(message, Fetch):
                 for at in range(0, len(cells), PIECE):
                     await send(stream, Data(cells[at : at + PIECE].tobytes()))
@@ -105,9 +105,12 @@ class Answerer:
             table = self._table()
             replace_durably(self._job.folder / LOOKUPS, [json.dumps({_today(): used + people}).encode()])
         except (P2pflError, OSError) as error:  # The message may quote this partner's cells, so it stays here.
-            sys.stderr.write(f"job {self._job.id[:8]} cannot score: {printable(str(error))}\n")
+            self._log(f"cannot score: {error}")
             return Refused("it cannot use its table; the output of its peer says why")
         return table
+
+    def _log(self, line: str) -> None:
+        sys.stderr.write(f"job {self._job.id[:8]}: {printable(line)}\n")
 
     def _table(self) -> ScoringTable:
         file, status = self._job.folder / TABLE, self._path.stat()
@@ -127,5 +130,7 @@ class Answerer:
 
         part, self._percent = self._part, 0
         rows = read_table(self._path, part.columns, options_of(self._job.dataset.data), texts=part.id, every_row=True)
+        for problem in list(rows.problems.values())[:1]:
+            self._log(f"{len(rows.problems):,} rows cannot be read, so their people count as unknown: {problem}")
         people = by_person(self._path, rows, part.columns, self._terms.keep, is_single=True)
         return scoring_table(self._suite, part, people, os.urandom, progress)

@@ -122,6 +122,8 @@ class VerticalKind(Kind[VerticalCharter]):
         try:
             run_machine(job, runtime, machine, threads=os.cpu_count() or 1)
         except P2pflError as error:
+            if error is not machine.error:  # Another start may mend it.
+                raise
             # After a crash at the very end, the others are done and gone, and what this member has kept is the result.
             if not isinstance(error, Unreachable) or files.kept_run(job.folder) is None:
                 raise JobFailed(str(error)) from error

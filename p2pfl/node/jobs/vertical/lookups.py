@@ -19,7 +19,7 @@ from p2pfl.crypto.matching.tags import POINT_BYTES, Key
 from p2pfl.crypto.suite import suite
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.kind import OwnJob
-from p2pfl.node.network.requests import PRINTABLE, Hash, M, Message, decode, encode, read_answer, write_frame
+from p2pfl.node.network.requests import PRINTABLE, Hash, Message, decode, encode, read_answer, write_frame
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.vertical.matching import pieces
 from p2pfl.vertical.models import Model
@@ -87,7 +87,7 @@ async def send(stream: DuplexStream, message: Message) -> None:
         await write_frame(stream, encode(message), LENGTH_BYTES)
 
 
-async def receive(stream: DuplexStream, *kinds: type[M]) -> M:
+async def receive(stream: DuplexStream, *kinds: type[Message]) -> Any:
     """Wait for a message of one of these kinds."""
     with trio.fail_after(SILENCE):
         return decode(await read_answer(stream, MAX_FRAME, LENGTH_BYTES), stream.peer, *kinds)
@@ -125,9 +125,8 @@ class Asker:
 
     async def _ask(self, stream: DuplexStream, partner: str, ids: Sequence[bytes]) -> tuple[Array, Array] | str:
         await send(stream, Open(bytes.fromhex(self._model.run), len(ids)))
-        answer: Any
         with trio.fail_after(PREPARING):
-            while isinstance(answer := await receive(stream, Preparing, Ready, Refused), Preparing):  # type: ignore[arg-type]
+            while isinstance(answer := await receive(stream, Preparing, Ready, Refused), Preparing):
                 self._tell(f"{partner} prepares to score: {answer.percent} %")
         if isinstance(answer, Refused):
             return f"{partner} refuses: {answer.reason}"

@@ -1,0 +1,223 @@
+"""Vertical learning: matching, both encryptions, trees, and the models beside those of pooled tables.
+
+    python benchmarks/vertical.py [match cores paillier tree quality] [--ids 1000000]
+
+* match: two real peers. Their processor time, over that of the four curve multiplications for each id alone.
+* cores: matching in one process with one thread and with two, by the clock. It needs two idle cores.
+* paillier: a scorecard on 2,000 rows and 5 + 5 columns with both schemes, without matching. Paillier has 2048 bits;
+  the default of 3072 takes three times as long.
+* tree: both members' processor time for a tree on 100,000 training rows and 30 + 30 columns, over XGBoost's on the
+  pooled table. Both include what they do once.
+* quality: held-out AUC over five splits of real tables, whose columns go to two members in turn. They are those of
+  real_tables.py, which says how to install them, and scikit-learn's on breast cancer (Wolberg et al. 1995).
+"""
+
+import argparse
+import os
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+from calibration import report
+from coincurve import PrivateKey
+from scipy.special import expit
+
+from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.crypto.suite import suite
+from p2pfl.demo.vertical import found, serving
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.vertical import regression, tree_partners, trees
+from p2pfl.vertical.models import joint_margins
+from p2pfl.vertical.people import People, read_people
+from p2pfl.vertical.rehearsal import rehearse, run_scripts, sides_of
+from p2pfl.vertical.report import measured
+from p2pfl.vertical.sample import Sample, sample_of
+from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
+
+Figures = dict[str, float]
+TARGETS = {
+    "match_over_multiplications": ("at most", 1.3),
+    "match_peak_gb": ("at most", 1.0),
+    "two_cores_over_one": ("at least", 1.7),
+    "paillier_over_ring_lwe": ("at least", 50),
+    "tree_over_xgboost": ("at most", 25),
+    "regression_worst_gap": ("at most", 0.003),
+    "trees_worst_gap": ("at most", 0.005),
+}
+
+
+def terms_of(action: str = "train", **keys: object) -> VerticalTerms:
+    return VerticalTerms(action=action, holder="bank", most_ids=MAX_IDS, **keys)
+
+
+def multiplication() -> float:
+    point, secret, start = PrivateKey().public_key, PrivateKey().secret, time.process_time()
+    for _ in range(1000):
+        point = point.multiply(secret)
+    return (time.process_time() - start) / 1000
+
+
+def match(ids: int) -> Figures:
+    rng, single, usage = np.random.default_rng(0), [], []
+    with tempfile.TemporaryDirectory() as made:
+        numbers = [rng.permutation(ids) + 13_800_000_000 + first for first in (0, ids // 5)]
+        found(
+            Path(made), "aes", {"bank": {"id": list(map(str, numbers[0]))}, "shop": {"id": list(map(str, numbers[1]))}}
+        )
+        bank, shop = Consortium(Path(made, "bank")), Consortium(Path(made, "shop"))
+        with serving(Path(made, "bank")) as first, serving(Path(made, "shop")) as second:
+            job = bank.propose({"kind": "vertical", "action": "match", "most_ids": ids}, options={"id": "id"})
+            theirs = shop.job(job.id, patience=600).approve(id="id")
+            while job.state.is_open or theirs.state.is_open:
+                single.append(multiplication())  # Beside the job, so under the same conditions.
+                time.sleep(2)
+            if job.result().report.common != ids - ids // 5:
+                sys.exit("the match is wrong")
+            for peer in (first, second):
+                peer.kill()
+                usage.append(os.wait4(peer.pid, 0)[2])  # With the job's process, which the peer has waited for.
+    seconds = sum(each.ru_utime + each.ru_stime for each in usage)
+    return {
+        "ids": ids,
+        "match_processor_seconds": seconds,
+        "multiplication_microseconds": 1e6 * np.mean(single),
+        "match_over_multiplications": seconds / (4 * ids * np.mean(single)),
+        "match_peak_gb": max(each.ru_maxrss for each in usage) / (1e9 if sys.platform == "darwin" else 1e9 / 1024),
+    }
+
+
+def made_up(rows: int, columns: int) -> dict[str, People]:
+    rng = np.random.default_rng(0)
+    ids, x = [b"%011d" % each for each in range(rows)], rng.normal(size=(2, columns, rows))
+    y = 1.0 * (rng.random(rows) < expit(x[:, ::3].sum((0, 1)) / 2))
+    terms = {f"x{each}": ColumnTerms(kind="number", low=-9.0, high=9.0) for each in range(columns)}
+    return {
+        "bank": People(ids, np.arange(rows), x[0], terms, y, ("0", "1")),
+        "shop": People(ids, np.arange(rows), x[1], terms),
+    }
+
+
+def cores(_: int) -> Figures:
+    members, seconds = made_up(16 * 2083, 0), {}
+    for threads in (1, 2):
+        with ThreadPoolExecutor(threads) as pool:
+            start = time.monotonic()
+            rehearse(terms_of("match"), members, suite("aes"), mapper=pool.map)
+            seconds[threads] = time.monotonic() - start
+    return {"two_cores_over_one": seconds[1] / seconds[2]}
+
+
+def train(terms: VerticalTerms, members: dict[str, People]) -> tuple[float, regression.Joint, Sample, Sample]:
+    """Return both members' processor seconds, the model and their rows. They have the same people, and do not match."""
+    sides = sides_of(terms, members, suite("aes"))
+    bank, shop = (sample_of(each, np.arange(len(each.ids)), terms) for each in members.values())
+    names, start = list(members["bank"].columns), time.process_time()
+    lead = trees.lead(sides["bank"], bank, names) if terms.has_trees else regression.lead(sides["bank"], bank)
+    follow = (tree_partners if terms.has_trees else regression).follow(sides["shop"], shop)
+    joint = run_scripts({"bank": lead, "shop": follow})["bank"]
+    return time.process_time() - start, joint, bank, shop
+
+
+def paillier(_: int) -> Figures:
+    members = made_up(2000, 5)
+    ring = train(terms_of(target="y"), members)[0]
+    slow = train(terms_of(target="y", scheme="paillier", key_bits=2048), members)[0]
+    return {"ring_lwe_seconds": ring, "paillier_seconds": slow, "paillier_over_ring_lwe": slow / ring}
+
+
+def xgboost_for(terms: VerticalTerms, **keys: object) -> object:
+    from xgboost import XGBClassifier  # noqa: PLC0415
+
+    return XGBClassifier(n_estimators=terms.trees, max_depth=terms.depth, learning_rate=terms.rate, n_jobs=1, **keys)
+
+
+def tree(_: int) -> Figures:
+    terms = terms_of(target="y", model="trees", trees=30)
+    ours, _, bank, shop = train(terms, made_up(125_000, 30))
+    model, x = xgboost_for(terms, max_bin=32), np.concatenate([bank.x, shop.x]).T[bank.training].astype(np.float32)
+    start = time.process_time()
+    model.fit(x, bank.y[bank.training])
+    theirs = time.process_time() - start
+    return {"tree_seconds": ours / 30, "xgboost_tree_seconds": theirs / 30, "tree_over_xgboost": ours / theirs}
+
+
+def pooled_auc(terms: VerticalTerms, bank: Sample, shop: Sample) -> float:
+    """Return the held-out AUC of scikit-learn or XGBoost, with a column for each level of a category."""
+    from sklearn.impute import SimpleImputer  # noqa: PLC0415
+    from sklearn.linear_model import LogisticRegression  # noqa: PLC0415
+    from sklearn.pipeline import make_pipeline  # noqa: PLC0415
+    from sklearn.preprocessing import StandardScaler  # noqa: PLC0415
+
+    columns = zip([*bank.x, *shop.x], bank.levels + shop.levels, strict=True)
+    x = np.column_stack([values[:, None] == np.arange(levels) if levels else values for values, levels in columns])
+    training, held_out = (x[bank.training], bank.y[bank.training]), (x[bank.held_out], bank.y[bank.held_out])
+    if terms.has_trees:  # It stops on the same rows as we do.
+        model = xgboost_for(terms, early_stopping_rounds=trees.PATIENCE).fit(
+            *training, eval_set=[held_out], verbose=False
+        )
+    else:
+        model = make_pipeline(SimpleImputer(), StandardScaler(), LogisticRegression(max_iter=2000)).fit(*training)
+    return measured(held_out[1], model.predict_proba(held_out[0])[:, 1].astype(float), True)["auc"]
+
+
+def quality(_: int) -> Figures:
+    from real_tables import TABLES  # noqa: PLC0415
+    from sklearn.datasets import load_breast_cancer  # noqa: PLC0415
+
+    tables = {name: TABLES[name] for name in ("caravan", "cards", "thyroid", "diabetes", "juice")}
+    tables["breast"] = lambda: load_breast_cancer(as_frame=True).frame, "target"
+    figures, gaps = {}, {"regression": [], "trees": []}
+    for name, (load, target) in tables.items():
+        table = load().rename(columns={target: "y"})
+        inputs, members = [each for each in table if each != "y"], {}
+        with tempfile.TemporaryDirectory() as made:
+            for member, columns in (("bank", [*inputs[::2], "y"]), ("shop", inputs[1::2])):
+                table[columns].to_csv(path := Path(made, "table.csv"), index_label="id")
+                members[member] = read_people(path, terms_of(target="y"), Choices(id="id"), is_holder=member == "bank")
+        for model, found_gaps in gaps.items():
+            aucs = []
+            for seed in range(5):
+                terms = terms_of(target="y", model=model, seed=seed)
+                _, joint, bank, shop = train(terms, members)
+                margins = joint_margins(joint.model, bank.x[:, bank.held_out], list(joint.given.values()))
+                aucs.append(
+                    [measured(bank.y[bank.held_out], expit(margins), True)["auc"], pooled_auc(terms, bank, shop)]
+                )
+            ours, pooled = np.mean(aucs, 0)
+            print(f"{name:10} {model:11} together {ours:.4f}, pooled {pooled:.4f}", flush=True)
+            figures |= {f"{name}_{model}": ours, f"{name}_{model}_pooled": pooled}
+            found_gaps.append(pooled - ours)
+    for model, found_gaps in gaps.items():
+        figures |= {f"{model}_mean_gap": np.mean(found_gaps), f"{model}_worst_gap": max(found_gaps)}
+    return figures
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (match, cores, paillier, tree, quality)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("parts", nargs="*", help="by default all")
+    parser.add_argument("--ids", type=int, default=1_000_000, help="of each member in `match`")
+    arguments, figures = parser.parse_args(), {}
+    if unknown := set(arguments.parts) - set(parts):
+        parser.error(f"there is no part {unknown.pop()}; choose among {', '.join(parts)}")
+    for name in arguments.parts or parts:
+        new = {key: round(float(value), 4) for key, value in parts[name](arguments.ids).items()}
+        print(f"{name}: {', '.join(f'{key} {value:g}' for key, value in new.items())}", flush=True)
+        figures |= new
+    targets = {
+        name: {
+            "value": figures[name],
+            "target": limit,
+            "met": figures[name] <= limit if how == "at most" else figures[name] >= limit,
+        }
+        for name, (how, limit) in TARGETS.items()
+        if name in figures
+    }
+    report("vertical", figures, targets)
+
+
+if __name__ == "__main__":
+    main()
