@@ -9,7 +9,7 @@
 # make matrix what befalls members at every stage of a masked round: 1000 cases of four, 200 of eight
 # make bench  the benchmarks
 # make test-gpu   the tests that need a GPU, and its benchmark; for machines that have one
-# make rehearsal  four banks go from nothing to a common model, in the commands of their operators
+# make rehearsal  four banks meet once, run jobs, change members and are audited, in the commands of their operators
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -36,7 +36,7 @@ demo: venv
 	$(BIN)/p2pfl demo $(ARGS)
 
 rehearsal: venv
-	$(BIN)/python examples/four-banks/rehearsal.py $(ARGS)
+	$(BIN)/python examples/four-banks/consortium.py $(ARGS)
 
 check: venv
 	$(BIN)/ruff format --check .
@@ -92,6 +92,7 @@ bench: venv
 	$(BIN)/python benchmarks/compression.py
 	$(BIN)/python benchmarks/deaths.py
 	$(BIN)/python benchmarks/dense.py
+	$(BIN)/python benchmarks/jobs.py
 	$(BIN)/python benchmarks/moshpit.py
 	$(BIN)/python benchmarks/papers.py
 	$(BIN)/python benchmarks/secure_round.py

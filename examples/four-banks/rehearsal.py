@@ -380,9 +380,9 @@ def rehearse(banks: Sequence[Bank], run: Path, seed: int) -> None:
     (run / "report.json").write_text(json.dumps({"banks": results, "apart": apart}, indent=1))
 
 
-def main() -> None:
+def main(steps: Callable[[Sequence[Bank], Path, int], None] = rehearse, about: str | None = __doc__) -> None:
     """Read the arguments, create the network, run all steps, and end all processes."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argparse.ArgumentParser(description=(about or "").partition("\n")[0])
     parser.add_argument("--run", type=Path, default=Path("runs") / time.strftime("four-banks-%Y%m%d-%H%M%S"))
     parser.add_argument("--seed", type=int, default=0, help="random seed for the tables")
     parser.add_argument("--loopback", action="store_true", help="use loopback ports, no network namespaces")
@@ -393,7 +393,7 @@ def main() -> None:
         parser.error(f"{given.run} exists already; name another folder")
     words = [] if given.loopback or given.inside else own_network()
     if words:
-        command = [*words, sys.executable, __file__, "--inside", "--run", str(given.run), "--seed", str(given.seed)]
+        command = [*words, sys.executable, sys.argv[0], "--inside", "--run", str(given.run), "--seed", str(given.seed)]
         os.execvp(command[0], command)  # noqa: S606 - the same program, in another network
     print(
         "each bank is in a network of its own, connected to the others"
@@ -403,7 +403,7 @@ def main() -> None:
     )
     with (namespaces if given.inside else loopback)(given.run.resolve()) as banks:
         try:
-            rehearse(banks, given.run, given.seed)
+            steps(banks, given.run, given.seed)
         finally:
             left = [process for bank in banks for process in bank.running]
             for process in left:

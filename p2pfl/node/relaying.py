@@ -11,7 +11,7 @@ import trio
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
-from p2pfl.node.disk.charter_file import load_charter
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.monitoring.logs import logging_to
@@ -31,9 +31,9 @@ def run_relay(home: Home, ready: Callable[[PeerId, Sequence[str]], None]) -> Non
         InvalidConfig: something in the folder is wrong, or the charter does not name this relay.
         TransportError: the network cannot be used.
     """
-    charter, identity = load_charter(home.charter_path), home.identity()
+    charter, identity = load_any_charter(home.charter_path), home.identity()
     if identity.peer_id in charter.roster():
-        raise InvalidConfig(f"{home.path} is a member's folder: set relay = true in its peer.toml, and run p2pfl peer")
+        raise InvalidConfig(f"{home.path} is a member's folder: set relay = true in its peer.toml, and run its peer")
     if identity.peer_id not in relay_ids(charter.relays or ()):
         raise InvalidConfig(
             f'{home.charter_path}: relays does not name this relay; add "ADDRESS/p2p/{identity.peer_id}" before the '

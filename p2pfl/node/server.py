@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import P2pflError
+from p2pfl.core.errors import P2pflError, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
 from p2pfl.node.attendant import Attendant
@@ -60,8 +60,8 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
     """
     with as_peer(config, tell) as home, logging_to(home.config.logging, home.path):
         file = LedgerFile(take_up_version(config, tell, ()), is_sent=True)
-        standing = _StandingPeer(file, tell)
         file.create()
+        standing = _StandingPeer(file, tell)
         with exclusive(file.folder, RUNNING, SERVE_LOCK):
             try:
                 trio.run(standing.run, beside)
@@ -104,14 +104,24 @@ class _StandingPeer:
                 nursery.start_soon(task)
             while (absent := await self._serve_version()) is not None:
                 with trio.CancelScope() as self._between_versions:
-                    # In a thread, because it waits for other members. Jobs go on, and see a short cut.
-                    following = partial(take_up_version, home.path / home.file, self._print, absent)
-                    self._file.take_up(await trio.to_thread.run_sync(following, abandon_on_cancel=True))  # type: ignore[call-arg]
-                    self._file.create()
+                    await self._take_up(absent)
                 if self._is_stopping:
                     await self._keeper.stop()
                     break
             nursery.cancel_scope.cancel()
+
+    async def _take_up(self, absent: frozenset[str]) -> None:
+        """Change to the next version. Jobs go on, and see a short cut."""
+        home = self._file.home
+        following = partial(take_up_version, home.path / home.file, self._print, absent)
+        while True:
+            try:  # in a thread, because members of a charter with a training first agree on its model
+                self._file.take_up(await trio.to_thread.run_sync(following, abandon_on_cancel=True))  # type: ignore[call-arg]
+                self._file.create()
+                return
+            except TransportError as error:
+                self._tell(str(error), logging.WARNING)
+                await trio.sleep(LONGEST_PAUSE / 10)
 
     async def _stop_on_signal(self, everything: trio.CancelScope) -> None:
         """At a signal let the jobs stop at the end of their rounds; at a second one, kill them."""

@@ -24,7 +24,7 @@ def time_text(seconds: float) -> str:
 
 def summary_lines(summary: Summary) -> list[str]:
     """Return the six lines with their headings."""
-    return [f"  {f'{name}:':16}{text}" for name, text in zip(HEADINGS, summary, strict=True)]
+    return [f"  {f'{name}:':16}{' '.join(text.split())}" for name, text in zip(HEADINGS, summary, strict=True)]
 
 
 def heading(view: JobView) -> list[str]:

@@ -9,6 +9,8 @@ from p2pfl.core.charter import BaseCharter
 from p2pfl.core.ledger import Content, Entry, Propose
 
 C = TypeVar("C", bound=Content)
+MAX_ABOUT_A_JOB = 16
+"""How many entries of one author about one job count. An honest member writes at most six."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,10 @@ class JobEntries:
     def first(self, kind: type[C], author: str) -> C | None:
         """Return the content of an author's first entry of a type. An honest member writes only one."""
         return next((content for _, content in self.of(kind, author)), None)
+
+
+def _has_room(job: JobEntries, author: str) -> bool:
+    return sum(entry.body.author == author for entry in job.entries) < MAX_ABOUT_A_JOB
 
 
 class Ledger:
@@ -81,7 +87,9 @@ class Ledger:
         found = self.jobs.get((body.version, job))
         if found is None:
             found = self.jobs[body.version, job] = JobEntries(job, body.version)
-        found.entries.append(entry)
+        # A liar's thousand starts and signatures of one job would make every look at that job take long.
+        if isinstance(body.content, Propose) or len(found.entries) < MAX_ABOUT_A_JOB or _has_room(found, body.author):
+            found.entries.append(entry)
         if isinstance(body.content, Propose):
             found.proposal, found.proposer = body.content, body.author
 

@@ -153,7 +153,7 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> Standing:
     # Nobody signs under an earlier version, but a signature from before the change may still be on its way.
     if job.version != ledger.present and state in (State.WAITING, State.SIGNING) and own_sign is None:
         state = State.LAPSED
-    if me in refused and not (me in ends and ends[me].outcome == "done"):
+    if me in refused and state is not State.WITHDRAWN and not (me in ends and ends[me].outcome == "done"):
         state = State.REFUSED
     return Standing(state, lineup, approved, tuple(sorted(waits_for)) if state.is_open else ())
 
@@ -180,27 +180,31 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
         now: its own time, in seconds since 1970.
         has_begun: whether it has started the job's process before.
     """
-    approval = next(job.of(Approve, me), None)
-    if approval is None or job.first(End, me) is not None:
+    if job.first(Approve, me) is None or job.first(End, me) is not None:
         return None
     seen, has_signed = standing(ledger, job, me), job.first(Sign, me) is not None
-    is_stale = now - approval[0].body.at > APPROVAL_SECONDS
+    is_old = is_stale(job, me, now)
     lineup = seen.lineup if seen.lineup is not None and me in seen.lineup.members else None
     if lineup is not None and lineup.is_in_force:
         if seen.state is State.REFUSED:
             return Duty.LEAVE
-        return Duty.GIVE_UP if is_stale and not has_begun else Duty.RUN
+        return Duty.GIVE_UP if is_old and not has_begun else Duty.RUN
     if not seen.state.is_open:
         # Others that have signed wait for this member, unless it tells them that it never will.
         return Duty.LAPSE if has_signed or lineup is not None else None
     if lineup is not None:
-        return Duty.LAPSE if is_stale else None if has_signed else Duty.SIGN
+        return Duty.LAPSE if is_old else None if has_signed else Duty.SIGN
     if seen.lineup is not None:
         return None  # the approval came too late, and is not in the job
-    if is_stale:
+    if is_old:
         return Duty.LAPSE
     have_all_answered = me == job.proposer and seen.waits_for == (me,)
     return Duty.START if have_all_answered and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
+
+
+def is_stale(job: JobEntries, me: str, now: float) -> bool:
+    """Return whether a member's approval is too old to begin a job with, by its own clock."""
+    return all(now - entry.body.at > APPROVAL_SECONDS for entry, _ in job.of(Approve, me))
 
 
 def start_of(ledger: Ledger, job: JobEntries) -> Start:
@@ -232,7 +236,7 @@ def open_jobs(ledger: Ledger, me: str) -> list[str]:
 def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
     """Return a member's proposals that wait for answers, in the order of their arrival."""
     own = [job for job in ledger.proposals() if job.proposer == proposer and job.version == ledger.present]
-    unended = [job for job in own if job.first(Sign, proposer) is None]
+    unended = [job for job in own if job.first(End, proposer) is None]
     return [job for job in unended if standing(ledger, job, "").state in (State.WAITING, State.SIGNING)]
 
 
@@ -305,10 +309,10 @@ def verify_budget(spent: Iterable[Mapping[str, float]], cost: Mapping[str, float
 def agreed_result(job: JobEntries, lineup: Lineup, me: str, colluders: int) -> tuple[End, tuple[str, ...]] | None:
     """Return the result that more than `colluders` other members name, or all of them, and who names it."""
     others = lineup.members.keys() - {me}
-    named: dict[tuple[str, int], dict[str, End]] = {}
+    named: dict[str, dict[str, End]] = {}
     for entry, end in job.of(End):
         if entry.author in others and end.outcome == "done" and end.result is not None:
-            named.setdefault((end.result, end.rounds), {})[entry.author] = end
+            named.setdefault(end.result, {})[entry.author] = end
     best = max(named.values(), key=len, default={})
     if len(best) <= min(colluders, len(others) - 1):
         return None

@@ -188,6 +188,8 @@ class Consortium:
         values = merged(
             merged(values, settings or {}), keys | {key: each for key, each in given.items() if each is not None}
         )
+        if "invited" in values:  # as a charter calls them
+            values.setdefault("members", values.pop("invited"))
         common = validate(_Common, {key: values.pop(key) for key in _Common.model_fields if key in values}, where)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         wish = decisions.Wish(values=values, beside=beside, continues=earlier, options=options or {}, **dict(common))

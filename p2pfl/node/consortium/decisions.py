@@ -336,6 +336,8 @@ def withdraw(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> 
             advice = "; `p2pfl refuse` ends this member's part in it" if state is State.RUNNING else ""
             raise InvalidConfig(f"job {job.id[:8]} cannot be withdrawn: its state is {state}{advice}")
         _write(file, signer, job, validate(Withdraw, {"job": job.id, "reason": reason}, "the withdrawal"))
+        if state is State.SIGNING:  # the last signature may be on its way, and the job must not run here even then
+            _write(file, signer, job, Refuse(job=job.id, reason=reason))
 
 
 def start(file: LedgerFile, signer: Signer, job: JobEntries) -> None:

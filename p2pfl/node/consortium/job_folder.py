@@ -15,12 +15,13 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.core.charter import BaseCharter
+from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Approve, End, Propose, Sign
 from p2pfl.core.settings import validate
@@ -29,13 +30,14 @@ from p2pfl.gossip.consortium.entries import charter_values
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import Lineup, proposal_of, standing
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.home import Dataset, Home
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
 from p2pfl.node.jobs.kind import EarlierJob, Job, OwnJob, Result
 from p2pfl.node.jobs.kinds import kind_named
 from p2pfl.node.network.transport import DuplexStream
 
 JOBS_FOLDER = "jobs"
+KEPT_BYTES = 64 * 1024
 PROGRESS_SECONDS = 0.5
 """The shortest time between two writes of the same step's progress."""
 
@@ -76,9 +78,9 @@ class JobFolder:
         return [name for name in names if not (self.files / name).exists()]
 
     def discard_files(self) -> None:
-        """Remove the files of a job that will never run, but for its terms."""
+        """Remove the files of a job that will never run, but for terms of a usual size."""
         for path in self.files.glob("*"):
-            if path.name != TERMS_FILE:
+            if path.name != TERMS_FILE or path.stat().st_size > KEPT_BYTES:
                 path.unlink(missing_ok=True)
 
     def terms(self) -> dict[str, Any]:
@@ -89,7 +91,7 @@ class JobFolder:
         """
         path = self.files / TERMS_FILE
         if not path.exists():
-            raise InvalidConfig("its terms have not arrived; `p2pfl serve` fetches them from a member that is up")
+            raise InvalidConfig("its terms are not here; while it is open, `p2pfl serve` fetches them from a member")
         return terms_in(read_bytes(path, "the job's terms"))
 
     @property
@@ -231,7 +233,11 @@ def own_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     approval = job.first(Approve, file.me)
     if approval is None:
         raise InvalidConfig(f"{file.me} has not approved job {job.id[:8]}")
-    return with_own_part(file, open_job(file, job), approval.dataset, JobFolder.of(file.home, job.id).options)
+    options, is_over = JobFolder.of(file.home, job.id).options, job.first(End, file.me) is not None
+    if is_over and approval.dataset not in (DEFAULT_DATASET, *file.home.config.datasets):  # a model outlives its data
+        gone = Dataset(approval.dataset, {}, DatasetLimits())
+        return replace(with_own_part(file, open_job(file, job), DEFAULT_DATASET, options), dataset=gone)
+    return with_own_part(file, open_job(file, job), approval.dataset, options)
 
 
 def job_in_force(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:

@@ -53,7 +53,8 @@ class Keeper:
         self._answering: dict[str, OwnJob[Any]] = {}
         self._checking = trio.Lock()
         self._settings, self._held = (file.home.path / file.home.file).read_bytes(), False
-        self._state = read_peer_state(file)
+        self._state = PeerState(received=read_peer_state(file).received)
+        write_peer_state(file, self._state)  # a peer that was killed has left its links there
         self._nursery: trio.Nursery
 
     async def keep(self) -> None:
@@ -240,14 +241,13 @@ class Keeper:
         elif duty is Duty.SIGN:
             decisions.sign(file, signer, job)
             JobFolder.of(file.home, job.id).note_problem("")
-        elif duty is Duty.RUN and seen.lineup is not None:
+        elif duty in (Duty.RUN, Duty.GIVE_UP) and seen.lineup is not None:  # who is too late may still fetch a result
             own = job_in_force(file, job)
             runner = Runner(own, job, seen.lineup, signer, self._neighbors, partial(self._say, job))
             self._runners[job.id] = runner
             self._begin(job, partial(self._run, job, own, runner))
         else:
-            outcomes = {Duty.LAPSE: "lapsed", Duty.LEAVE: "left", Duty.GIVE_UP: "late"}
-            decisions.end(file, signer, job, End.model_validate({"job": job.id, "outcome": outcomes[duty]}))
+            decisions.end(file, signer, job, End(job=job.id, outcome="left" if duty is Duty.LEAVE else "lapsed"))
 
     async def _run(self, job: JobEntries, own: OwnJob[Any], runner: Runner) -> None:
         self._board.add(own.charter)
@@ -263,6 +263,7 @@ class Keeper:
         """Start the process that answers requests for a finished job, unless it runs."""
 
         async def answer() -> None:
+            JobFolder.of(self._file.home, job.id).note_problem("")
             if await run_process(Work.ANSWER, self._file.home, job.id, self._signer, trio.Event(), 0.0):
                 self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
                 await trio.sleep(RETRY)
@@ -282,7 +283,7 @@ class Keeper:
         state = PeerState(linked=linked, without_jobs=without_jobs, compared=compared, received=received)
         if state == before:
             return
-        for name in sorted({*linked} ^ {*(() if before.is_serving else before.linked)}):
+        for name in sorted({*linked} ^ {*before.linked}):
             is_up = name in linked
             self._tell(f"connected to {name}" if is_up else f"lost {name}", logging.INFO if is_up else logging.WARNING)
         self._state, self._has_news = state, self._has_news or (linked, compared) != (before.linked, before.compared)

@@ -105,6 +105,7 @@ def main(work: Work, config: Path, job: str) -> int:
             runtime = Runtime(transport, signer, folder.progress)
             with exclusive(folder.path, "the job's last process is still ending"):
                 if work is Work.RUN:
+                    folder.note_problem("")
                     folder.keep_result(kind.run(own, runtime))
                 else:
                     trio.run(_answer, transport, kind.answerer(own, runtime))

@@ -1,5 +1,6 @@
 """Sees a job in force to its end: runs its process, starts that again after a crash, or fetches the result."""
 
+import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -9,7 +10,7 @@ from p2pfl.core.ledger import End, Refuse
 from p2pfl.core.settings import validate
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Lineup, agreed_result
+from p2pfl.gossip.consortium.rules import Lineup, agreed_result, is_stale
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.process import FAILED, FINAL, Work, run_process
 from p2pfl.node.jobs.kind import OwnJob, Result
@@ -70,13 +71,18 @@ class Runner:
             elif self._is_deserted:
                 self._folder.note_problem(self._folder.problem or "all other members have ended their part")
                 return self._end("late")
+            elif self._is_too_late:
+                self._folder.note_problem("it did not begin within 14 days of this member's approval")
+                return self._end("late")
             elif self._members.linked & self._others:  # else it would use up its starts while the others are away
                 code = await self._run_process()
                 deaths += code is not None and code != 0
                 if code == FINAL or (deaths > RESTARTS and self._agreed is None):
                     return self._end("failed" if code in (FAILED, FINAL) else "crashed")
                 if code:
-                    self._tell(f"its process has ended: {self._folder.problem}; it is started again")
+                    # Not the problem's text: it may quote data, and logs are often sent elsewhere.
+                    how = f"signal {-code} ended it" if code < 0 else "`p2pfl jobs` says why"
+                    self._tell(f"its process has failed: {how}; it is started again")
                     await trio.sleep(deaths - 1)
                 continue
             await trio.sleep(LOOK)
@@ -91,6 +97,10 @@ class Runner:
     @property
     def _has_left(self) -> bool:
         return self._entries.first(Refuse, self._job.member) is not None
+
+    @property
+    def _is_too_late(self) -> bool:
+        return not self._folder.has_begun and is_stale(self._entries, self._job.member, time.time())
 
     @property
     def _agreed(self) -> tuple[End, tuple[str, ...]] | None:
@@ -127,7 +137,6 @@ class Runner:
             stop.set()
 
         self._folder.begin()
-        self._folder.note_problem("")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
             code = await run_process(Work.RUN, home, self._job.id, self._signer, stop, home.config.stop_seconds)
@@ -135,6 +144,6 @@ class Runner:
         if stop.is_set():
             self._folder.note_problem("")
             return None
-        if self._folder.result is None and not self._folder.problem:
+        if self._folder.result is None and code not in (FAILED, FINAL):
             self._folder.note_problem(f"signal {-code} ended it" if code < 0 else f"it exited with code {code}")
         return code or (FAILED if self._folder.result is None else 0)

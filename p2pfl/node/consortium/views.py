@@ -85,7 +85,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     is_in, end = me in (members or proposal.invited), job.first(End, me)
     is_done = end is not None and end.outcome == "done"
     problem, step = "", None
-    if is_in and (seen.state.is_open or seen.state is State.FAILED):
+    if is_in and (seen.state.is_open or seen.state in (State.FAILED, State.DONE)):
         folder = JobFolder.of(file.home, job.id)
         problem, step = folder.problem, folder.step if seen.state is State.RUNNING else None
     needs_answer = seen.state is State.WAITING and me in seen.waits_for and job.first(Approve, me) is None

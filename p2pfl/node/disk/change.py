@@ -11,7 +11,6 @@ from p2pfl.core.settings import validate
 from p2pfl.core.terms import MAX_WITH_PATIENCE
 from p2pfl.crypto.charter.succession import continues, draft_id, kept_keys
 from p2pfl.crypto.identity import Identity
-from p2pfl.gossip.group.feasibility import averaging_faults
 from p2pfl.node.disk.draft_desk import DraftDesk
 from p2pfl.node.disk.drafts import Change, Drafts
 from p2pfl.node.disk.home import Home
@@ -170,6 +169,8 @@ def verify_enough(draft: BaseCharter) -> None:
         InvalidConfig: they cannot.
     """
     if isinstance(draft, Charter) and draft.averaging.topology == "groups":  # a graph is known when all have joined
+        from p2pfl.gossip.group.feasibility import averaging_faults  # noqa: PLC0415 - a standing peer needs no networkx
+
         for fault in averaging_faults(len(draft.invited or ()), draft.averaging):
             if len(draft.invited or ()) == 2 and draft.averaging.masks == "on":
                 raise InvalidConfig(

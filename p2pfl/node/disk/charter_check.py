@@ -13,9 +13,6 @@ from safetensors import SafetensorError, safe_open
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import ModelTerms, TaskTerms
-from p2pfl.gossip.group.feasibility import (
-    topology_faults,
-)
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.store import sha256_of
 
@@ -38,6 +35,8 @@ def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
     """
     if not isinstance(charter, Charter):
         return []
+    from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415 - a standing peer needs no networkx
+
     if _is_plain(charter) and _is_unchanged(path, charter.task, charter.model):
         return topology_faults(charter)
     from p2pfl.node.disk.federation import task_faults  # noqa: PLC0415 - loads torch

@@ -19,10 +19,12 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import overlay
 from p2pfl.node.jobs.kind import Job, Request, Values
-from p2pfl.tables.draft import draft_table
+from p2pfl.tables.draft import BATCH, draft_table
 from p2pfl.tables.read_options import options_of
+from p2pfl.tables.table import read_table
 
 SECTIONS = ("training", "averaging", "privacy", "deadlines")
+MIN_BATCH = 8
 
 
 class _Task(Settings):
@@ -89,6 +91,8 @@ def _new(request: Request, given: _JobFile, sections: Values) -> Charter:
     table = _table(request, given, sections)
     if source == "tabular" and table is None:
         raise InvalidConfig("the job has no task; name the column to predict with --target, or a task in a job's file")
+    if given.target is not None and "privacy" not in sections and "batch_size" not in sections.get("training", {}):
+        sections = merged(sections, {"training": {"batch_size": _batch_for(request, given.target)}})
     if given.start is not None and given.model is not None:
         raise InvalidConfig("the job has both start and model; remove one")
     start = None if given.start is None else request.beside / given.start
@@ -117,14 +121,25 @@ def _table(request: Request, given: _JobFile, sections: Values) -> TableTerms | 
             f"{path}: has no usable column {name!r} beside the target; it has {', '.join(values['columns'])}"
         )
     unused = {name for name in values["columns"] if given.columns is not None and name not in given.columns}
-    values["columns"] = {name: terms for name, terms in values["columns"].items() if name not in unused}
+    values["columns"] = {name: _tolerant(terms) for name, terms in values["columns"].items() if name not in unused}
     for line in drafted.review:
-        if not any(name in line for name in unused):
+        if line.partition(":")[0] not in unused:
             request.tell(f"- {line}")
     request.tell("the columns' ranges and values come from your table; all whom you invite will see them")
     if "privacy" in sections:
         values = _scaled_by_ranges(values)
     return validate(TableTerms, merged(values, written or {}), "the job: task.table")
+
+
+def _tolerant(column: Values) -> dict[str, Any]:
+    """Return a column's terms with room for the tables that the proposer has not seen: gaps, and a few other values."""
+    return {**column, "missing": "zero", **({"outside": "clip"} if column["kind"] == "number" else {"other": True})}
+
+
+def _batch_for(request: Request, target: str) -> int:
+    """Return the usual batch, or less for a small table: a batch of all rows would give an update no randomness."""
+    data = request.dataset.data
+    return max(MIN_BATCH, min(BATCH, len(read_table(Path(data["path"]), {}, options_of(data), texts=[target])) // 4))
 
 
 def _scaled_by_ranges(table: dict[str, Any]) -> dict[str, Any]:

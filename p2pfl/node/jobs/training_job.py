@@ -3,6 +3,7 @@
 import os
 import secrets
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +21,12 @@ from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import overlay, tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
-from p2pfl.node.jobs.training_summary import summarize
+from p2pfl.node.jobs.training_summary import SCRIPT, summarize
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
 RUN_FOLDER = "run"
+DELTA = 1e-5
+"""The largest delta at which a job is charged. Else a proposer could buy a small epsilon with a large delta."""
 
 
 class Training(Kind[Charter]):
@@ -52,6 +55,8 @@ class Training(Kind[Charter]):
         """Return the columns of a built-in task's table, or the hash of another task's file, which can read all."""
         task, table = job.charter.task, job.charter.task.table
         unmasked = "it sends this member's model without masks" if job.charter.averaging.masks == "off" else ""
+        if task.source == SCRIPT:
+            return Scope(needs_person="somebody has to run a script for it")
         if task.source not in BUILT_IN:
             return Scope(tasks=(task.sha256,), needs_person=unmasked)
         is_table = task.source == "tabular" and table is not None
@@ -61,8 +66,10 @@ class Training(Kind[Charter]):
         """Return the epsilon of all its rounds."""
         budget, examples, cost = charter.budget, charter.example_budget, {}
         if budget is not None:
+            budget = replace(budget, delta=min(DELTA, budget.delta))
             cost["member"] = budget.spent(charter.rounds * budget.rho) if charter.rounds else 0.0
         if examples is not None:
+            examples = replace(examples, delta=min(DELTA, examples.delta))
             cost["example"] = examples.spent(charter.rounds * examples.steps)
         return cost
 
@@ -77,6 +84,8 @@ class Training(Kind[Charter]):
 
         charter = job.charter
         _verify_files(job)
+        if charter.averaging.topology == "edges" and job.min_members < len(charter.members):
+            raise InvalidConfig("averaging.edges names all members, so all must take part; remove min_members")
         for count in range(job.min_members, len(charter.members)):
             for fault in topology_faults(charter.model_copy(update={"members": charter.members[:count]})):
                 raise InvalidConfig(f"with {count} members, which min_members allows: {fault}")
@@ -84,13 +93,6 @@ class Training(Kind[Charter]):
             raise InvalidConfig(fault)
         examples, notes = _examples(job)
         return Checked(notes, (*_full_batches(charter, examples), *_unknown_start(job)))
-
-    def verify_members(self, job: OwnJob[Charter]) -> None:
-        """Check the topology for the members that take part."""
-        from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415
-
-        for fault in topology_faults(job.charter):
-            raise InvalidConfig(fault)
 
     def run(self, job: OwnJob[Charter], runtime: Runtime) -> Result:
         """Train, from the checkpoint if there is one."""
@@ -195,7 +197,7 @@ def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
     private = None if charter.privacy is None else charter.privacy.examples
     if charter.task.source == "tabular" and charter.task.table is not None and private is None:
         return _rows(job)
-    if charter.task.source == "script":
+    if charter.task.source == SCRIPT:
         return 0, ("this job trains in a script of yours, which calls p2pfl.join with its id once you have approved",)
     from p2pfl.learning.loading.members import task_of_member  # noqa: PLC0415 - loads torch
     from p2pfl.learning.task import load_agreed_task, read_data  # noqa: PLC0415 - loads torch
@@ -214,19 +216,21 @@ def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
 def _rows(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
     """Check a table without torch."""
     from p2pfl.tables.check import check_table  # noqa: PLC0415
-    from p2pfl.tables.read_options import reading_of  # noqa: PLC0415
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     data, table, rows = job.dataset.data, job.charter.task.table, []
+    remarks: list[str] = []
     if not isinstance(data.get("path"), str) or table is None:
         raise InvalidConfig(f"the data set {job.dataset.name} names no table; give it a path in peer.toml")
     for path in (data[key] for key in ("path", "test_path") if key in data):
-        with reading_of(data):
-            found = check_table(Path(path), table, with_inputs=False)
+        found = check_table(Path(path), table, options_of(data), with_inputs=False)
         if found.faults:
             more = f" (and {len(found.faults) - 1} more)" if len(found.faults) > 1 else ""
             raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {found.faults[0]}{more}")
         rows.append(found.rows)
-    notes = (f"the data set {job.dataset.name} fits: {data['path']}, {rows[0]} rows",)
+        remarks += [f"read: {note}" for note in found.notes]
+        remarks += [f"check this: {line}" for profile in found.profiles for line in profile.warnings]
+    notes = (f"the data set {job.dataset.name} fits: {data['path']}, {rows[0]} rows", *remarks)
     return rows[0] if len(rows) > 1 else rows[0] - rows[0] // 5, notes
 
 
@@ -241,7 +245,7 @@ def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
 
 
 def _unknown_start(job: OwnJob[Charter]) -> tuple[str, ...]:
-    """Check that the initial model is the result of the job that the proposal names."""
+    """Check that the initial model is the result of the job that the proposal names, and say who gets it anew."""
     if job.continues is None:
         return ()
     earlier = next((each for each in job.earlier() if each.id == job.continues), None)
@@ -252,4 +256,5 @@ def _unknown_start(job: OwnJob[Charter]) -> tuple[str, ...]:
         )
     if tensors_digest(job.files / job.charter.model.file, tensors_in(average)) != earlier.result:
         return (f"the initial model is not this member's result of job {job.continues[:8]}",)
-    return ()
+    new = ", ".join(name for name in job.charter.names() if name not in earlier.datasets)
+    return (f"{new} took no part in job {job.continues[:8]}, and with this proposal gets its model",) if new else ()

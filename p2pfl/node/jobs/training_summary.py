@@ -5,6 +5,7 @@ from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.jobs.kind import Job, Summary
 
+SCRIPT = "script"
 MAX_NAMED = 40
 """The most columns that are named. `p2pfl jobs JOB --json` has all terms."""
 
@@ -19,7 +20,9 @@ def _reads(charter: Charter) -> str:
     task = charter.task
     if task.source not in BUILT_IN:
         return "whatever its code reads: your data set, and any other file that your peer may read"
-    if task.table is None:
+    if task.source == SCRIPT:
+        return "what a script of your own reads"
+    if task.source != "tabular" or task.table is None:
         return f"the examples of the built-in task {task.source}"
     names = list(task.table.columns)
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
@@ -64,6 +67,8 @@ def _noise(charter: Charter) -> str:
 def _code(job: Job[Charter]) -> str:
     task = job.charter.task
     start = "" if job.continues is None else f"; it begins with the model of job {job.continues[:8]}"
+    if task.source == SCRIPT:
+        return f"a script of your own, which calls p2pfl.join; no code of {job.proposer}{start}"
     if task.source in BUILT_IN:
         return f"only p2pfl's own, with the built-in task {task.source}{start}"
     path = job.files / task.source.rpartition(":")[0]

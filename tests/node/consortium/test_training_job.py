@@ -1,0 +1,82 @@
+"""A training as a kind of job, without running it: its draft, its six lines, and the check before an approval."""
+
+import hashlib
+
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.jobs.training_job import KIND
+from tests.node.homes import TASK
+
+NOISE = {"training": {"clip_norm": 1.0, "rounds": 5}, "privacy": {"noise": 5.0, "epsilon": 4.0}}
+
+
+def propose(banks, *file, **values):
+    job = banks["bank-a"].propose(*file, tell=print, **values)
+    banks.carry()
+    return banks["bank-b"].job(job.id)
+
+
+def test_a_table_needs_no_file_and_leaves_room_for_other_members_rows(banks):
+    with (banks.folders["bank-b"] / "loans.csv").open("a") as file:
+        file.write(",900000,0.5,east,no\n")
+    job = propose(banks, target="default", columns=["age", "income", "region"])
+    summary = job.summary()
+    assert summary.reads == "all rows of your table: age, income, region, to predict default"
+    assert "under masks" in summary.sends
+    assert summary.noise.startswith("none")
+    assert job.terms().charter.training.batch_size == 50
+    assert "bank-b" in job.approve().approved
+    (banks.folders["bank-c"] / "loans.csv").write_text("age,default\n30,yes\n")
+    with pytest.raises(InvalidConfig, match=r"does not fit the job.*income"):
+        banks["bank-c"].job(job.id).approve()
+
+
+def test_an_own_task_runs_only_once_it_is_approved_and_brings_no_other_file(banks, tmp_path):
+    marker = tmp_path / "imported"
+    (tmp_path / "own.py").write_text(f"open({str(marker)!r}, 'w').close()\n" + TASK.format(inputs=3))
+    (tmp_path / "job.toml").write_text('task = "own.py:Größe"\n[training]\nrounds = 2\nbatch_size = 2\n', "utf-8")
+    job = propose(banks, tmp_path / "job.toml")
+    marker.unlink()
+    digest = hashlib.sha256((tmp_path / "own.py").read_bytes()).hexdigest()
+    assert "runs with your rights and your key" in job.summary().code
+    assert digest in job.summary().code
+    assert (KIND.scope(job.terms()).tasks, KIND.scope(job.terms()).columns) == ((digest,), None)
+    helper = JobFolder(job.terms().folder).files / "helper.py"
+    helper.write_text("")
+    with pytest.raises(InvalidConfig, match="not those that its terms name: helper"):
+        job.approve()
+    assert not marker.exists()
+
+
+@pytest.mark.parametrize(
+    ("values", "fault"),
+    [
+        ({}, "has no task"),
+        ({"target": "default", "columns": ["agee"]}, "no usable column 'agee'"),
+        ({"target": "default", "min_members": 2}, "with 2 members, which min_members allows"),
+        ({"target": "default", "training": {"round": 3}}, "training.round: unknown key"),
+        ({"target": "default", "security": {"suite": "sm4"}}, "belong to the consortium's charter"),
+    ],
+)
+def test_a_training_that_cannot_run_is_not_proposed(banks, values, fault):
+    with pytest.raises(InvalidConfig, match=fault):
+        propose(banks, **values)
+
+
+def test_two_members_train_only_without_masks_which_no_policy_approves(banks):
+    job = propose(banks, target="default", members=["bank-b"], averaging={"masks": "off"})
+    assert "WITHOUT MASKS" in job.summary().sends
+    assert KIND.scope(job.terms()).needs_person
+
+
+def test_a_full_batch_is_a_warning(banks):
+    with pytest.warns(UserWarning, match="has no randomness"):
+        propose(banks, target="default", training={"batch_size": 160}).approve()
+
+
+def test_a_large_delta_buys_no_smaller_cost(banks):
+    usual = propose(banks, target="default", **NOISE).terms().charter
+    loose = usual.model_copy(update={"privacy": usual.privacy.model_copy(update={"delta": 0.01})})
+    assert 1 < KIND.cost(usual)["member"] == KIND.cost(loose)["member"] < 4
