@@ -23,9 +23,9 @@ class Contributors:
         Raises:
             StoreFailed: the file cannot be written.
         """
-        # Noise hides the steps of a group. Gossip with neighbors has no outcome.
+        # Noise hides the steps of a group. Gossip with neighbors records neither steps nor an outcome.
         has_steps = ended.steps if ended.group_steps is None else ended.group_steps
-        if ended.settling or not has_steps or ended.outcome in ("skip", "void"):
+        if ended.settling or (ended.outcome and not has_steps) or ended.outcome in ("skip", "void"):
             return
         members = ended.heard if ended.outcome == "late" else (*ended.heard, self._me)
         if new := set(members) - self._first.keys():

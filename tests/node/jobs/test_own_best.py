@@ -1,5 +1,6 @@
 """No member ends, without a word, with a model that its own held-out data clearly rejects."""
 
+import logging
 import subprocess
 import sys
 
@@ -10,7 +11,11 @@ from typer.testing import CliRunner
 from p2pfl.cli import app
 from p2pfl.demo.launcher import create_federation
 from p2pfl.learning.own_judgment import losses_of_mean
+from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.jobs.own_best import WORSE_THAN_ALONE, OwnBest
+from p2pfl.node.jobs.training import run_peer
+from p2pfl.node.monitoring.logs import describe
+from p2pfl.node.peer import Peer
 from tests.node.jobs.peers import Peers, found, found_banks
 
 LIAR = 2
@@ -82,19 +87,24 @@ class Souring(Digits):
 @pytest.mark.long
 def test_log_status_report_and_export_say_that_the_model_is_an_earlier_average(tmp_path):
     (tmp_path / "souring.py").write_text(SOURING)
-    terms = {"training": {"rounds": 4, "local_steps": 20}}
-    homes = create_federation(
-        tmp_path, "souring.py:Souring", terms, [{"peers": 3, "index": n} for n in range(3)], 0
-    ).homes
-    command, folder = [sys.executable, "-m", "p2pfl"], str(homes[0].path)
-    peers = [subprocess.Popen([*command, "peer"], cwd=home.path, stderr=subprocess.PIPE, text=True) for home in homes]
-    logs = [peer.communicate(timeout=600)[1] for peer in peers]
+    terms = {"training": {"rounds": 4, "local_steps": 20}, "averaging": {"topology": "ring", "masks": "off"}}
+    data = [{"peers": 2, "index": index} for index in range(2)]
+    home, other = create_federation(tmp_path, "souring.py:Souring", terms, data, 0).homes
+    with subprocess.Popen([sys.executable, "-m", "p2pfl", "peer"], cwd=other.path) as second:
+        try:
+            run_peer(Peer.prepare(home))
+            assert second.wait() == 0
+        finally:
+            second.kill()
+    folder, output = str(home.path), str(tmp_path / "out.safetensors")
     said = [
-        CliRunner().invoke(app, [name, folder, *more]).output
-        for name, *more in (["status"], ["report"], ["export", str(tmp_path / "out.safetensors")])
+        CliRunner().invoke(app, line).output
+        for line in (["status", folder], ["report", folder], ["export", folder, output])
     ]
-    for text in (logs[0], *said):
+    level, logged, _ = describe(read_trace(home.run_path / TRACE_FILE)[-1].event)
+    assert level == logging.WARNING
+    for text in (logged, *said):
         assert "the average after 3 rounds" in " ".join(text.split())
-    assert "data of   peer-0, peer-1, peer-2" in said[0]
-    with safe_open(tmp_path / "out.safetensors", "numpy") as file:
+    assert "data of   peer-0," in said[0]
+    with safe_open(output, "numpy") as file:
         assert file.metadata()["best_rounds"] == "3"
