@@ -9,7 +9,7 @@
 | `asynchronous.py` | AD-PSGD in virtual time |
 | `setup.py`, `presence.py`, `rates.py` | task, data and algorithm; who takes part in which rounds; learning rates |
 | `exchanges.py`, `scenario_exchange.py`, `gossip_steps.py`, `matrices.py` | how peers average vectors |
-| `contracts.py`, `own.py`, `named_files.py` | users' own classes; the files that a scenario names |
+| `contracts.py`, `plugins.py`, `named_files.py` | users' own classes; the files that a scenario names |
 | `attacks.py`, `noise.py`, `costs.py`, `charter_terms.py` | attackers; privacy; modelled costs; real peers' limits |
 | `runs.py`, `curves.py`, `measuring.py`, `summary.py`, `events.py` | a run's results, and its folder |
 | `unfinished.py` | the state of a run that was stopped |

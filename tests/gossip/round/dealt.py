@@ -18,6 +18,7 @@ from p2pfl.gossip.round.session_secrets import Secrets
 from tests.pump import FastKeyring
 
 ROUND, MEMBERS, OUTSIDER = Round(0), (0, 1, 2, 3), 5
+NO_METRICS = Metrics()
 OTHER = b"o" * 32
 """The id of another session, or the digest of something else."""
 TERMS = Terms(bytes(32), tuple(map(PeerId, "abcdef")), 0, ROUND, MEMBERS, 1, 3, 8, 1.0, protection=4, checks_all=True)
@@ -65,10 +66,10 @@ class Dealt:
         for secrets in self.secrets:
             secrets.certify(self.certificate(survivors))
 
-    def masked(self, who):
-        return self.secrets[who].mask(np.zeros(TERMS.parameters, np.float32), WEIGHT_ONE, Metrics(), len(MEMBERS))
+    def masked(self, who, metrics=NO_METRICS):
+        return self.secrets[who].mask(np.zeros(TERMS.parameters, np.float32), WEIGHT_ONE, metrics, len(MEMBERS))
 
-    def headers(self, who):
-        masked = self.masked(who)
+    def headers(self, who, metrics=NO_METRICS):
+        masked = self.masked(who, metrics)
         headers = tuple(masked_chunk(masked, chunk).tobytes()[:HEADER_BYTES] for chunk in MEMBERS)
         return signed(who, Headers(ROUND, self.id, headers))

@@ -7,6 +7,7 @@ import pytest
 from p2pfl.core.errors import Malformed
 from p2pfl.core.ids import Round
 from p2pfl.core.statements import Adopted, FalseSum, Projection, Ready, Result, Vote
+from p2pfl.crypto.masking.sum_header import Metrics
 from p2pfl.gossip.round.conviction import Lie, convict
 from p2pfl.gossip.round.release import NO_RESULTS, proof_of, results_digest, verified_release
 from p2pfl.gossip.round.rules import Enrolled
@@ -90,10 +91,26 @@ def test_right_shares_convict_nobody_and_a_deal_with_too_few_its_dealer(dealt):
     returned = [signed(who, dealt.secrets[who].give_back([ACCUSED])) for who in (0, 2, 3)]
     enrollment, advert, deal = dealt.enrollment, dealt.adverts[ACCUSED], dealt.deals[ACCUSED]
     refused(dealt, [enrollment, advert, deal, *returned], "give the right secret")
+    refused(dealt, [enrollment, advert, deal, *returned[:2]], "too few shares")
     refused(dealt, [enrollment, dealt.adverts[LIAR], deal, *returned], "advert of another member")
     refused(dealt, [enrollment, advert, deal, *returned, returned[0]], "shares twice")
     short = changed(deal, of_key=deal.content.of_key[:3])
     assert verdict(dealt, [enrollment, advert, short, *returned]) == (ACCUSED, Lie.DEAL)
+
+
+def test_headers_that_differ_between_chunks_convict_their_signer(dealt):
+    usual = dealt.headers(ACCUSED)
+    other = dealt.headers(ACCUSED, Metrics(0.5, 2)).content.headers
+    mixed = changed(usual, headers=(*usual.content.headers[:2], *other[2:]))
+    assert verdict(dealt, opened(dealt, mixed)) == (ACCUSED, Lie.HEADER)
+
+
+def test_statements_of_two_members_kinds_or_sessions_contradict_nothing(dealt):
+    vote = signed(ACCUSED, Vote(ROUND, dealt.id, MEMBERS))
+    other = changed(vote, survivors=(0, 1, 2))
+    assert verdict(dealt, [vote, other]) == (ACCUSED, Lie.TWICE)
+    for harmless in (signed(LIAR, other.content), changed(other, session=OTHER), dealt.deals[ACCUSED]):
+        refused(dealt, [vote, harmless], "do not contradict")
 
 
 def test_two_copies_of_one_statement_convict_nobody(dealt):

@@ -5,10 +5,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.core.errors import LocalError, Malformed
+from p2pfl.core.errors import LocalError, Malformed, TooLarge
 from p2pfl.core.statements import (
     Acknowledged,
     Advert,
+    Challenge,
     Commitments,
     Enrollment,
     Opening,
@@ -21,8 +22,10 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.wire import Chunk, Have, Part
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
+from p2pfl.gossip.round.audit import Verdict
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
+from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import MAX_COPIES, Holdings
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.rules import Certificate
@@ -216,3 +219,45 @@ def test_no_chunk_is_sent_again_that_was_not_sent_before(dealt, upload):
     upload.hide(dealt.masked(0), dealt.id)
     assert not upload.can_send_again(dealt.holdings, 1)
     assert upload.send_again(dealt.holdings, 1, 1) == []
+
+
+def test_a_payload_of_another_session_length_or_kind_is_refused(dealt):
+    upload = offer(dealt, Part.UPLOAD)
+    assert "another session" in dealt.holdings.refusal(1, replace(upload, session=OTHER))
+    assert "did not ask" in dealt.holdings.refusal(1, replace(upload, part=Part.FORWARDED, uploader=2))
+    assert "another aggregator" in dealt.holdings.refusal(1, replace(upload, chunk=2))
+    for length, error in ((upload.length + 4, TooLarge), (upload.length - 4, Malformed)):
+        with pytest.raises(error, match="instead of"):
+            dealt.holdings.refusal(1, replace(upload, length=length))
+
+
+def test_a_deputy_s_early_result_counts_only_if_an_honest_member_checks_it(dealt):
+    dealt.holdings.certificate = dealt.certificate()
+    for who in MEMBERS:
+        dealt.hold(signed(who, Commitments(ROUND, dealt.id, (OTHER,) * 4)), dealt.headers(who))
+    dealt.context.deadlines.set(Wait.DEPUTY, 100.0)
+    result = Result(ROUND, dealt.id, 1, OTHER, dealt.holdings.summands(1))
+    assert dealt.holdings.takes_result_of(result, 1)
+    for checker in (2, 3):
+        assert not dealt.holdings.takes_result_of(result, 2)
+        dealt.hold(signed(checker, Challenge(ROUND, dealt.id, (OTHER,) * 4, OTHER, 0)))
+    assert dealt.holdings.takes_result_of(result, 2)
+    dealt.holdings.verdicts[1] = Verdict.LOST
+    assert not dealt.holdings.takes_result_of(result, 1)
+
+
+def test_nobody_proposes_or_votes_for_too_few_survivors(dealt):
+    dealt.hold(*(signed(who, Acknowledged(ROUND, dealt.id, (0, 1))) for who in MEMBERS))
+    dealt.hold(signed(1, Proposal(ROUND, dealt.id, MEMBERS, (0, 1))))
+    agree, dealt.holdings.is_closed = Agree(dealt.context, dealt.holdings, dealt.began), True
+    for now in (0.0, 1000.0):
+        dealt.context.deadlines.now = now
+        assert (agree.propose(), agree.vote()) == ([], [])
+
+
+def test_nobody_votes_after_the_others_have_given_up(dealt):
+    dealt.hold(*(signed(who, Acknowledged(ROUND, dealt.id, MEMBERS)) for who in MEMBERS))
+    dealt.hold(signed(1, Proposal(ROUND, dealt.id, MEMBERS, MEMBERS)))
+    dealt.holdings.is_closed = True
+    dealt.context.deadlines.set(Wait.CERTIFY, 0.0)
+    assert Agree(dealt.context, dealt.holdings, dealt.began).vote() == []

@@ -3,7 +3,7 @@
 Anyone who reads a sum of updates has one linear equation in them. Colluders combine the equations that each of them
 reads with their own updates. They know the update of an honest peer u exactly if the unit vector e_u lies in the span
 of these rows. The analysis assumes no noise, no prior knowledge of updates, and participants that follow the protocol;
-`p2pfl.gossip.group.grouping.max_colluders` covers participants that lie. Ways of averaging differ only in the sums that
+`p2pfl.gossip.round.rules.max_colluders` covers participants that lie. Ways of averaging differ only in the sums that
 they produce, so one search covers all of them.
 """
 
