@@ -61,6 +61,11 @@ def test_rounds_without_local_steps_have_no_loss():
     assert (rounds, "train_loss" in values) == (5, False)
 
 
+def test_a_metric_does_not_take_the_name_of_a_peers_own_curve():
+    ((values, _),) = points_of(Entry(0.0, 0, 0, Evaluated(1, {"seconds": 1.0, "rounds": 2.0, "f1": 0.5})))
+    assert list(values) == ["test_seconds", "test_rounds", "f1"]
+
+
 def test_tensorboard(member):
     path, _ = member
     with pytest.raises(SystemExit) as end:
@@ -75,13 +80,16 @@ def test_tensorboard(member):
 @pytest.mark.filterwarnings("ignore:The ``noload`` loader strategy")  # between mlflow and sqlalchemy
 def test_mlflow(member):
     pytest.importorskip("mlflow")
-    path, _ = member
+    path, trace = member
+    trace.write(Evaluated(2, {"recall@5": 1.0, "recall_at_5": 2.0, "../r (%)": 3.0}))
     curves = Curves(path, "mlflow", path / "curves")
     curves.send_new()
     curves.close()
     with sqlite3.connect(path / "curves" / "mlflow.db") as base:
         found = base.execute("SELECT key, value, step FROM metrics WHERE key LIKE 'f%' OR key LIKE 'train%'").fetchall()
         assert sorted(found) == [("f1", 0.25, 0), ("train_loss", 0.75, 1)]
+        renamed = base.execute("SELECT key FROM metrics WHERE key LIKE 'r%' ORDER BY value").fetchall()
+        assert renamed == [("recall_at_5",), ("recall_at_5_2",), ("r ___",)]
         assert base.execute("SELECT name, status FROM runs").fetchall() == [("ant", "FINISHED")]
 
 

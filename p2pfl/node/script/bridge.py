@@ -20,7 +20,7 @@ from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import is_held, make_folder
-from p2pfl.node.script.channel import SCRIPT, Channel, listen
+from p2pfl.node.script.channel import SCRIPT, SOCKET_FILE, Channel, listen
 
 _WATCH_SECONDS = 0.2
 
@@ -75,6 +75,7 @@ class _Link:
     def __init__(self, run: Path) -> None:
         self._listener = listen(run)
         weakref.finalize(self, self._listener.close)
+        weakref.finalize(self, (run / SOCKET_FILE).unlink, missing_ok=True)  # programs for backups stumble over it
         self._channel: Channel | None = None
         self.wait()
 

@@ -1,0 +1,75 @@
+"""A data scientist who follows docs/models.md from top to bottom: every command and every Python file in it works."""
+
+import itertools
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.docs.handbook import blocks_of
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = (ROOT / "docs" / "models.md").read_text("utf-8")
+FIRST, LAST = PAGE.index("### A model from a hub"), PAGE.index("### Adapters of a large model")
+
+
+def follow(text: str, folder: Path) -> None:
+    for block in blocks_of(text):
+        if block.language == "python":
+            name = re.match(r"# (\w+\.py)\n", block.text)
+            assert name is not None, f"line {block.line}: no file name"
+            (folder / name[1]).write_text(block.text)
+        elif block.language == "sh":
+            start = f'set -e; python() {{ "{sys.executable}" "$@"; }}; p2pfl() {{ python -m p2pfl "$@"; }}'
+            ended = subprocess.run(
+                ["/bin/bash", "-c", f"{start}\n{block.text}"], cwd=folder, capture_output=True, text=True, check=False
+            )
+            assert not ended.returncode, f"{block.text}: {ended.stdout}{ended.stderr}"
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_all_examples_of_the_page_run(tmp_path: Path) -> None:
+    draw_leaves(tmp_path / "leaves")
+    follow(PAGE[:FIRST] + PAGE[LAST:], tmp_path)
+    subprocess.run([sys.executable, "load.py"], cwd=tmp_path, check=True)
+    assert (tmp_path / "labels.csv").read_text().startswith("label,p(setosa),p(versicolor),p(virginica)\n")
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_a_model_from_the_hub_is_fine_tuned_exported_and_loaded_by_transformers(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    name = re.search(r'NAME = "(.*)"', PAGE)[1]
+    try:
+        transformers.AutoConfig.from_pretrained(name)
+    except OSError as error:
+        pytest.skip(f"{name} cannot be read from the hub: {error}")
+    shutil.copy(ROOT / "examples" / "texts.py", tmp_path)
+    words = ["awful", "great", "boring", "wonderful", "terrible", "lovely", "bad", "excellent"]
+    rows = itertools.product(("film", "book", "meal", "song", "play", "trip"), enumerate(words))
+    (tmp_path / "reviews.csv").write_text(
+        "text,label\n" + "".join(f"a {w} {thing},{n % 2}\n" for thing, (n, w) in rows)
+    )
+    follow(PAGE[FIRST:LAST], tmp_path)
+    assert "LABEL_1" in subprocess.check_output([sys.executable, "classify.py"], cwd=tmp_path, text=True)
+    classify = transformers.pipeline("text-classification", str(tmp_path / "tuned"))
+    unseen = ["a dreadful show", "a superb show", "a horrible dinner", "a fantastic dinner"]
+    assert [found["label"][-1] for found in classify(unseen)] == ["0", "1", "0", "1"]
+
+
+def draw_leaves(folder: Path) -> None:
+    """Write six pictures of each class, one color for each."""
+    image = pytest.importorskip("PIL.Image")
+    for number, name in enumerate(("birch", "lime", "oak")):
+        (folder / name).mkdir(parents=True)
+        for count in range(6):
+            pixels = np.full((70, 80, 3), 40 * count, np.uint8)
+            pixels[..., number] = 255
+            image.fromarray(pixels).save(folder / name / f"{count}.png")
