@@ -230,7 +230,7 @@ def _one_of(group: list[_Piece]) -> _Piece:
 
     if len(group) == 1:
         return group[0]
-    outputs, targets = ([piece[place] for piece in group] for place in (0, 1))
+    outputs, targets = [piece[0] for piece in group], [piece[1] for piece in group]
     # Targets may be a list with an item for each example, such as the boxes in each picture.
     is_list = isinstance(targets[0], list)
     return each(join, *outputs), list(chain(*targets)) if is_list else each(join, *targets), sum(counts)

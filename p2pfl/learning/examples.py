@@ -91,7 +91,7 @@ class DatasetExamples(Examples):
         return False
 
     @cached_property
-    def targets(self) -> Nested:  # type: ignore[override]
+    def targets(self) -> Nested:
         """All targets, for which the whole dataset is read once. None if their shapes differ between minibatches."""
         import torch  # noqa: PLC0415 - importing this module must not load torch
 

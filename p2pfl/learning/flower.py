@@ -58,7 +58,7 @@ class FlowerTask(LoopTask):
         tensors = [torch.tensor(np.asarray(array)) for array in initial]
         return nn.ParameterList(nn.Parameter(tensor, tensor.is_floating_point()) for tensor in tensors)
 
-    def data(self, settings: Mapping[str, Any]) -> int | None:
+    def data(self, settings: Mapping[str, Any]) -> Any:
         """Make the client. The setting `examples` is the number of examples, which `fit` tells too late for weights."""
         made = self.client(settings)
         self._client = getattr(made, "numpy_client", made)  # if it was wrapped by `to_client`

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.examples import Examples as Examples  # noqa: PLC0414 - its former place
-from p2pfl.learning.loading.starting_point import files_of
 from p2pfl.learning.nested import Nested, on_tensors, scores_in
 from p2pfl.learning.number_files import read_numbers
+from p2pfl.learning.starting_point import files_of
 
 if TYPE_CHECKING:
     import torch

@@ -139,5 +139,6 @@ def _unpacked(value: Any, rest: memoryview) -> tuple[Any, memoryview]:
         inner, rest = _unpacked(item[1] if word == "dict" else item, rest)
         found.append((item[0], inner) if word == "dict" else inner)
     if word == "sparse":
-        return torch.sparse_coo_tensor(*found, check_invariants=True), rest
+        parts: Any = found
+        return torch.sparse_coo_tensor(*parts, check_invariants=True), rest
     return {"list": list, "tuple": tuple, "dict": dict}[word](found), rest

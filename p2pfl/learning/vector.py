@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.constants import OWN_SHAPES, held_names, tensors_of
 from p2pfl.learning.copies import download, has_streams, upload
-from p2pfl.learning.loading.starting_point import CARRIED, start_of
 from p2pfl.learning.loading.weights import load_checkpoint, some
 from p2pfl.learning.seeding import seeded
+from p2pfl.learning.starting_point import CARRIED, start_of
 from p2pfl.learning.task import Task, make_model
 
 Vector = NDArray[np.float32]

@@ -41,7 +41,7 @@ from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
-from p2pfl.node.script.bridge import with_script
+from p2pfl.node.script_task import with_script
 
 GATHER_SECONDS = 10.0
 """How long those who are there wait for the rest at the start, under a charter that continues an earlier one. A guess:
@@ -104,10 +104,13 @@ class Peer:
     is_served: bool = False
 
     @classmethod
-    def prepare(cls, home: Home, transport: PeerTransport | None = None, signer: Signer | None = None) -> "Peer":
+    def prepare(
+        cls, home: Home, transport: PeerTransport | None = None, signer: Signer | None = None, *, trains: bool = True
+    ) -> "Peer":
         """Check a member's folder, and load everything that its peer needs.
 
-        A process of `p2pfl serve` is given its `transport` and its `signer`.
+        A process of `p2pfl serve` is given its `transport` and its `signer`. A peer that `trains` with a script
+        waits here until that has connected.
 
         Raises:
             InvalidConfig: something in the folder is missing or wrong.
@@ -118,7 +121,7 @@ class Peer:
         signer = signer or home.signer(charter.security.suite)
         identity = signer.identity
         member = own_membership(home, charter, identity)
-        task = with_script(federation.of_member(home.data).task.task, charter, home.run_path)
+        task = with_script(federation.of_member(home.data).task.task, charter, home.run_path, trains=trains)
         federation = federation.with_task(task)
         data = read_data(task, home.data)
         seed = seed_for(home.run_path, home.config.seed)

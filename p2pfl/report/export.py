@@ -4,8 +4,8 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
-from p2pfl.learning.loading.starting_point import CARRIED, FILE, carried_by, write_files
 from p2pfl.learning.loading.weights import unwrapped
+from p2pfl.learning.starting_point import CARRIED, FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.report.run_folder import PeerRun

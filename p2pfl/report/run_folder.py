@@ -18,8 +18,8 @@ from p2pfl.core.settings import parse_toml
 from p2pfl.core.text import quoted
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, PeerStarted, RoundEnded
 from p2pfl.lab.results.runs import is_complete
-from p2pfl.learning.loading.starting_point import start_from
 from p2pfl.learning.loading.task_loader import copy_of
+from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.task import Task, make_model
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.vector import Vector, flatten, load_model

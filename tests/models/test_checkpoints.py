@@ -14,9 +14,9 @@ import p2pfl
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerFinished
-from p2pfl.learning.loading import starting_point
-from p2pfl.learning.loading.starting_point import FILE, write_files
+from p2pfl.learning import starting_point
 from p2pfl.learning.loading.weights import load_checkpoint
+from p2pfl.learning.starting_point import FILE, write_files
 from p2pfl.learning.task import load_agreed_task
 from p2pfl.learning.vector import assign, save_model
 from p2pfl.node.disk.charter_file import load_charter
@@ -108,6 +108,10 @@ def test_members_heads_have_different_sizes(tmp_path):
     first, *others = (Peer.prepare(home).initial.take().tolist() for home in homes)
     assert others == [first, first]
     assert [finish(home)[2].out_features for home in homes] == [5, 3, 4]
+    own, carried = homes[0].run_path / "model.safetensors", tmp_path / "next.safetensors"
+    write_over(tmp_path / "initial.safetensors", own, carried, {}, {"2.weight", "2.bias"})  # as for a next charter
+    assert torch.equal(load_file(carried)["2.weight"], load_file(own)["2.weight"])
+    assert torch.equal(load_file(carried)["0.bias"], load_file(tmp_path / "initial.safetensors")["0.bias"])
     run("export", homes[2].path, tmp_path / "own.safetensors")
     assert load_file(tmp_path / "own.safetensors")["2.bias"].shape == (4,)
     assert "alone" in finetune(homes[0].path, None, 1, (), lambda *_: None).figures

@@ -20,9 +20,10 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Evaluated, PeerStarted
 from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.federation import open_federation
+from p2pfl.node.disk.home import open_home
 from p2pfl.node.peer import Peer
 from p2pfl.node.script import joined
-from p2pfl.node.script.channel import connect
+from p2pfl.node.script_channel import connect, listen
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
 from tests.living import make_consortium
@@ -87,6 +88,13 @@ def test_what_cannot_be_kept_is_refused(tmp_path):
             pass
 
 
+def test_only_the_peers_user_can_reach_its_socket(tmp_path):
+    with listen(tmp_path):
+        assert (tmp_path / "script.sock").stat().st_mode & 0o777 == 0o600
+        with pytest.raises(InvalidConfig, match="another peer of this member waits"):
+            listen(tmp_path)
+
+
 class InThread(joined.PeerProcess):
     """A peer without a network in a thread, which does to its trainer what `act` says."""
 
@@ -141,6 +149,7 @@ def test_a_script_that_dies_is_followed_by_one_with_its_round_its_model_and_its_
                 federation.report(0.25)
     assert [each[:2] for each in seen] == [(0, []), (1, [1, 1]), (1, [1, 1]), (2, [2, 2])]
     assert seen[0][2] != seen[1][2] == seen[2][2]
+    assert Peer.prepare(open_home(folder), trains=False).trainer.model.state_dict()["4.bias"].shape == (7,)
     assert results[:4] == [{"mode": 0.0}, 0.25, {"mode": 0.0}, 0.25]
 
 

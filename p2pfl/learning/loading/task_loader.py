@@ -22,10 +22,10 @@ from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.examples import DatasetExamples, Examples
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.loading.class_files import ClassFile, is_own
-from p2pfl.learning.loading.starting_point import CARRIED, carried_by, start_from
 from p2pfl.learning.loading.task_errors import blame
 from p2pfl.learning.loop_task import LoopData, LoopTask
 from p2pfl.learning.nested import tensors
+from p2pfl.learning.starting_point import CARRIED, carried_by, start_from
 from p2pfl.learning.task_contract import Data, Task
 from p2pfl.tables.read_options import files_read, reading_of
 

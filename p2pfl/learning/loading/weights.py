@@ -9,7 +9,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.loading.starting_point import CARRIED, STARTED, weight_files
+from p2pfl.learning.starting_point import CARRIED, STARTED, weight_files
 
 _WRAPPERS = ("_orig_mod", "base_layer")
 """Parts of names that `torch.compile` and the adapters of `peft` insert anywhere."""

@@ -93,7 +93,8 @@ class Images(Task):
             InvalidConfig: if one cannot be read.
         """
         if not path.is_dir() and path.suffix.lower() not in FORMATS:
-            return super().read_inputs(path)
+            array: Tensor = super().read_inputs(path)
+            return array
         files = sorted(path.iterdir()) if path.is_dir() else [path]
         files = [file for file in files if not file.name.startswith(".")]
         if not files:

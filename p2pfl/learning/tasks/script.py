@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning import vector
 from p2pfl.learning.constants import frozen_parameters
-from p2pfl.learning.loading.starting_point import KINDS, carried_by, start_of
 from p2pfl.learning.loading.weights import read_weights, unwrapped
 from p2pfl.learning.loop_task import LoopTask
+from p2pfl.learning.starting_point import KINDS, carried_by, start_of
 
 ONLY_THERE = (
     "the task script has only weights, and the model's code is in the members' scripts: train with p2pfl.join, and "

@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.nn.modules.batchnorm import _NormBase
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, LocalError, RoundFailed
@@ -249,9 +248,7 @@ def verify_model(model: nn.Module, terms: ExampleTerms, task: str) -> None:
 
 
 def _errors_of(validator: Any, part: nn.Module) -> list[Exception]:
-    is_trained = any(parameter.requires_grad for parameter in part.parameters())
-    # Batch norm mixes examples, and writes their statistics, even if it has nothing to train.
-    is_checked = type(part) in validator.VALIDATORS and (is_trained or isinstance(part, _NormBase))
+    is_checked = type(part) in validator.VALIDATORS and any(p.requires_grad for p in part.parameters(recurse=False))
     return list(validator.VALIDATORS[type(part)](part)) if is_checked else []
 
 

@@ -16,7 +16,7 @@ from p2pfl.gossip.overlay.topology import TOPOLOGIES
 from p2pfl.gossip.theory.graphs import parse
 from p2pfl.learning.constants import float_buffers, frozen_parameters, hold_constants, huge_buffers, mark
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.learning.loading.starting_point import STARTED, carried_by, start_from
+from p2pfl.learning.starting_point import STARTED, carried_by, start_from
 from p2pfl.learning.task import (
     LoadedTask,
     Task,

@@ -91,17 +91,24 @@ def write_over(
         P2pflError: a file cannot be read or written, or the average has other tensors than the model.
     """
     (header, values), (theirs, given) = _parts(model), _parts(average)
-    merged = bytearray(values)
-    # such as the tokenizer; see `p2pfl.learning.loading.starting_point`
+    pieces = {
+        name: values[slice(*header[name]["data_offsets"])]
+        for name in sorted(header, key=lambda name: header[name]["data_offsets"])
+    }
+    # such as the tokenizer; see `p2pfl.learning.starting_point`
     metadata = {key: value for key, value in metadata_in(model).items() if key.startswith("carried.")} | metadata
     for name in theirs.keys() if only is None else theirs.keys() & only:
         tensor, own = theirs[name], header.get(name, {})
-        if (own.get("dtype"), own.get("shape")) != (tensor["dtype"], tensor["shape"]):
+        # The tensors of `only` are personal, and a member's head may have a size of its own.
+        if own.get("dtype") != tensor["dtype"] or (only is None and own["shape"] != tensor["shape"]):
             raise InvalidConfig(f"{average}: has other tensors than {model}")
-        merged[slice(*own["data_offsets"])] = given[slice(*tensor["data_offsets"])]
+        own["shape"], pieces[name] = tensor["shape"], given[slice(*tensor["data_offsets"])]
+    end = 0
+    for name, piece in pieces.items():
+        header[name]["data_offsets"] = [end, end := end + len(piece)]
     text = json.dumps(header | {"__metadata__": metadata}, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
     padded = text.encode() + b" " * (-len(text.encode()) % 8)
-    replace_durably(target, [len(padded).to_bytes(8, "little"), padded, memoryview(merged)])
+    replace_durably(target, [len(padded).to_bytes(8, "little"), padded, *pieces.values()])
 
 
 def _parts(path: Path) -> tuple[dict[str, Any], memoryview]:

@@ -209,7 +209,7 @@ class _Handover:
         before = home_of_run(self._home, runs[0]) if runs else None
         if before is None:
             raise InvalidConfig("this member has not run under the earlier charter")
-        rounds = write_proven(Peer.prepare(before), proof.read_bytes(), proof)
+        rounds = write_proven(Peer.prepare(before, trains=False), proof.read_bytes(), proof)
         if rounds > self._own.rounds:
             write_over(self._initial, proof, self._offered, {"rounds": str(rounds)})
             self._own = start_in(self._offered)

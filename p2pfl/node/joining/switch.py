@@ -70,7 +70,7 @@ def save_last_average(home: Home) -> None:
         from p2pfl.node.joining.last_average import write_from_state  # noqa: PLC0415
         from p2pfl.node.peer import Peer  # noqa: PLC0415
 
-        write_from_state(Peer.prepare(home))
+        write_from_state(Peer.prepare(home, trains=False))
     elif not average.exists() and (home.run_path / FINISHED_FILE).exists():
         # The model of a finished training has no unsent update.
         charter, model = load_charter(home.charter_path), home.run_path / MODEL_FILE

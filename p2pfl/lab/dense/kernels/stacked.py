@@ -105,7 +105,7 @@ class StackedKernel(Kernel):
 
     def _outputs(self, params: Sequence[Tensor], chosen: Tensor) -> Tensor:
         if self._pool.inputs.ndim == 2:
-            values = self._pool.inputs[chosen]
+            values: Tensor = self._pool.inputs[chosen]
         else:
             images = self._pool.inputs[chosen.t()]
             values = _last(images.flatten(1, 2))

@@ -17,33 +17,41 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.constants import OWN_SHAPES, constants_of, tensors_of
 from p2pfl.learning.task import LoopTask, Task
 from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.disk.run_owner import has_finished
-from p2pfl.node.disk.store import is_held, make_folder
-from p2pfl.node.script.channel import SCRIPT, SOCKET_FILE, Channel, listen
+from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
+from p2pfl.node.script_channel import SCRIPT, SOCKET_FILE, Channel, listen
 
+HELLO_FILE = "script.state"
+"""In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""
 _WATCH_SECONDS = 0.2
 
 
-def with_script(task: Task, charter: Charter, run: Path) -> Task:
+def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Task:
     """Return the task that a peer trains. If a script makes its steps, wait until that has connected.
 
     Args:
         task: the charter's task.
         charter: the charter.
         run: the peer's run folder.
+        trains: False if the peer only reads its state. Then it needs no script.
 
     Raises:
         InvalidConfig: a script cannot train under this charter.
     """
-    parent = os.environ.get(SCRIPT)
+    joined, parent = JoinedScript(task), os.environ.get(SCRIPT)
+    if not trains:
+        if not (run / HELLO_FILE).exists():
+            return task
+        joined.take(decode(read_bytes(run / HELLO_FILE, "what the script has told")))
+        return joined
     if parent is None and not isinstance(task, Script):
         return task
     if type(task).measure is not Task.measure:
         raise InvalidConfig(
             f"the task {charter.task.source} measures its data before it trains, which no script does; run p2pfl peer"
         )
-    joined = JoinedScript(task)
     verify_terms(joined, charter.training, charter.averaging, charter.example_budget is not None)
     if is_held(run) or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
@@ -52,7 +60,9 @@ def with_script(task: Task, charter: Charter, run: Path) -> Task:
     else:
         threading.Thread(target=_end_with, args=(int(parent),), daemon=True).start()
     make_folder(run)
-    joined.attach(_Link(run))
+    link = _Link(run)
+    write_atomic(run / HELLO_FILE, encode(link.hello, "the script's model"), KEY_MODE)
+    joined.take(link.hello, link)
     return joined
 
 
@@ -114,10 +124,12 @@ class JoinedScript(LoopTask):
         self._own: dict[str, Tensor] = {}
         self._kept: dict[str, object] = {}
 
-    def attach(self, link: _Link) -> None:
-        """Train with the script at the other end."""
-        self._p2pfl_link, self._own = link, link.hello["own"]
+    def take(self, hello: Mapping[str, Any], link: _Link | None = None) -> None:
+        """Take what a script has told of itself, and the link to train over."""
+        self._own, self._examples = hello["own"], hello["examples"]
         vars(self)[OWN_SHAPES] = frozenset(self._own)
+        if link is not None:
+            self._p2pfl_link = link
 
     def model(self) -> nn.Module:
         """Return the task's model, with the script's personal tensors where these have other shapes."""
@@ -130,7 +142,7 @@ class JoinedScript(LoopTask):
     def data(self, settings: Mapping[str, object]) -> Any:
         """Return the number of examples, if the script has told it."""
         del settings
-        return self._p2pfl_link.hello["examples"]
+        return self._examples
 
     def train(self, model: nn.Module, round: int) -> Any:
         """Let the script train. If it dies meanwhile, the next one gets the same round."""
