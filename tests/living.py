@@ -55,13 +55,17 @@ def free_ports(count):
         return [each.getsockname()[1] for each in sockets]
 
 
-def make_consortium(path, names=BANKS, charter=None):
-    """Write the members' folders with a signed charter, by default one without a task; return the folders by name."""
+def make_consortium(path, names=BANKS, charter=None, settings=None):
+    """Write the members' folders with a signed charter, by default one without a task; return the folders by name.
+
+    `settings` has further keys of peer.toml, by member.
+    """
     charter, homes = charter or ConsortiumCharter(name="banks"), {}
     for seed, (name, port) in enumerate(zip(names, free_ports(len(names)), strict=True)):
         address = (f"/ip4/127.0.0.1/tcp/{port}",)
         datasets = {"loans": {"path": "loans.csv"}}
-        config = PeerConfig(name=name, listen=address, announce=address, proxy="none", datasets=datasets)
+        values = {"listen": address, "announce": address, "datasets": datasets, **(settings or {}).get(name, {})}
+        config = PeerConfig(name=name, proxy="none", **values)
         homes[name] = create_home(path / name, config)[0]
         write_loans(path / name / "loans.csv", seed)
     charter = charter.model_copy(update={"members": tuple(home.member(charter) for home in homes.values())})

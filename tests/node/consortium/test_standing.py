@@ -1,0 +1,100 @@
+"""Standing peers of their own: absences, backups, policies, relays, metrics, and the folders of earlier releases."""
+
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from p2pfl.core.charter import ConsortiumCharter
+from p2pfl.core.config import PeerConfig
+from p2pfl.core.terms import SecurityTerms
+from p2pfl.core.trace import RoundEnded
+from p2pfl.node.disk.home import create_home
+from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
+from tests.living import BANKS, Living, free_ports, make_consortium
+from tests.released.test_released import RELEASES, each_release, stopped  # noqa: F401
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+
+STUDY = {"kind": "describe", "columns": ["age"]}
+
+
+def test_a_member_that_was_away_fetches_the_result_and_a_restored_one_waits(tmp_path, p2pfl):
+    with Living(make_consortium(tmp_path)) as living:
+        living.start()
+        folder = living.folders["bank-d"]
+        shutil.copytree(folder / "ledger", tmp_path / "backup", ignore=shutil.ignore_patterns("*.sock"))
+        job = living["bank-a"].propose(target="default", training={"rounds": 3}, deadlines={"start": 30.0})
+        living.approve(job)
+        child = living.until(lambda: living.children("bank-d"))[0]
+        living.kill("bank-d")
+        living.until(lambda: not Path(f"/proc/{child}/cwd").exists(), "the job's process has ended with its peer")
+        assert living.finish(job).state == "done"
+
+        shutil.rmtree(folder / "ledger")
+        shutil.copytree(tmp_path / "backup", folder / "ledger")
+        del living._clients["bank-d"]
+        living.start("bank-d")
+        living.until(lambda: len(living["bank-d"].peer.compared) == 3 and "seems restored" in living.log("bank-d"))
+        assert living["bank-d"].job(job.id).state == "running"
+        assert not living.children("bank-d")
+        p2pfl("ledger", folder, "--confirm")
+        living.finish(job)
+        assert living["bank-d"].job(job.id).view().result == job.view().result
+        assert "AUC" in p2pfl("evaluate", folder, "--job", job.id)
+        p2pfl("export", folder, tmp_path / "model.safetensors", "--job", job.id, "--passport")
+        assert "bank-a, bank-b, bank-c, bank-d name" in p2pfl("verify", tmp_path / "model.safetensors")
+        assert living.kill("bank-d", signal.SIGTERM) == 0
+
+
+def test_policies_run_jobs_through_a_relay_and_a_websocket_under_the_chinese_suite(tmp_path):
+    relay_port, socket_port, metrics_port = free_ports(3)
+    relay, identity = create_home(
+        tmp_path / "relay", PeerConfig(name="relay", listen=(f"/ip4/127.0.0.1/tcp/{relay_port}",))
+    )
+    at_relay, websocket = f"{relay.config.listen[0]}/p2p/{identity.peer_id}", f"/ip4/127.0.0.1/tcp/{socket_port}/ws"
+    policy = {"kinds": ["describe"], "proposers": ["bank-a"], "members": BANKS, "dataset": "loans", "columns": ["age"]}
+    behind = {"announce": (f"{at_relay}/p2p-circuit",), "approve": [policy]}
+    own = {"listen": (websocket,), "announce": (websocket,), "metrics": {"port": metrics_port}}
+    charter = ConsortiumCharter(name="banks", relays=(at_relay,), security=SecurityTerms(suite="gm"))
+    folders = make_consortium(tmp_path, BANKS[:3], charter, {"bank-a": own, "bank-b": behind, "bank-c": behind})
+    command = [sys.executable, "-m", "p2pfl", "relay", folders["bank-a"] / "charter.toml", "--config", relay.path]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as relaying, Living(folders) as living:
+        try:
+            relaying.stdout.readline()
+            living.start()
+            assert living.finish(living["bank-a"].propose(STUDY)).state == "done"
+            other = living["bank-a"].propose({**STUDY, "columns": ["income"]})
+            assert "columns do not list income" in living.until(lambda: living.job("bank-b", other).problem)
+            assert living["bank-b"].job(other.id).waits_for_you
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with opener.open(f"http://127.0.0.1:{metrics_port}/metrics") as answer:
+                text = answer.read().decode()
+            assert 'p2pfl_jobs{state="done"} 1.0' in text
+            assert 'p2pfl_member_serving{member="bank-c"} 1.0' in text
+        finally:
+            relaying.kill()
+
+
+@pytest.mark.alone
+@each_release
+def test_stored_folders_are_served_as_they_are_beside_a_member_that_runs_peer(released, stopped):  # noqa: F811
+    def rounds(name):
+        events = (entry.event for entry in read_trace(stopped / name / "run" / TRACE_FILE))
+        return [(event.outcome, len(event.heard)) for event in events if isinstance(event, RoundEnded)]
+
+    wanted = RELEASES[released.name].stopped_at + 2
+    command = [sys.executable, "-m", "p2pfl", "peer", "--quiet", stopped / "bank-c"]
+    with subprocess.Popen(command) as peer, Living({name: stopped / name for name in BANKS[:2]}) as living:
+        try:
+            living.start()
+            living.until(lambda: all(len(rounds(name)) >= wanted for name in BANKS[:3]), "all have trained on")
+            assert set(rounds("bank-a")[:wanted]) == {("full", 2)}
+            living.until(lambda: living["bank-a"].peer.without_jobs == ("bank-c",))
+            assert [living.kill(name, signal.SIGTERM) for name in BANKS[:2]] == [0, 0]
+        finally:
+            peer.kill()
