@@ -42,7 +42,7 @@ class Losses(NamedTuple):
 
         Args:
             other: of the other model.
-            counts_bias: whether a plain loss that is twice as high counts, too. A false bias makes a classifier give
+            counts_bias: whether a plain loss that is twice as high counts alone. A false bias makes a classifier give
                 one class for everything. But a model that has not met the other members' data has a suitable one.
         """
         if self.own.shape != other.own.shape:
@@ -53,8 +53,9 @@ class Losses(NamedTuple):
             return True
         if gaps.shape[1] < FEWEST_BLOCKS:
             return False
-        is_biased = counts_bias and _exceeds(gaps[PLAIN], max(float(other.own[PLAIN].mean()), unit), SMALL_ERRORS)
-        return is_biased or _exceeds(gaps[FITTED], max(lost, SMALL * unit), SMALL_ERRORS)
+        is_doubled = _exceeds(gaps[PLAIN], max(float(other.own[PLAIN].mean()), unit), SMALL_ERRORS)
+        errors = LARGE_ERRORS if is_doubled else SMALL_ERRORS
+        return (is_doubled and counts_bias) or _exceeds(gaps[FITTED], max(lost, SMALL * unit), errors)
 
     def are_as_low_as(self, other: "Losses") -> bool:
         """Return whether this model is no worse than another. With only one class, all fitted losses are nearly 0."""
