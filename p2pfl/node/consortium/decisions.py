@@ -75,6 +75,7 @@ def propose(file: LedgerFile, signer: Signer, wish: Wish, tell: Callable[[str], 
         InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
     """
     home, kind, version = file.home, kind_named(wish.kind), file.ledger.present
+    file.create()
     file.verify_not_restored()
     invited, dataset = _invited(file, wish.members), home.dataset(wish.dataset or usual_dataset(home))
     fewest = len(invited) if wish.min_members is None else wish.min_members

@@ -156,7 +156,13 @@ class LedgerFile:
     # Writing
 
     def create(self) -> None:
-        """Write the folder and the present version, unless they are there."""
+        """Write the folder and the present version, unless they are there.
+
+        Raises:
+            InvalidConfig: root would leave files in it that the member's peer cannot read.
+        """
+        if os.geteuid() == 0 and self.folder.exists() and (owner := self.folder.stat().st_uid):
+            raise InvalidConfig(f"{self.folder}: belongs to the user {owner}; run this as that user, not as root")
         path = self.folder / VERSIONS_FOLDER / self.ledger.present
         if path.exists():
             return

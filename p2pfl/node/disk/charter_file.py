@@ -34,7 +34,7 @@ def parse_charter(text: str, where: str) -> Charter:
     charter = parse_any_charter(text, where)
     if not isinstance(charter, Charter):
         raise InvalidConfig(
-            f"{where}: has no task: this consortium trains only in jobs; run `p2pfl serve`, and see `p2pfl jobs`"
+            f"{where}: has no task: this consortium trains only in jobs; use `p2pfl serve`, and --job for a model"
         )
     return charter
 

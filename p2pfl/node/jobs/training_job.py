@@ -1,7 +1,6 @@
 """A training as a job. It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder."""
 
 import os
-import secrets
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +13,7 @@ from p2pfl.core.text import quoted
 from p2pfl.core.trace import Event, Note, PeerFinished, PeerStarted, RoundEnded, Waiting
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import render_charter
-from p2pfl.node.disk.home import CONFIG_FILE, Home, open_home, render_config
+from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
@@ -161,9 +160,7 @@ KIND = Training()
 def home_of(job: OwnJob[Charter]) -> Home:
     """Write the charter and a `peer.toml` into the folder of a job in force, and return it as a member's folder."""
     path, config = job.folder / CONFIG_FILE, job.home.config
-    # With a seed that others know or that served before, two trainings from one model, with and without a member,
-    # would reveal that member's first update.
-    seed = open_home(path).config.seed if path.exists() else secrets.randbits(62)
+    seed = 0  # a secret one for each job, whatever the member has set; see `p2pfl.node.disk.seed_file`
     log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
     values = {
         "charter": f"files/{RESERVED_FILE}", "next": "", "run": RUN_FOLDER, "seed": seed, "logging": log,
