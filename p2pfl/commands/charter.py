@@ -20,9 +20,9 @@ from p2pfl.commands.common import (
     counted,
     data_of,
     emit,
-    read_options,
     say,
 )
+from p2pfl.commands.reading import READ_HINT, ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
@@ -85,6 +85,7 @@ def charter_new(
         typer.Option("--member", help="The name of a member who is to join. Repeatable. `check` says who is missing."),
     ] = None,
     config: ReadingConfig = None,
+    read: ReadAnswers = None,
     start: Start = None,
 ) -> None:
     """Write a new charter, with task, initial model and settings, but without members."""
@@ -98,7 +99,9 @@ def charter_new(
         raise InvalidConfig("--task tabular needs both --data FILE and --target COLUMN; other tasks need neither")
     if regroup != "each-round" and topology != "groups":
         raise InvalidConfig("--regroup: applies to --topology groups only; leave it out")
-    drafted = _draft_columns(data, target, read_options(config)) if data and target is not None else None
+    if read and not data:
+        raise InvalidConfig("--read: is for a table; add --task tabular --data FILE --target COLUMN")
+    drafted = _draft_columns(data, target, answers_of(config, read)) if data and target is not None else None
     averaging = {**topology_terms(topology), "regroup": regroup, **({} if masks else {"masks": "off"})}
     terms = {"training": {"rounds": rounds}, "averaging": averaging, "security": {"suite": suite}, "invited": invited}
     columns = drafted.terms if drafted is not None else None
@@ -108,6 +111,8 @@ def charter_new(
     if drafted is not None:
         for line in drafted.review:
             say(f"- {line}")
+        if any("reading." in line for line in drafted.review):
+            say(READ_HINT)
         say("these columns have wide ranges, and no values of fewer than 10 rows. Read them in that file, and check")
         say("that they reveal nothing confidential. After a change, run p2pfl charter model")
     say(EDIT_NOW)

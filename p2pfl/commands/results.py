@@ -17,6 +17,7 @@ from p2pfl.commands.job_models import (
     say_written,
     write_passport,
 )
+from p2pfl.commands.reading import ReadAnswers
 from p2pfl.commands.study_models import export_study, study_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
@@ -156,6 +157,7 @@ def predict(
         int, typer.Option(min=0, help="Name so many columns that speak most for each label, with their effects.")
     ] = 0,
     job: ChosenJob = None,
+    read: ReadAnswers = None,
 ) -> None:
     """Classify examples with a run's model. Prints CSV with the label and the probability of each class.
 
@@ -163,8 +165,8 @@ def predict(
     label; the column `problem` says why.
     """
     named = chosen_job(run, job)
-    study = study_model(run, named, member=member)
-    if not study and (other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons)):
+    study = study_model(run, named, member=member, read=read)
+    if not study and (other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons, read=read)):
         predict_job(other, data, output)
         return
     from p2pfl.report.cutoffs import choose_cutoff
@@ -181,7 +183,9 @@ def predict(
     else:
         trained = open_model(run_folder(run, named), member)
         chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
-        found = predict_file(trained, data, keep or (), chosen, Reasons(trained, reasons) if reasons else None)
+        found = predict_file(
+            trained, data, keep or (), chosen, Reasons(trained, reasons) if reasons else None, read or ()
+        )
     _show_notes(found.notes)
     if chosen is not None:
         typer.echo(f"cut-off {chosen.value:.4g} ({chosen.origin})", err=True)

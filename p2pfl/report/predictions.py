@@ -19,7 +19,7 @@ from p2pfl.report.reasons import Reasons
 from p2pfl.report.table_files import Table
 from p2pfl.report.trained_model import TrainedModel
 from p2pfl.tables.input_layout import to_inputs
-from p2pfl.tables.read_options import options_of
+from p2pfl.tables.read_options import options_of, with_answers
 from p2pfl.tables.table import read_table
 
 Answers = dict[str, list[str] | NDArray[np.float64]]
@@ -53,6 +53,7 @@ def predict_file(
     keep: Sequence[str] = (),
     cutoff: Cutoff | None = None,
     reasons: Reasons | None = None,
+    read: Sequence[str] = (),
 ) -> Predictions:
     """Score the rows of a file.
 
@@ -62,11 +63,12 @@ def predict_file(
         keep: the columns of a table to copy into the result. By default these are all that the charter does not name.
         cutoff: from which probability a row counts as class 1; by default the most probable class is the label.
         reasons: explains each score; None for no reasons.
+        read: how to read a table, beyond what the member's `peer.toml` says; see `with_answers`.
 
     Raises:
         InvalidConfig: the file cannot be read, lacks a column, or does not fit the task.
     """
-    inputs, problems, kept, notes = _read(trained, data, keep)
+    inputs, problems, kept, notes = _read(trained, data, keep, read)
     count = len(next(tensors(inputs)))
     sound = np.array([row not in problems for row in range(count)], np.bool_)
     answers = _answers(trained, on_tensors(itemgetter(torch.from_numpy(sound)), inputs), cutoff, reasons)
@@ -85,15 +87,15 @@ def predictions_of(
 
 
 def _read(
-    trained: TrainedModel, data: Path, keep: Sequence[str]
+    trained: TrainedModel, data: Path, keep: Sequence[str], read: Sequence[str]
 ) -> tuple[Tensor, dict[int, str], dict[str, list[str]], tuple[str, ...]]:
     """Return the model's inputs, why rows have none, the columns to keep, and notes on how the file was read."""
     if trained.table is None:
-        if keep:
-            raise InvalidConfig("--keep: is for tables; this task reads another kind of file")
+        if keep or read:
+            raise InvalidConfig(f"--{'keep' if keep else 'read'}: is for tables; this task reads another kind of file")
         with blame(trained.task, "read_inputs"):
             return as_tensors(trained.task.read_inputs(data)), {}, {}, ()
-    options = options_of(trained.peer.home.data)
+    options = with_answers(options_of(trained.peer.home.data), read)
     table = read_table(data, trained.table.columns, options, texts=keep or None, every_row=True)
     kept = {name: cells for name, cells in table.texts.items() if keep or name != trained.table.target.column}
     return torch.from_numpy(to_inputs(table)), dict(table.problems), kept, table.notes

@@ -33,7 +33,11 @@ def number_faults(
     low, high = terms.low or 0.0, terms.high or 0.0
     foreign = (np.isinf(column.values) & bool(terms.outside) | np.isnan(column.values)) & ~column.empty
     if foreign.any():
-        fault(foreign, "not a number", "write numbers with a decimal point, or leave the cell empty")
+        advice = "write numbers with a decimal point, or leave the cell empty"
+        is_first = foreign[0] and not foreign[1:].any() and not columns.every_row and len(foreign) > MIN_COUNT
+        fault(
+            foreign, "not a number", f"{advice}; if that row has units, set reading.skip = [1]" if is_first else advice
+        )
     if terms.missing == "refuse" and column.empty.any():
         fault(column.empty, "missing", MISSING_ADVICE[is_target])
     with np.errstate(invalid="ignore"):

@@ -48,7 +48,9 @@ _MAYBE_VALUES = MARKS | {"None", "NA"}
 """Marks of missing values that a category may mean as values, such as North America."""
 HEAD = 100
 """The first rows and columns, which show whether a file has a header."""
-_NUMBER, _CATEGORY = '"number"', '"category"'
+_DAYS = (36_526, 49_310)
+"""The years 2000 to 2034, as spreadsheets count days."""
+_NUMBER, _CATEGORY, _DATE = '"number"', '"category"', '"date"'
 LARGEST = 1e27
 """Larger numbers are errors. A range around them would not fit a charter."""
 
@@ -247,6 +249,8 @@ def _number(
     notation = columns.options.of(name).notation or written
     if warning := code_warning(name, present, are_dates=notation == "date"):
         notes.append(warning)
+    if notation is None and _DAYS[0] <= present.min() <= present.max() <= _DAYS[1] and not (present % 1).any():
+        notes.append(f"may be a spreadsheet's day numbers; if so, set {setting(name, 'notation', _DATE)}")
     outside = int(((present < low) | (present > high)).sum())
     if outside:
         what = "a number is" if outside == 1 else f"{outside} numbers are"
@@ -292,7 +296,8 @@ def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool)
     if held and all(map(_LIKE_NUMBER.fullmatch, held.values())):
         notes.append("is read as text; for numbers leave out the unit, and for dates write years with four digits")
     if own.kind is None and (why := _no_category(name, list(held.values()), counts[list(held)], is_target=is_target)):
-        return _unused(why), [*notes, f"if it is a category, set {setting(name, 'kind', _CATEGORY)}"]
+        hint = f"if it is a category, set {setting(name, 'kind', _CATEGORY)}"
+        return _unused(why), [*notes, hint] if common - marks else notes
     usable = {place: value for place, value in held.items() if 0 < len(value) <= LONGEST_TEXT and value.isprintable()}
     if is_target:
         common |= set(own.values)
@@ -322,7 +327,7 @@ def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool)
         kind="category",
         missing=_share(len(columns) - int(counts[list(held)].sum()), len(columns)),
         values=tuple(sorted(told)),
-        rare=not told.issuperset(held.values()),
+        rare=not set(map(folded, told)).issuperset(map(folded, held.values())),
         exact=own.values,
     )
     return summary, notes
@@ -335,6 +340,8 @@ def _no_category(name: str, values: list[str], counts: NDArray[np.int64], *, is_
     if is_target:
         return ""
     common = counts[counts >= MIN_COUNT]
+    if not len(common) and len(values) <= MAX_CLASSES:
+        return ""  # none will be told
     least = MIN_COMMON_OF_MANY if len(common) > MANY_VALUES else MIN_COMMON if len(values) > MAX_CLASSES else 0
     are_spread = not 0 < len(common) <= MAX_PROPOSED or common.sum() < least * counts.sum()
     return (

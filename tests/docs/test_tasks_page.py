@@ -1,4 +1,4 @@
-"""A data scientist who follows docs/tasks.md from top to bottom: every command and every Python file in it works."""
+"""A data scientist who follows docs/tables.md and tasks.md: every command and every Python file in them works."""
 
 import re
 import subprocess
@@ -11,7 +11,8 @@ import pytest
 from p2pfl.demo.launcher import free_ports
 from tests.docs.handbook import blocks_of
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "tasks.md").read_text("utf-8")
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = "".join((DOCS / name).read_text("utf-8") for name in ("tables.md", "tasks.md"))
 
 
 @pytest.mark.long

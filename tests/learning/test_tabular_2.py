@@ -1,18 +1,23 @@
 """The default model of a table trains on correlated, sparse and skewed columns, without a setting."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 
 from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.demo.own_tables import divide_table
 from p2pfl.learning.baselines import Training, averaged
 from p2pfl.learning.task import load_task, read_data, with_learning_rate
 from p2pfl.learning.trainers.make_trainer import learning_rate, make_trainer, with_plain_steps
+from p2pfl.learning.trainers.validation_curve import ValidationCurve
 from p2pfl.learning.vector import initial
+from p2pfl.report.drawing import can_draw
 from p2pfl.report.simple_models import simple_metrics
+from p2pfl.report.text import _simple_facts
 from p2pfl.report.trained_model import true_data
 from p2pfl.tables.draft import draft_table, training_for
 
@@ -62,3 +67,22 @@ def test_an_algorithm_that_needs_plain_steps_gets_them(costs):
     trainer = make_trainer(task, data, TrainingTerms(algorithm="k-gt"), AveragingTerms(), 0)
     assert np.isfinite(trainer.train(trainer.begin(initial(task, 0)), 0).vector).all()
     assert learning_rate(with_plain_steps(with_learning_rate(task, 0.01))) == 0.01
+
+
+def test_a_member_keeps_no_model_that_is_off_by_a_constant(costs):
+    targets, noise = torch.arange(40.0), torch.tensor([1.0, -1.0] * 20)
+    curve = ValidationCurve(costs[0], targets, patience=1)
+    for round, outputs in enumerate([targets + 30, targets + noise, *[targets + 3 * noise] * 3]):
+        curve.add(round, np.full(1, round, np.float32), outputs)
+    assert curve.best.tolist() == [1]
+
+
+@pytest.mark.parametrize(("common", "title"), [(0.005, "warning"), (0.5, "note"), (0.9, "no model")])
+def test_a_report_says_if_the_common_model_is_no_better_than_a_simple_one(common, title):
+    peers = [SimpleNamespace(together=common)] * 3
+    summary = SimpleNamespace(linear=0.85, constant=-0.01, metric="r2", classes=None, peers=peers)
+    assert list(_simple_facts(summary))[-1][0] == title
+
+
+def test_plots_know_which_names_their_font_lacks():
+    assert (can_draw("Köln"), can_draw("违约")) == (True, False)

@@ -40,7 +40,7 @@ class ValidationCurve:
         patience: how many rounds count as recent.
 
     Attributes:
-        best: the latest model with the lowest fitted loss, float32 [size]; empty if there is none.
+        best: the latest model with the lowest loss, for classes the fitted one; float32 [size], or empty.
     """
 
     def __init__(self, task: Task, targets: Tensor, patience: int) -> None:
@@ -53,10 +53,14 @@ class ValidationCurve:
     def add(self, round: int, model: Vector, outputs: Tensor) -> None:
         """Record the model with which a round began, and its outputs for the held-out examples, [n, ...]."""
         losses = self._losses[round] = self.measure(outputs)
-        if (losses[FITTED] - self._lowest()[FITTED]).mean() <= _tie(losses):
+        # The bias of a number is part of its error: a model that is off by a constant must not be kept.
+        kind = FITTED if are_classes(outputs, self._targets) else PLAIN
+        lowest = min(self._losses, key=lambda each: float(self._losses[each][kind].mean()))
+        if (losses[kind] - self._losses[lowest][kind]).mean() <= _tie(losses):
             self.best = model.copy()
         for old in self._ranked(until=round - self._patience)[1:]:
-            del self._losses[old]
+            if old != lowest:
+                del self._losses[old]
 
     def rejects(self, outputs: Tensor) -> bool:
         """Return whether a model with these outputs is clearly worse than what this member has seen."""
