@@ -98,6 +98,7 @@ bench: venv
 	$(BIN)/python benchmarks/secure_round.py
 	$(BIN)/python benchmarks/startup.py
 	$(BIN)/python benchmarks/tables.py
+	$(BIN)/python benchmarks/vertical.py match cores paillier tree
 
 clean:
 	rm -rf $(VENV)

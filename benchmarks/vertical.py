@@ -137,7 +137,7 @@ def xgboost_for(terms: VerticalTerms, **keys: object) -> object:
 def tree(_: int) -> Figures:
     terms = terms_of(target="y", model="trees", trees=30)
     ours, _, bank, shop = train(terms, made_up(125_000, 30))
-    model, x = xgboost_for(terms, max_bin=32), np.concatenate([bank.x, shop.x]).T[bank.training].astype(np.float32)
+    model, x = xgboost_for(terms, max_bin=64), np.concatenate([bank.x, shop.x]).T[bank.training].astype(np.float32)
     start = time.process_time()
     model.fit(x, bank.y[bank.training])
     theirs = time.process_time() - start

@@ -1,10 +1,12 @@
 """Ids as text, cleaned alike by all members. Messages quote ids, so they are for the owner of the file only."""
 
 import hashlib
+import math
 import re
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Sequence
+from decimal import Decimal
 
 import numpy as np
 
@@ -17,7 +19,6 @@ _EMPTY = ALL_MISSING - {mark for mark in ALL_MISSING if mark.startswith("#")}
 _DAMAGED = re.compile(r"\d([.,]\d+)?[eE]\+\d+|\d[.,]\d+[eE]\d+|\d+[.,]0+|#+|#[A-Z/0]+[!?]|#N/A|#NV")
 """What spreadsheets and data frames make of long numbers, and of formulas that fail."""
 _INVISIBLE = dict.fromkeys([0xAD, 0x2060, 0xFEFF, *range(0x200B, 0x2010), *range(0x202A, 0x202F)])
-_SPREADSHEET_DIGITS = 15
 _ADVICE = "export the table again from its source, with this column as text"
 
 
@@ -58,15 +59,22 @@ def cleaned_column(name: str, cells: Sequence[str], keep: Collection[str]) -> li
         ids.extend(cleaned(cell, keep) for cell in cells)
     except InvalidConfig as error:
         raise InvalidConfig(f"column {name!r}, row {len(ids) + 1} below the header: {error}") from None
-    long = [each for each in ids if len(each) > _SPREADSHEET_DIGITS and each.isdecimal()]
-    cut = [each for each in long if not each[_SPREADSHEET_DIGITS:].strip("0")]
-    by_chance = sum(0.1 ** (len(each) - _SPREADSHEET_DIGITS) for each in long)
-    if len(cut) > 4 + 3 * by_chance and "zeros" not in keep:
+    if "zeros" not in keep and (cut := _rounded([each for each in ids if len(each) > 15 and each.isdecimal()])):
         raise InvalidConfig(
-            f"column {name!r}: {len(cut):,} ids such as {cut[0]!r} have only zeros after the 15th digit, which a "
-            f"spreadsheet has damaged; {_ADVICE} (if they are right, the job needs --keep zeros)"
+            f"column {name!r}: {len(cut):,} ids such as {cut[0]!r} end in zeros, as if a spreadsheet had damaged them "
+            f"by rounding; {_ADVICE} (if they are right, the job needs --keep zeros)"
         )
     return ids
+
+
+def _rounded(long: list[str]) -> list[str]:
+    """Return the ids that were rounded to 15 digits or to a float64, if these are far more than chance explains."""
+    cut = [each for each in long if not each[15:].strip("0")]
+    if len(cut) > 4 + 3 * sum(0.1 ** (len(each) - 15) for each in long):
+        return cut
+    long = [each for each in long if 18 <= len(each) <= 40]
+    cut = [each for each in long if each[-1] == "0" and Decimal(repr(float(each))) == Decimal(each)]
+    return cut if len(cut) > 4 + 3 * sum(1 / math.ulp(float(each)) for each in long) else []
 
 
 def shape_of(ids: Sequence[str]) -> str:

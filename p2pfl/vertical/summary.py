@@ -52,7 +52,7 @@ def _of_models(terms: VerticalTerms) -> list[str]:
         ]
     if terms.has_trees:
         learn = [
-            f"{holder} learns NEARLY THE WHOLE ORDER OF EACH PARTNER'S COLUMN: assume everybody's bin among 32, and so "
+            f"{holder} learns NEARLY THE WHOLE ORDER OF EACH PARTNER'S COLUMN: assume everybody's bin among 64, and so "
             "missing values and yes/no columns; but no names, values or thresholds.",
             f"A partner learns which of its cuts are used (at most {MAX_QUESTIONS} a column) and when, and how many "
             "nodes a level has; no gradients, and no node's people.",

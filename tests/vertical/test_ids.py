@@ -1,3 +1,5 @@
+from decimal import Decimal
+
 import numpy as np
 import pytest
 
@@ -32,8 +34,9 @@ def test_ids_that_lost_their_last_digits_are_refused():
     whole = [str(110101199001010000 + 37 * each) for each in range(200)]
     assert cleaned_column("id", whole, ()) == whole
     cut = [each[:15] + "000" for each in whole[:10]] + whole[10:]
-    with pytest.raises(InvalidConfig, match="zeros after the 15th digit"):
-        cleaned_column("id", cut, ())
+    for damaged in (cut, [str(int(Decimal(repr(float(each))))) for each in whole]):
+        with pytest.raises(InvalidConfig, match="damaged them by rounding"):
+            cleaned_column("id", damaged, ())
     assert cleaned_column("id", cut, ["zeros"]) == cut
 
 
