@@ -13,6 +13,7 @@ from p2pfl.commands.job_models import (
     evaluate_job,
     other_kind,
     predict_job,
+    rows_to_score,
     run_folder,
     say_written,
     write_passport,
@@ -138,9 +139,9 @@ def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember =
 def predict(
     run: RunFolder,
     data: Annotated[
-        Path,
+        Path | None,
         typer.Argument(help="The inputs, a row for each example: CSV, Excel, Parquet or .npy."),
-    ],
+    ] = None,
     output: Annotated[
         Path | None,
         typer.Option("--output", "-o", help="Write to this file: .parquet, .xlsx, or CSV with any other name."),
@@ -158,34 +159,41 @@ def predict(
     ] = 0,
     job: ChosenJob = None,
     read: ReadAnswers = None,
+    applicant: Annotated[
+        list[str] | None,
+        typer.Option(metavar="COLUMN=VALUE", help="Score one row of a table instead of a file. Once for each column."),
+    ] = None,
 ) -> None:
     """Classify examples with a run's model. Prints CSV with the label and the probability of each class.
 
     Columns of a table that the charter does not name, such as ids, come first. A row that the charter refuses has no
     label; the column `problem` says why.
     """
-    named = chosen_job(run, job)
-    study = study_model(run, named, member=member, read=read)
-    if not study and (other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons, read=read)):
-        predict_job(other, data, output)
-        return
-    from p2pfl.report.cutoffs import choose_cutoff
-    from p2pfl.report.predictions import predict_file
-    from p2pfl.report.reasons import Reasons
-    from p2pfl.report.table_files import as_csv, verify_output, write_table
-    from p2pfl.report.trained_model import open_model
+    with rows_to_score(data, applicant) as rows:
+        named = chosen_job(run, job)
+        study = study_model(run, named, member=member, read=read)
+        if not study and (
+            other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons, read=read)
+        ):
+            predict_job(other, rows, output)
+            return
+        from p2pfl.report.cutoffs import choose_cutoff
+        from p2pfl.report.predictions import predict_file
+        from p2pfl.report.reasons import Reasons
+        from p2pfl.report.table_files import as_csv, verify_output, write_table
+        from p2pfl.report.trained_model import open_model
 
-    if output is not None:
-        verify_output(output, data)
-    if study:
-        chosen = None if cutoff is None else study.cutoff(cutoff)
-        found = study.predict(data, keep or (), chosen, reasons)
-    else:
-        trained = open_model(run_folder(run, named), member)
-        chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
-        found = predict_file(
-            trained, data, keep or (), chosen, Reasons(trained, reasons) if reasons else None, read or ()
-        )
+        if output is not None:
+            verify_output(output, rows)
+        if study:
+            chosen = None if cutoff is None else study.cutoff(cutoff)
+            found = study.predict(rows, keep or (), chosen, reasons)
+        else:
+            trained = open_model(run_folder(run, named), member)
+            chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
+            found = predict_file(
+                trained, rows, keep or (), chosen, Reasons(trained, reasons) if reasons else None, read or ()
+            )
     _show_notes(found.notes)
     if chosen is not None:
         typer.echo(f"cut-off {chosen.value:.4g} ({chosen.origin})", err=True)
