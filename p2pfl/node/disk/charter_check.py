@@ -14,6 +14,7 @@ from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import ModelTerms, TaskTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.disk.first_release import without_unused_keys
 from p2pfl.node.disk.store import sha256_of
 
 CREATED_FOR = "created_for"
@@ -22,7 +23,7 @@ CREATED_FOR = "created_for"
 
 def purpose_of(task: TaskTerms, parameters: int) -> str:
     """Return a digest of a task, its table and the size of its model, in hexadecimal."""
-    values = [task.model_dump(mode="json"), parameters]
+    values = [without_unused_keys("task", task.model_dump(mode="json")), parameters]
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
 
 

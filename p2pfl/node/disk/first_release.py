@@ -37,6 +37,18 @@ def needs_new_release(charter: BaseCharter) -> str:
     return next((f"it has {key}" for key in _unknown("", charter.terms(), "")), "")
 
 
+def without_unused_keys(table: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a table of a charter without the empty keys that release 0.1 lacks, so that its digests stay the same."""
+    known = {entry.partition("=")[0] for entry in _KEYS[table].split()}
+    kept = {key: value for key, value in values.items() if value is not None or key in known}
+    for key, value in kept.items():
+        if key == "columns":
+            kept[key] = {name: without_unused_keys("column", column) for name, column in value.items()}
+        elif key in _KEYS and isinstance(value, dict):
+            kept[key] = without_unused_keys(key, value)
+    return kept
+
+
 def _unknown(table: str, values: Mapping[str, Any], path: str) -> Iterator[str]:
     known = dict(entry.partition("=")[::2] for entry in _KEYS[table].split())
     for key, value in values.items():

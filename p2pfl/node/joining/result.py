@@ -19,6 +19,7 @@ from p2pfl.node.joining.averages import Averages
 from p2pfl.node.joining.exchange import RETRY, ignore_lane, ignore_refusal, transport_under
 from p2pfl.node.joining.protocol import PROTOCOL, DraftServer, fetch_file, fetch_result
 from p2pfl.node.joining.start_model import PROOF_BYTES, named_by_enough, stream_to
+from p2pfl.node.monitoring.status_file import STATUS_FILE
 
 
 async def offer_result(
@@ -89,5 +90,6 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
         trace.write(Note(f"fetched the result that {', '.join(names)} name"))
         trace.write(PeerFinished("done", result.rounds, agreed=True, reason=FETCHED))
         trace.close()
+        (run / STATUS_FILE).unlink(missing_ok=True)  # of a peer that came too late
         write_atomic(run / FINISHED_FILE, f"{about['charter']}\n".encode())
     return result, names

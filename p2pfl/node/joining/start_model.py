@@ -148,7 +148,10 @@ class _Handover:
             if waited > self._charter.deadlines.start:
                 if has_model:
                     return
-                raise TransportError("too few members with the trained model answer; start the peer when they run")
+                raise TransportError(
+                    "too few members with the trained model answer; start the peer when they run, or p2pfl fetch if "
+                    "their training has ended"
+                )
             if missing and not told:
                 told = True
                 names = sorted(self._others[peer].name for peer in missing)
