@@ -5,7 +5,6 @@ A count is a word of 64 bits. A real is an integer of 512 bits with 256 behind t
 them adds up as one long integer, and a mask of that length hides all of it, also its carries.
 """
 
-import math
 from collections.abc import Callable, Iterable
 
 import numpy as np
@@ -13,7 +12,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer
 
-POINT, REAL_BYTES = 256, 64
+POINT, LIMBS, REAL_BYTES = 256, 8, 64
 SHIFT = 1 << 504
 LARGEST_REAL, LARGEST_COUNT = 2.0**247, 2**56
 """So that the parts of 64 members cannot overflow."""
@@ -35,14 +34,18 @@ def to_words(values: Array, entropy: Callable[[int], bytes]) -> Array:
         return values.astype("<u8").reshape(-1, 1)
     if not (np.abs(values) < LARGEST_REAL).all():
         raise InvalidConfig("a sum is not finite, or above 1e74; choose a larger unit for the largest column")
-    noise, parts = entropy(REAL_BYTES * values.size), []
-    for at, value in enumerate(values.ravel().tolist()):
-        whole = int(math.ldexp(value, POINT))
-        # Without random bits below the float's last place, the total's zeros would show the smallest member's size.
-        spare = 1 << max(0, whole.bit_length() - 53)
-        filling = int.from_bytes(noise[REAL_BYTES * at : REAL_BYTES * (at + 1)], "little") & spare - 1
-        parts.append((SHIFT + whole + filling - (spare >> 1)).to_bytes(REAL_BYTES, "little"))
-    return np.frombuffer(b"".join(parts), "<u8").reshape(-1, REAL_BYTES // 8)
+    # A real is `head` times 2^`place`, plus random bits below that: half a unit of its last place to either side.
+    # Without them, the total's zeros would show the size of the smallest member.
+    words = np.frombuffer(entropy(REAL_BYTES * values.size), "<i8").reshape(-1, LIMBS)
+    flat = values.ravel()
+    place = np.maximum(np.frexp(flat)[1].astype(np.int64) + (POINT - 54), 0) * (flat != 0)
+    head = np.ldexp(flat, POINT - place).astype(np.int64) - (place > 0) * (words[:, -1] >> 63 & 1)
+    limb, shift, rows = place >> 6, place & 63, np.arange(len(flat))
+    out = np.where(np.arange(LIMBS + 1) < limb[:, None], np.concatenate([words, words[:, :1]], 1), head[:, None] >> 63)
+    out[rows, limb] = head << shift | words[rows, limb] & ~(-1 << shift)
+    out[rows, limb + 1] = head >> 1 >> 63 - shift
+    out[:, LIMBS - 1] += SHIFT >> 64 * (LIMBS - 1)
+    return out[:, :LIMBS].astype("<u8", order="C")
 
 
 def add_words(first: Array, plus: Iterable[Array], minus: Iterable[Array] = ()) -> Array:

@@ -3,6 +3,7 @@
 import itertools
 import math
 from collections.abc import Sequence
+from functools import reduce
 from typing import Annotated, Any, NamedTuple
 
 import numpy as np
@@ -139,7 +140,7 @@ def columns_of(seat: Seat, model: Model, rows: Rows) -> Sums[Columns]:
     parts = products(formula.terms, 1)
     x = np.empty((len(parts), count(rows)))
     for out, each in zip(x, parts.values(), strict=True):
-        out[:] = math.prod(map(value, each))
+        out[:] = reduce(np.multiply, map(value, each))
     return Columns(parts, x, tuple(unknown), notes)
 
 
@@ -186,15 +187,14 @@ def whitened(seat: Seat, names: Sequence[str], x: Array, outcome: tuple[str, Arr
     while True:
         basis, used = whiten(np.where(is_lost[:, None] | is_lost, 0.0, gram))
         z = basis.T @ x
-        squares = z * z
         # Rounding can leave a trace of a column that follows from others. Its variance is then far from 1.
-        is_trace = (yield from add_up("variances", squares.sum(1) / rows))[0] < 0.5
+        is_trace = (yield from add_up("variances", np.einsum("ij,ij->i", z, z) / rows))[0] < 0.5
         if not is_trace.any():
             break
         is_lost[np.flatnonzero(used)[is_trace.argmax()]] = True
     if seat.min_rows > 1 and len(z):
         # A combination of columns can single out a row, too. Then its outcome must not enter a sum.
-        alone = squares[:, squares.sum(0) > MAX_LEVERAGE * rows].argmax(0)
+        alone = np.abs(z[:, np.einsum("ij,ij->j", z, z) > MAX_LEVERAGE * rows]).argmax(0)
         if (is_alone := (yield from has_rows(seat, np.bincount(alone, minlength=len(z))))).any():
             columns = ", ".join(names[at] for at in np.flatnonzero(used)[is_alone])
             raise NoAnswer(f"a single row decides the estimate of {columns}; correct it, or transform the column")

@@ -9,6 +9,7 @@ import math
 import operator
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -102,6 +103,7 @@ class _Reader:
         return Factor(name, function, tuple(sorted(cuts)))
 
 
+@lru_cache(maxsize=16)
 def parse_formula(text: str) -> Formula:
     """Read a formula. An interaction always brings its lower terms, so `a:b` is the same as `a * b`.
 

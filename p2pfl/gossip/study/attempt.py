@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.ids import PeerId
-from p2pfl.core.study import Array, Seat, Sums
+from p2pfl.core.study import MAX_SUM_BYTES, Array, Seat, Sums
 from p2pfl.core.wire import digest
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
 from p2pfl.crypto.masking.session_keys import pair_mask_key
@@ -72,17 +72,19 @@ class Attempt:
         self._asked, words = ask.values, to_words(ask.values, self._seat.entropy)
         self._chain = self._suite.hash(canonical([self._chain, last, ask.label, *words.shape]))
         is_direct = words.nbytes * len(self._secrets) <= DIRECT_BYTES or len(words) < self._seat.members
-        count = 1 if is_direct else self._seat.members
-        pieces = [words] if is_direct else np.array_split(words, count)
-        for peer, masks in self._masks(words, count):
-            # Reals wrap around within each piece, because each piece is added up by itself.
-            pairs = zip(pieces, masks, strict=True)
-            pieces = [add_words(own, [mask]) if self._me < peer else add_words(own, (), [mask]) for own, mask in pairs]
-        return Masked(self._chain, pieces)
+        pieces = [words] if is_direct else np.array_split(words, self._seat.members)
+        streams = {
+            peer: self._suite.keystream(pair_mask_key(self._suite, secret, self._chain, self._me, peer))
+            for peer, secret in self._secrets.items()
+        }
 
-    def _masks(self, words: Array, count: int) -> Iterator[tuple[PeerId, list[Array]]]:
-        mask = np.empty_like(words)
-        for peer, secret in self._secrets.items():
-            key = pair_mask_key(self._suite, secret, self._chain, self._me, peer)
-            self._suite.keystream(key).expand_into(0, mask.data.cast("B"))
-            yield peer, [mask] if count == 1 else np.array_split(mask, count)
+        def masks(number: int, *, are_added: bool) -> Iterator[Array]:
+            mask = np.empty_like(pieces[number])
+            for peer, stream in streams.items():
+                if (self._me < peer) == are_added:
+                    stream.expand_into(number * MAX_SUM_BYTES, mask.data.cast("B"))
+                    yield mask
+
+        # Reals wrap around within each piece, because each piece is added up by itself.
+        masked = [add_words(p, masks(n, are_added=True), masks(n, are_added=False)) for n, p in enumerate(pieces)]
+        return Masked(self._chain, masked)

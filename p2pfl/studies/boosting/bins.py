@@ -57,7 +57,7 @@ class Layout:
     def __init__(self, sizes: Sequence[int], categories: Sequence[bool]) -> None:
         self.starts = np.r_[0, np.cumsum(sizes)].astype(np.int64)
         self.column_of = np.repeat(np.arange(len(sizes)), sizes)
-        self.is_category = np.repeat(categories, sizes)
+        self.is_category, self.has_categories = np.repeat(categories, sizes), any(categories)
         self.is_missing = np.isin(np.arange(self.starts[-1]), self.starts[1:] - 1)
 
 

@@ -54,7 +54,9 @@ def grow(
                 margins[kind][rows] += node.value
                 continue
             node.divide(split, data.cuts[split.column], len(trees[kind]))
-            is_left = split.goes_left.take(data.by_column[split.column].take(rows))
+            bins = data.by_column[split.column] if rows is everybody else data.by_column[split.column].take(rows)
+            is_cut = not split.goes_left[-1] and not isinstance(data.cuts[split.column], int)
+            is_left = bins <= split.bin if is_cut else split.goes_left.take(bins)  # Comparing is faster.
             left = leaf(kind, rows.compress(is_left), split.left, split.bounds[0])
             right = leaf(kind, rows.compress(~is_left), total - split.left, split.bounds[1])
             children += (left, right) if left.total[2] <= right.total[2] else (right, left)

@@ -60,11 +60,12 @@ class Split(NamedTuple):
 
 def weight(sums: Array, rules: Rules, bounds: Bounds = FREE) -> Array:
     """Return the best output, before the learning rate, for sums [..., 3] of gradients, hessians and ones."""
-    return np.asarray(np.clip(-(sums[..., 0] / rules.unit) / _curvature(sums, rules), *bounds))
+    best = -(sums[..., 0] / rules.unit) / _curvature(sums, rules)
+    return np.asarray(best if bounds == FREE else np.clip(best, *bounds))
 
 
 def _curvature(sums: Array, rules: Rules) -> Array:
-    return np.abs(sums[..., 1]) / rules.unit + rules.l2 + 1e-12
+    return np.abs(sums[..., 1]) / rules.unit + (rules.l2 + 1e-12)
 
 
 def best_split(
@@ -79,25 +80,31 @@ def best_split(
         bounds: the node's; see `Bounds`.
         allowed: bool [bins], the bins at which a split may be. None for all.
     """
-    total, missing = sums[: layout.starts[1]].sum(0), sums[layout.starts[1:] - 1][layout.column_of]
-    below = sums.cumsum(0)
-    below -= (below - sums)[layout.starts[:-1]][layout.column_of]
-    left = np.where(layout.is_category[:, None], total - missing - sums, below)
-    left = np.stack([left, left + missing])
-    right = total - left
+    parts, sizes = np.ascontiguousarray(sums.T), np.diff(layout.starts)  # Each kind of sum in one piece of memory.
+    total, missing = parts[:, : layout.starts[1]].sum(1), parts[:, layout.starts[1:] - 1]
+    left = parts.cumsum(1)
+    left -= (left[:, layout.starts[:-1]] - parts[:, layout.starts[:-1]]).repeat(sizes, 1)
+    if layout.has_categories:
+        left = np.where(layout.is_category, (total[:, None] - missing).repeat(sizes, 1) - parts, left)
+    left = np.stack([left, left + missing.repeat(sizes, 1)], 1) if missing.any() else left[:, None]
+    right = total[:, None, None] - left
+    is_allowed = (np.minimum(left[2], right[2]) >= rules.leaf_rows) & ~layout.is_missing
+    is_allowed &= np.minimum(left[1], right[1]) >= rules.leaf_weight * rules.unit
+    left, right = left.transpose(1, 2, 0), right.transpose(1, 2, 0)  # [missing values right or left, bins, 3]
 
     def worth(part: Array) -> Array:
+        gradient = part[..., 0] / rules.unit
+        if bounds == FREE:
+            return np.asarray(gradient * gradient / _curvature(part, rules))
         best = weight(part, rules, bounds)
-        return np.asarray(-best * (2 * (part[..., 0] / rules.unit) + _curvature(part, rules) * best))
+        return np.asarray(-best * (2 * gradient + _curvature(part, rules) * best))
 
-    is_allowed = (np.minimum(left[..., 2], right[..., 2]) >= rules.leaf_rows) & ~layout.is_missing
-    is_allowed &= np.minimum(left[..., 1], right[..., 1]) >= rules.leaf_weight * rules.unit
     if allowed is not None:
         is_allowed &= allowed
     if any(rules.monotone):
         rise = weight(right, rules, bounds) - weight(left, rules, bounds)
         # After a column's last bin only its missing values go right, and they have no order.
-        is_allowed &= (np.array(rules.monotone)[layout.column_of] * rise >= 0) | np.roll(layout.is_missing, -1)
+        is_allowed &= (np.repeat(rules.monotone, sizes) * rise >= 0) | np.roll(layout.is_missing, -1)
     gains = np.where(is_allowed, worth(left) + worth(right) - worth(total), 0)
     missing_left, at = divmod(int(gains.argmax()), len(sums))
     if gains[missing_left, at] <= rules.least_gain:

@@ -23,6 +23,8 @@ Slopes = tuple[Array, Array, Array]
 """Each row's log likelihood less that of a perfect fit, its derivative by the margin, and less its second."""
 LARGEST_MARGIN = 50
 """Keeps `exp` finite. A step that goes so far is halved."""
+BLOCK = 4096
+"""Rows at a time, so that they stay in the cache."""
 
 
 def _linear(eta: Array, y: Array) -> Slopes:
@@ -93,9 +95,15 @@ def fit(
         offset = offset + shift
 
     def evaluate(place: Array) -> Sums[list[Array]]:
-        value, slope, weight = slopes(place @ z + offset, y)
-        rooted = z * np.sqrt(weight)
-        return (yield from add_up("newton", value.sum(), z @ slope, rooted @ rooted.T))
+        likelihood, gradient, information = 0.0, np.zeros(len(z)), np.zeros((len(z), len(z)))
+        for begin in range(0, len(y), BLOCK):
+            block = slice(begin, begin + BLOCK)
+            value, slope, weight = slopes(place @ z[:, block] + offset[block], y[block])
+            rooted = z[:, block] * np.sqrt(weight)
+            likelihood += value.sum()
+            gradient += z[:, block] @ slope
+            information += rooted @ rooted.T
+        return (yield from add_up("newton", likelihood, gradient, information))
 
     back = np.zeros((1 + len(names), len(z)))
     back[0, 0], back[0, 1:], back[1:, 1:] = 1, -times(made.means, made.basis), made.basis

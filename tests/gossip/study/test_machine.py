@@ -53,6 +53,9 @@ def test_all_members_get_the_sums_and_send_only_masked_words(cipher):
     assert len({each.agreed.chain for each in machines.values()}) == 1
     uploads = [effect.payload for _, effect in sent(net) if effect.message.topic == Topic.UPLOAD]
     assert all((payload.view(np.uint64) > 2**32).all() for payload in uploads)
+    # The pieces of one vector have different masks: else their difference would be that of the numbers.
+    pieces = [e.payload.view(np.int64) for place, e in sent(net) if place == 0 and e.message.round == 1][:2]
+    assert (np.abs(pieces[0] - pieces[1]) > 2**32).all()
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -170,3 +173,6 @@ def test_reals_of_any_size_add_up_within_their_last_places_which_are_filled():
     total = from_words(add_words(words[0], words[1:]), parts[0], 64)
     assert (np.abs(total - [*map(math.fsum, parts.T)]) <= 2e-16 * np.abs(parts).sum(0)).all()
     assert to_words(np.array([1.0]), os.urandom)[0, :3].all()
+    edges = np.r_[0.0, 2.0**-256, 1.5 * 2.0 ** np.arange(-255, 247), np.nextafter(2.0 ** np.arange(-200, 247), 0)]
+    for values in (edges, -edges):
+        assert (from_words(to_words(values, os.urandom), values, 1) == values).all()
