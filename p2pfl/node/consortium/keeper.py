@@ -283,7 +283,7 @@ class Keeper:
         state = PeerState(linked=linked, without_jobs=without_jobs, compared=compared, received=received)
         if state == before:
             return
-        for name in sorted({*linked} ^ {*before.linked}):
+        for name in () if self._is_stopping else sorted({*linked} ^ {*before.linked}):
             is_up = name in linked
             self._tell(f"connected to {name}" if is_up else f"lost {name}", logging.INFO if is_up else logging.WARNING)
         self._state, self._has_news = state, self._has_news or (linked, compared) != (before.linked, before.compared)

@@ -8,6 +8,7 @@ One file, not one for each entry: a reader finds what is new from its size, and 
 """
 
 import fcntl
+import gc
 import json
 import os
 import time
@@ -112,7 +113,16 @@ class LedgerFile:
                     os.fsync(file.fileno())
         except FileNotFoundError:
             return
-        for line in lines[:-1]:  # the rest is being written, or was when a process died
+        is_collecting = gc.isenabled()
+        gc.disable()  # entries have no cycles, and looking for some would take a third of the time
+        try:
+            self._read(lines[:-1])  # the rest is being written, or was when a process died
+        finally:
+            if is_collecting:
+                gc.enable()
+
+    def _read(self, lines: list[bytes]) -> None:
+        for line in lines:
             try:
                 entry = read_entry(line)
             except RemoteError as error:
