@@ -77,7 +77,9 @@ class Switchboard:
 
     def remove(self, charter: BaseCharter) -> None:
         """Carry no more lanes of a job."""
-        job = charter.hash().hex()
+        self._remove(charter.hash().hex())
+
+    def _remove(self, job: str) -> None:
         route = self._routes.pop(job, None)
         if route is None:
             return
@@ -117,6 +119,8 @@ class Switchboard:
                             await trio.sleep(1)
             finally:
                 path.unlink(missing_ok=True)
+                for job in list(self._routes):
+                    self._remove(job)
 
     async def _answer(self, lane: SocketLane) -> None:
         is_kept = False

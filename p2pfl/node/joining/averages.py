@@ -4,7 +4,6 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
-from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, OFFERED_FILE, PROOF_FILE, START_FILE
 from p2pfl.node.disk.run_owner import owner_of
@@ -42,4 +41,6 @@ class Averages:
         own = self._charter.member(self._home.config.name)
         if self._charter.averaging.topology == "groups":
             return True
+        from p2pfl.gossip.overlay.plan import Plan  # noqa: PLC0415 - a standing peer needs no networkx
+
         return own is not None and peer in Plan.for_peer(self._charter, PeerId(own.peer_id)).weights

@@ -4,6 +4,8 @@ import json
 import os
 import re
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -71,3 +73,11 @@ def test_the_commands_show_the_job_and_use_its_model(living, trained, p2pfl, tmp
 
     p2pfl("ledger", folder, "--output", tmp_path / "ledger.txt")
     assert json.loads(p2pfl("verify", tmp_path / "ledger.txt", "--json"))["verified"]
+
+
+def test_the_standing_peer_imports_no_large_library():
+    modules = "p2pfl.cli, p2pfl.node.server, p2pfl.node.joining.next_charter, sys"
+    kinds = "from p2pfl.node.jobs.kinds import *; [*map(kind_named, KINDS)]"
+    code = f"import {modules}; {kinds}; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    assert not {"torch", "pandas", "pyarrow", "scipy", "networkx"} & {*loaded}
