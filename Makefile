@@ -24,7 +24,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
 venv: $(STAMP)
 
-$(STAMP): pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c
+$(STAMP): pyproject.toml constraints.txt setup.py p2pfl/crypto/_loops.c p2pfl/studies/boosting/_histogram.c
 	@sh tools/system-packages.sh $(PYTHON)
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[dev]'
@@ -98,6 +98,7 @@ bench: venv
 	$(BIN)/python benchmarks/secure_round.py
 	$(BIN)/python benchmarks/startup.py
 	$(BIN)/python benchmarks/tables.py
+	$(BIN)/python benchmarks/studies.py
 	$(BIN)/python benchmarks/vertical.py match cores paillier tree
 
 clean:

@@ -72,8 +72,9 @@ def run_rounds(count: int) -> None:
 
 def one_sum() -> dict[str, float]:
     """Differences between a long and a short run leave out the start and the end."""
-    own = (seconds(partial(run_sums, 220)) - seconds(partial(run_sums, 20))) / 200 / MEMBERS
-    whole = (seconds(partial(run_rounds, 12)) - seconds(partial(run_rounds, 2))) / 10 / MEMBERS
+    runs = partial(run_sums, 120), partial(run_sums, 20), partial(run_rounds, 5), partial(run_rounds, 1)
+    least = np.min([[seconds(each, 1) for each in runs] for _ in range(5)], 0).tolist()  # in turns, under equal load
+    own, whole = (least[0] - least[1]) / 100 / MEMBERS, (least[2] - least[3]) / 4 / MEMBERS
     return {"sum_ms": 1e3 * own, "round_ms": 1e3 * whole, "delays": (run_sums(120) - run_sums(20)) / 100 / DELAY}
 
 

@@ -10,6 +10,7 @@ The layers, each importing only those below it:
     simulation   a simulated network in virtual time        (beside node: neither imports the other)
     node         a running peer: sockets, files, processes
     learning     tasks, local training and evaluation, with torch
+    studies      statistics and trees over masked sums        (beside learning)
     gossip       the protocols as state machines without I/O  (beside learning)
     tables       a member's table, read and checked, without torch
     crypto       pure functions of cryptography               (beside tables)

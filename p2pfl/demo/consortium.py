@@ -18,10 +18,9 @@ from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.table_files import Table, write_table
 
 PATIENCE = 600.0
-Until = Callable[[Callable[[], object]], None]
 
 
-def found(path: Path, suite: str, tables: Mapping[str, tuple[str, Table]]) -> None:
+def found_consortium(path: Path, suite: str, tables: Mapping[str, tuple[str, Table]]) -> None:
     """Write the members' folders, each with its data set's name and table, and a charter that all have signed."""
     charter, homes = validate(ConsortiumCharter, {"name": "demo", "security": {"suite": suite}}, "the demo"), {}
     for (name, (dataset, table)), port in zip(tables.items(), free_ports(len(tables)), strict=True):
@@ -39,24 +38,22 @@ def found(path: Path, suite: str, tables: Mapping[str, tuple[str, Table]]) -> No
 
 
 @contextmanager
-def serving(path: Path, names: Sequence[str]) -> Iterator[Until]:
-    """Run these members' peers. Yields a function that waits for a condition, and fails if a peer ends."""
-    processes: list[subprocess.Popen[bytes]] = []
-
-    def until(condition: Callable[[], object]) -> None:
-        end = time.monotonic() + PATIENCE
-        while not condition():
-            if any(each.poll() is not None for each in processes) or time.monotonic() > end:
-                raise RoundFailed(f"a peer has ended, or does not answer; see the members' logs in {path}")
-            time.sleep(0.1)
-
+def serving(folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    """Keep a member's peer up, and yield its process."""
+    command = [sys.executable, "-m", "p2pfl", "serve", str(folder)]
+    with folder.with_suffix(".log").open("wb") as log:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)  # noqa: S603 - ourselves
     try:
-        for name in names:
-            command = [sys.executable, "-m", "p2pfl", "serve", str(path / name)]
-            with (path / f"{name}.log").open("wb") as log:
-                processes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))  # noqa: S603
-        yield until
+        yield process
     finally:
-        for process in processes:
-            process.kill()  # Its jobs end with it, and a peer survives a crash at any moment.
-            process.wait()
+        process.kill()  # Its jobs end with it, and a peer survives a crash at any moment.
+        process.wait()
+
+
+def wait_until(path: Path, peers: Sequence["subprocess.Popen[bytes]"], condition: Callable[[], object]) -> None:
+    """Wait for a condition, and fail if one of the peers in `path` ends."""
+    end = time.monotonic() + PATIENCE
+    while not condition():
+        if any(each.poll() is not None for each in peers) or time.monotonic() > end:
+            raise RoundFailed(f"a peer has ended, or does not answer; see the members' logs in {path}")
+        time.sleep(0.1)

@@ -3,6 +3,8 @@
 import math
 import shlex
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,7 @@ import numpy as np
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
-from p2pfl.demo.consortium import found, serving
+from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.learning.credit import SEGMENTS, draw_credits
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.table_files import write_table
@@ -37,23 +39,28 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
             name: each.to_numpy(float) if each.dtype.kind in "if" else each.tolist() for name, each in table.items()
         }
 
+    def say_warnings(line: str) -> None:
+        if line.startswith("warning"):
+            say(line)
+
     # Each bank has customers of its own kind, from young and poor to old and rich.
     kinds = dict(zip(BANKS, np.array_split(np.arange(SEGMENTS), len(BANKS)), strict=True))
-    found(path, suite, {name: ("loans", credits_of(random.choice(kinds[name], rows))) for name, rows in BANKS.items()})
+    tables = {name: ("loans", credits_of(random.choice(kinds[name], rows))) for name, rows in BANKS.items()}
+    found_consortium(path, suite, tables)
     write_table(path / "test.csv", credits_of(random.randint(SEGMENTS, size=TEST_ROWS)))
     first, *others = (Consortium(path / name) for name in BANKS)
     say(f"Four banks have {sum(BANKS.values()):,} made-up loans, each with customers of another kind.")
     say(f"$ {' '.join(f'p2pfl serve {name} &' for name in BANKS)}")
-    with serving(path, [*BANKS]) as until:
+    with ExitStack() as stack:
+        until = partial(wait_until, path, [stack.enter_context(serving(path / name)) for name in BANKS])
 
         def run(study: Any, *words: str) -> Answers:
             say("")
             say(f"$ {shlex.join(['p2pfl', 'study', study.kind, first.name, *words])}")
-            job = first.propose(study, tell=lambda _: None)
+            job = first.propose(study, tell=say_warnings)
             say(f"$ p2pfl approve FOLDER {job.id[:8]}    # each of the others")
             for bank in others:
-                # The studies leave out the loans without an income, or not. People would read that warning.
-                bank.job(job.id, patience=60).approve(tell=lambda _: None)
+                bank.job(job.id, patience=60).approve(tell=say_warnings)
             alone = {name: _alone(study, path / name / "loans.csv") for name in BANKS}
             until(lambda: not any(bank.job(job.id).state.is_open for bank in (first, *others)))
             answer = job.result()

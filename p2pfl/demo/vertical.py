@@ -1,31 +1,21 @@
 """`p2pfl demo --vertical`: a bank and a shop as real peers, from counting their common people to a scored applicant."""
 
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from p2pfl.core.charter import ConsortiumCharter
-from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import RoundFailed
-from p2pfl.core.settings import validate
 from p2pfl.core.text import quoted
-from p2pfl.crypto.charter.signatures import sign_charter
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.node.consortium.client import Consortium, JobHandle
-from p2pfl.node.disk.charter_file import save_charter
-from p2pfl.node.disk.home import create_home
-from p2pfl.node.disk.table_files import Table, write_table
+from p2pfl.node.disk.table_files import Table
 
 PEOPLE, BOTH = 6000, range(1000, 5000)
 """The bank has the people up to the end of `BOTH`, and the shop those from its start."""
 TABLES = {"bank": "loans", "shop": "orders"}
-PATIENCE = 600.0
 
 
 def made_up_tables(seed: int) -> dict[str, Table]:
@@ -62,32 +52,7 @@ def made_up_tables(seed: int) -> dict[str, Table]:
 
 def found(path: Path, suite: str, tables: dict[str, Table]) -> None:
     """Write both members' folders, with a charter that they have signed."""
-    charter, homes = validate(ConsortiumCharter, {"name": "demo", "security": {"suite": suite}}, "the demo"), {}
-    for (name, dataset), port in zip(TABLES.items(), free_ports(2), strict=True):
-        address = [f"/ip4/127.0.0.1/tcp/{port}"]
-        settings = {"name": name, "listen": address, "announce": address, "proxy": "none"}
-        config = validate(PeerConfig, {**settings, "datasets": {dataset: {"path": f"{dataset}.csv"}}}, "the demo")
-        homes[name] = create_home(path / name, config)[0]
-        write_table(path / name / f"{dataset}.csv", tables[name])
-    charter = charter.model_copy(update={"members": tuple(home.member(charter) for home in homes.values())})
-    for name, home in homes.items():
-        signer = home.signer(suite)
-        charter = sign_charter(charter, name, signer.identity, signer.sm2_key)
-    for home in homes.values():
-        save_charter(home.charter_path, charter)
-
-
-@contextmanager
-def serving(folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    """Keep a member's peer up, and yield its process."""
-    command = [sys.executable, "-m", "p2pfl", "serve", str(folder)]
-    with folder.with_suffix(".log").open("wb") as log:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)  # noqa: S603 - ourselves
-    try:
-        yield process
-    finally:
-        process.kill()  # Its jobs end with it, and a peer survives a crash at any moment.
-        process.wait()
+    found_consortium(path, suite, {name: (dataset, tables[name]) for name, dataset in TABLES.items()})
 
 
 def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> None:
@@ -102,13 +67,7 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
     say(f"A bank has {BOTH.stop:,} loans, and a shop {PEOPLE - BOTH.start:,} customers. All of them are made up.")
     say("$ p2pfl serve bank & p2pfl serve shop &")
     with serving(path / "bank") as first, serving(path / "shop") as second:
-
-        def until(condition: Callable[[], object]) -> None:
-            end = time.monotonic() + PATIENCE
-            while not condition():
-                if first.poll() is not None or second.poll() is not None or time.monotonic() > end:
-                    raise RoundFailed(f"a peer has ended, or does not answer; see bank.log and shop.log in {path}")
-                time.sleep(0.1)
+        until = partial(wait_until, path, [first, second])
 
         def run(action: str, **terms: str) -> JobHandle:
             say("")

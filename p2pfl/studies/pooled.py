@@ -115,6 +115,7 @@ def at_ranks(samples: Sequence[Array], ranks: Sequence[Array], bits: int = 64) -
 
 def quantile_cuts(seat: Seat, samples: Sequence[Array], rows: Array, bins: Any) -> Sums[list[Array]]:
     """Return cuts for at most `bins` bins of about equal size, for samples of so many pooled `rows`."""
+    seat.tell("finds quantiles", 0, 0)
     sizes = np.broadcast_to(bins, len(samples))
     ranks = [cut_ranks(np.array([n]), size)[0][: size * (n > 0)] for n, size in zip(rows, sizes, strict=True)]
     return [*map(cuts_from, (yield from at_ranks([without_extremes(seat, each) for each in samples], ranks)))]
@@ -145,6 +146,7 @@ def moments(seat: Seat, samples: Sequence[Array], shares: Sequence[float] = ()) 
     """Describe samples without missing values. Quantiles are interpolated as in pandas and R."""
     counts = yield from counts_shown(seat, np.array([len(each) for each in samples], np.int64))
     samples, rows = [each[: len(each) * (n > 0)] for each, n in zip(samples, counts, strict=True)], counts.clip(1)
+    seat.tell("finds quantiles", 0, 0)
     position = (rows[:, None] - 1) * np.array(shares)
     low, high, middle = np.floor(position).astype(int), np.ceil(position).astype(int), rows[:, None] // 2
     is_shown = (low >= seat.min_rows - 1) & (high <= counts[:, None] - seat.min_rows)

@@ -11,7 +11,7 @@ from p2pfl.core.errors import P2pflError
 from tests.living import BANKS, living  # noqa: F401
 from tests.studies.tables import cancer, shares
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 COLUMNS = ["age", "tgrade", "pnodes", "progrec"]
 EACH = [
     studies.Describe(by="horTh"),
@@ -93,3 +93,16 @@ def test_all_members_learn_why_a_study_has_no_answer(living, files):  # noqa: F8
     for name in BANKS:
         with pytest.raises(P2pflError, match=r"too few rows have pnodes\[>40\]"):
             living.job(name, job).result()
+
+
+@pytest.mark.long
+def test_the_demo_shows_that_together_is_better(tmp_path):
+    from p2pfl.demo.study import run_demo
+
+    lines = []
+    run_demo(tmp_path, "sm4", 0, lines.append)
+    print("\n".join(lines))  # noqa: T201
+    for line in (line for line in lines if line.startswith(("regression ", "trees "))):
+        *alone, together = map(float, line.split()[1:])
+        assert together > sum(alone) / len(alone)
+    assert sum("each bank has the same answer" in line for line in lines) == 3

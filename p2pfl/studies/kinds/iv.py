@@ -98,7 +98,8 @@ class InformationValue(Study):
         sizes = [each.sum(1) for each in own]
         filled = split_like((yield from has_rows(seat, joined(sizes))), sizes)
         own = [each[is_filled] for each, is_filled in zip(own, filled, strict=True)]
-        groups = yield from merge_until_enough(seat, own)
+        # From the end, so that few missing values join the last bin, but a small last bin does not join many of them.
+        groups = [each[-1] - each[::-1] for each in (yield from merge_until_enough(seat, [o[::-1] for o in own]))]
         totals = yield from add_up("bins", *map(sums_by, groups, own), kind=np.int64)
         bins = {
             column.name: _bins(column, *each, is_monotone=column.name in free)
