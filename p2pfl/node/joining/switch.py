@@ -1,6 +1,7 @@
 """A peer begins under the charter that is in force when it starts: the present one, or the next one."""
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.core.charter import BaseCharter, Charter
@@ -52,7 +53,8 @@ def switch_to_next_charter(home: Home) -> Home:
 def _bring_models(home: Home, present: Charter, following: Home, charter: Charter) -> None:
     initial = following.charter_path.parent / charter.model.file
     if charter.continues is not None and (charter.task, charter.model) == (present.task, present.model):
-        save_last_average(home)
+        with suppress(InvalidConfig):  # a member with a new key cannot open its state, and takes the others' average
+            save_last_average(home)
         carry_over(home.run_path, following.run_path, initial)
     elif charter.task == present.task and metadata_in(initial).get("charter") == present.hash().hex():  # `charter next`
         carry_over(home.run_path, following.run_path, None)

@@ -27,6 +27,7 @@ from p2pfl.node.disk.run_files import (
 )
 from p2pfl.node.disk.signing import sign_draft
 from p2pfl.node.disk.start_file import Start, link, start_in
+from p2pfl.node.disk.store import create_identity
 from p2pfl.node.joining import result, start_model
 from p2pfl.node.joining.averages import Averages
 from p2pfl.node.joining.last_average import save_average
@@ -166,6 +167,16 @@ def test_one_members_claim_never_decides(homes, tmp_path, monkeypatch):
     assert not (new.run_path / START_FILE).exists()
     hand_over(monkeypatch, new, homes[1:])
     assert start_in(new.run_path / START_FILE) == start_in(homes[1].run_path / OFFERED_FILE)
+
+
+def test_a_killed_member_with_a_new_key_changes_to_the_next_version(homes):
+    draft, lost = draft_change(homes[1], 5, invite=["m0"]), homes[0]
+    (lost.run_path / AVERAGE_FILE).unlink()
+    lost.identity_path.unlink()
+    create_identity(lost.identity_path)
+    desk = keep_change(lost, signed_by(draft, [*homes[1:], lost]))
+    sign_draft(lost, desk.path, desk.read())
+    assert switch_to_next_charter(lost).charter_path == desk.path
 
 
 def test_a_guest_gets_no_trained_model(homes, tmp_path):
