@@ -208,7 +208,7 @@ def _joined(pieces: Iterator[_Piece]) -> Iterator[_Piece]:
     for piece in pieces:
         found = list(tensors(piece))
         own = [tensor.shape[1:] for tensor in found]
-        has_rows = all(tensor.shape[:1] in ((), (piece[2],)) for tensor in found)
+        has_rows = _has_rows(piece)
         more = sum(tensor.nbytes for tensor in found)
         if group and (own != shapes or size + more > MAX_JOINED or not has_rows):
             yield _one_of(group)
@@ -216,6 +216,17 @@ def _joined(pieces: Iterator[_Piece]) -> Iterator[_Piece]:
         group.append(piece)
         size, shapes = size + more, own if has_rows else None
     yield _one_of(group)
+
+
+def _has_rows(piece: _Piece) -> bool:
+    """Return whether a piece consists of tensors with a row for each example, and of means."""
+    outputs, targets, count = piece
+    leaves: list[object] = []
+    each(leaves.append, targets)
+    # A list may have an item for each example, such as the boxes in each picture.
+    is_list = any(isinstance(part, list) and len(part) == count for part in (outputs, targets))
+    are_tensors = all(isinstance(leaf, Tensor) for leaf in leaves)
+    return are_tensors and not is_list and all(one.shape[:1] in ((), (count,)) for one in tensors(piece))
 
 
 def _one_of(group: list[_Piece]) -> _Piece:
@@ -230,10 +241,8 @@ def _one_of(group: list[_Piece]) -> _Piece:
 
     if len(group) == 1:
         return group[0]
-    outputs, targets = [piece[0] for piece in group], [piece[1] for piece in group]
-    # Targets may be a list with an item for each example, such as the boxes in each picture.
-    is_list = isinstance(targets[0], list)
-    return each(join, *outputs), list(chain(*targets)) if is_list else each(join, *targets), sum(counts)
+    outputs, targets = each(join, *(piece[:2] for piece in group))
+    return outputs, targets, sum(counts)
 
 
 def _device_of(model: nn.Module) -> torch.device:

@@ -142,6 +142,15 @@ def test_outputs_that_do_not_fit_together_are_measured_in_parts(monkeypatch):
     assert parts["loss"] == pytest.approx(whole["loss"])
 
 
+def test_several_targets_of_a_dataset_reach_the_metrics_whole():
+    task = Plain()
+    task.examples = lambda inputs, labels: [(x, (y, 2.0)) for x, y in zip(inputs, labels, strict=True)]
+    task.loss = lambda outputs, targets: functional.cross_entropy(outputs, targets[0])
+    task.metrics = lambda _, targets: {"weights": targets[1].sum()}
+    trainer = trainer_of(task)
+    assert trainer.evaluate(trainer.start())["weights"] == 48
+
+
 @pytest.mark.parametrize("kind", [Dicts, InDataset, TwoOutputs])
 def test_a_classifier_of_any_form_has_a_confusion_matrix_and_a_central_baseline(kind):
     task = kind()

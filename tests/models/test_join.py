@@ -26,7 +26,7 @@ from p2pfl.node.script import joined
 from p2pfl.node.script_channel import connect, listen
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
-from tests.living import make_consortium
+from tests.living import living, make_consortium  # noqa: F401 - a fixture
 from tests.models.members import EXAMPLES
 
 LOOPS = EXAMPLES / "loops"
@@ -219,7 +219,7 @@ def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_pat
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_scripts_join_an_approved_job_beside_serve(tmp_path, living):
+def test_scripts_join_an_approved_job_beside_serve(tmp_path, living):  # noqa: F811
     start, names = nn.Linear(2, 1), ("bank-a", "bank-b", "bank-c")
     p2pfl.save_model(start, tmp_path / "start.safetensors")
     terms = {"task": "script", "start": str(tmp_path / "start.safetensors"), "training": {"rounds": 2}}

@@ -107,8 +107,8 @@ def copy_of(task: T) -> T:
     """Return a task for another peer in this process. They share only what is large, or cannot be copied."""
     twin = copy.copy(task)
     for name, value in vars(task).items():
-        if not name.startswith("_p2pfl") and not callable(value) and _weight(value) <= MAX_COPIED:
-            with suppress(Exception):  # such as an open file
+        with suppress(Exception):  # such as an open file, or a loader without a length
+            if not name.startswith("_p2pfl") and not callable(value) and _weight(value) <= MAX_COPIED:
                 vars(twin)[name] = copy.deepcopy(value)
     return twin
 
