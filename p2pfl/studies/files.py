@@ -21,7 +21,7 @@ from p2pfl.tables.draft import draft_terms
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN
+from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN, ColumnSummary, describe_table
 from p2pfl.tables.table import Table, read_column, read_table
 
 
@@ -43,16 +43,21 @@ def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[St
     if unused := sorted(set(study.levels) - set(needs.names())):
         raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
     files = [_opened(path, needs.names(), options) for path in paths]
+    described = [describe_table(path, None, options, needs.names()) for path in paths]
+    # Of the notes, only those matter here that say how to have a column read otherwise.
+    notes += dict.fromkeys(
+        note for each in described for note in each.notes if ", set " in note and "if it is none" not in note
+    )
     schema = {}
     for name in needs.names():
+        seen = [each.summary.columns[name] for each in described]
+        is_text = any(_is_text(file, name, each) for file, each in zip(files, seen, strict=True))
         if name in study.levels:
             schema[name] = listing(name, study.levels[name])
-        elif (
-            name in needs.categories or any(_is_text(file, name) for file in files) or _has_classes(files, name, study)
-        ):
-            schema[name] = _drafted(study, name, files)
+        elif name in needs.categories or is_text or _has_classes(files, name, study):
+            schema[name] = _drafted(study, name, files, {value for each in seen for value in each.values})
         else:
-            schema[name] = NUMBER
+            schema[name] = NUMBER.model_copy(update={"notation": next((e.notation for e in seen if e.notation), None)})
     return study, schema, notes
 
 
@@ -68,13 +73,12 @@ def _opened(path: Path, names: Sequence[str], options: ReadOptions) -> Columns:
     return file
 
 
-def _is_text(file: Columns, name: str) -> bool:
-    """Return whether a column holds text. A few texts among numbers are errors, which reading reports."""
-    if said := file.options.of(name).kind:
-        return said == "category"
+def _is_text(file: Columns, name: str, seen: ColumnSummary) -> bool:
+    """Return whether a column is a category. One that a training would leave out is read if a study names it."""
+    if seen.kind != "unused":
+        return seen.kind == "category"
     number = file.numbers(name)
-    foreign = (np.isnan(number.values) & ~number.empty).sum()
-    return not number.doubt and (file.has_codes(name) or bool(foreign > MAX_FOREIGN * (~number.empty).sum()))
+    return bool((np.isnan(number.values) & ~number.empty).sum() > MAX_FOREIGN * (~number.empty).sum())
 
 
 def _has_classes(files: Sequence[Columns], name: str, study: Study) -> bool:
@@ -84,9 +88,9 @@ def _has_classes(files: Sequence[Columns], name: str, study: Study) -> bool:
     return bool((~np.isnan(values)).sum() <= MAX_CLASSES)
 
 
-def _drafted(study: Study, name: str, files: Sequence[Columns]) -> ColumnTerms:
-    """Return a category with the values that any of the files may name."""
-    levels: list[str] = []
+def _drafted(study: Study, name: str, files: Sequence[Columns], common: set[str]) -> ColumnTerms:
+    """Return a category with the values that any of the files may name. A `common` word such as None is a value."""
+    levels = sorted(common & ALL_MISSING)
     for file in files:
         levels = united(levels, _unlisted(study, file, name, listing(name, levels) if levels else None))
     if not levels:
@@ -104,12 +108,13 @@ def _unlisted(study: Study, file: Columns, name: str, terms: ColumnTerms | None)
     is_new = text.codes >= 0
     if terms is not None:
         is_new &= read_column(file, name, terms).column.values == len(terms.values or ())
+    marks = {*ALL_MISSING, *file.options.of(name).missing, OTHER}
     counts: dict[str, int] = {}
     spelled: dict[str, str] = {}
     own = np.bincount(text.codes[is_new], minlength=len(text.values))
     for at in np.argsort(-own, kind="stable")[: np.count_nonzero(own)].tolist():
         value = plain_text(text.values[at]).strip()
-        if value not in ALL_MISSING and value != OTHER and 0 < len(value) <= LONGEST_TEXT and value.isprintable():
+        if value not in marks and 0 < len(value) <= LONGEST_TEXT and value.isprintable():
             key = folded(value)
             spelled.setdefault(key, value if math.isnan(numeral(key)) else key)  # 1.0 is written 1
             counts[key] = counts.get(key, 0) + int(own[at])

@@ -47,6 +47,14 @@ def test_values_that_members_write_differently_are_one_level(p2pfl):  # noqa: F8
     ).values.tolist()
 
 
+def test_a_common_word_for_nothing_is_a_value_and_a_members_code_is_missing(p2pfl):  # noqa: F811
+    write(people().replace({"baker": "None", "clerk": "unk"}))
+    printed = json.loads(
+        p2pfl("study", "crosstab", *FILES, "--columns", "job,y", "--read", "columns.job.missing=unk", "--json").out
+    )
+    assert [row[0] for row in printed["tables"][0]["rows"]] == ["None", "nurse", "all"]
+
+
 def test_a_value_that_no_member_has_often_is_other_unless_it_is_listed(p2pfl):  # noqa: F811
     write(JUDGES)
     assert "job[(other)] is judge" in p2pfl.fault("study", "regression", *FILES, "age ~ job")
