@@ -16,6 +16,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import P2pflError, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
+from p2pfl.crypto.keyring import Signer
 from p2pfl.node.attendant import Attendant
 from p2pfl.node.consortium.decisions import charge_own_training
 from p2pfl.node.consortium.keeper import Keeper
@@ -44,7 +45,7 @@ LONGEST_PAUSE = 60.0
 LAST_WORDS = 0.3
 """Seconds for the last entries to leave before the connections are closed. The others can fetch them later, too."""
 
-Beside = Callable[[], Awaitable[None]]
+Beside = Callable[[Home, Signer], Awaitable[None]]
 
 
 def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
@@ -53,7 +54,7 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
     Args:
         config: the member's folder, or its `peer.toml`.
         tell: prints a line.
-        beside: further tasks, which run until they are cancelled.
+        beside: further tasks, which get the member and its keys, and run until they are cancelled.
 
     Raises:
         P2pflError: the peer cannot start, or its disk fails.
@@ -100,8 +101,9 @@ class _StandingPeer:
             await nursery.start(self._board.serve, home)
             if listeners:
                 nursery.start_soon(Endpoint(self._metrics.pages(), watched.address, watched.names).serve, listeners)
-            for task in (self._keeper.keep, *beside):
-                nursery.start_soon(task)
+            nursery.start_soon(self._keeper.keep)
+            for task in beside:
+                nursery.start_soon(task, home, self._signer)
             while (absent := await self._serve_version()) is not None:
                 with trio.CancelScope() as self._between_versions:
                     await self._take_up(absent)

@@ -60,16 +60,17 @@ class Consortium:
 
     Args:
         folder: the member's folder, or the `peer.toml` in it.
+        signer: its keys, if they have been read already.
 
     Raises:
         InvalidConfig: it is no member's folder, or its charter is not in force.
     """
 
-    def __init__(self, folder: str | os.PathLike[str] = ".") -> None:
+    def __init__(self, folder: str | os.PathLike[str] = ".", *, signer: Signer | None = None) -> None:
         self._file = LedgerFile(self._present(Path(folder)))
         self._config = self._file.home.path.absolute() / self._file.home.file
         self._settings = self._config.read_bytes()
-        self._signer: Signer | None = None
+        self._signer = signer
 
     def __repr__(self) -> str:
         charter = self.file.charter

@@ -73,9 +73,7 @@ async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: tr
         process.kill()
 
     try:
-        keys = [signer.identity.seed().hex(), None if signer.sm2_key is None else signer.sm2_key.private().hex()]
-        with suppress(trio.BrokenResourceError):  # it has died already
-            await process.stdin.send_all(json.dumps(keys).encode() + b"\n")  # type: ignore[union-attr]
+        await send_keys(process, signer)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end)
             await process.wait()
@@ -88,9 +86,16 @@ async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: tr
     return code
 
 
+async def send_keys(process: trio.Process, signer: Signer) -> None:
+    """Give the member's keys to a process that calls `adopt`."""
+    keys = [signer.identity.seed().hex(), None if signer.sm2_key is None else signer.sm2_key.private().hex()]
+    with suppress(trio.BrokenResourceError):  # it has died already
+        await process.stdin.send_all(json.dumps(keys).encode() + b"\n")  # type: ignore[union-attr]
+
+
 def main(work: Work, config: Path, job: str) -> int:
     """Do the work in this process, and return the exit code."""
-    signer = _adopt()
+    signer = adopt()
     home = open_home(config)
     folder = JobFolder.of(home, job)
     try:
@@ -125,7 +130,7 @@ def main(work: Work, config: Path, job: str) -> int:
     return 0
 
 
-def _adopt() -> Signer:
+def adopt() -> Signer:
     """Read the keys, and end this process together with the standing peer."""
     pipe = os.fdopen(os.dup(0), "rb", buffering=0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
