@@ -41,12 +41,13 @@ class StudyCharter(BaseCharter):
 
     Attributes:
         columns: what each column holds at every member.
-        exposed: the members that agree that their own sums follow from this study and earlier ones.
+        exposed: the members that agree that their own sums follow from this study and earlier ones. None
+            before the start, when nobody knows yet.
     """
 
     study: Study
     columns: Annotated[dict[Name, ColumnTerms], Field(min_length=1)]
-    exposed: Names = ()
+    exposed: Names | None = None
 
     @field_validator("study", mode="plain")
     @classmethod

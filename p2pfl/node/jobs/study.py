@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -10,7 +10,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.ids import Round
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.study import NoAnswer, Seat, Sums
 from p2pfl.core.upload_log import Answered, Record
@@ -26,6 +26,7 @@ from p2pfl.studies.catalog import StudyCharter, study_of
 from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.levels import Schema, extended
 from p2pfl.studies.overlap import digest_of, sketch_of
+from p2pfl.studies.rows import count
 from p2pfl.studies.study import MAX_MIN_ROWS, Levels, Name, Names, Prepared, Study
 
 ANSWER_FOLDER, ENDINGS_FOLDER, CHAIN_FILE = "answer", "endings", "chain.txt"
@@ -111,7 +112,7 @@ class StudyKind(kind.Kind[StudyCharter]):
         study = charter.study.changed(
             min_rows=max([charter.study.min_rows, *(each.min_rows for each in given.values())])
         )
-        exposed = tuple(name for name, each in given.items() if each.exposed)
+        exposed = tuple(name for name, each in given.items() if each.exposed) if given else None
         return charter.model_copy(update={"study": study, "columns": columns, "exposed": exposed})
 
     def name_of(self, charter: StudyCharter) -> str:
@@ -167,7 +168,7 @@ class StudyKind(kind.Kind[StudyCharter]):
         more = unlisted(study, job.charter.columns, table_path(job.dataset), options_of(job.dataset.data))
         prepared, notes = _prepared(job, study, extended(job.charter.columns, more))
         given = {"min_rows": job.options.min_rows, "levels": more, "exposed": job.member in job.options.consent}
-        conditions = validate(_Conditions, given, "the approval").model_dump(mode="json", exclude_defaults=True)
+        conditions = validate(_Conditions, given, "the approval").model_dump(mode="json")
         if len(json.dumps(conditions)) > MAX_CONDITION_BYTES:
             raise InvalidConfig(f"the proposal lacks too many values of {', '.join(more)}; propose it with --levels")
         sketch = sketch_of(prepared.rows, study.by)
@@ -184,16 +185,22 @@ class StudyKind(kind.Kind[StudyCharter]):
             f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows"
             for other, rows in near.items()
         ]
-        warnings += filter(None, [_exposure(job)])
-        rows = len(next(iter(prepared.rows.values())).values)
-        told = f"{rows:,} rows take part{f'; {prepared.dropped:,} more lack a value' * bool(prepared.dropped)}"
+        others = {*job.charter.names()} - {job.member}
+        if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
+            warnings.append(_exposure(exposed, "they approve"))
+        told = f"{count(prepared.rows):,} rows take part{f'; {prepared.dropped:,} more lack a value' * bool(prepared.dropped)}"
         return Checked((*notes, told), tuple(warnings), conditions)
 
     def verify_members(self, job: OwnJob[StudyCharter]) -> None:
         """See `Kind`."""
         _verify_terms(job, job.charter.study)
-        if exposure := _exposure(job):
-            raise InvalidConfig(exposure)
+        exposed, others = exposed_members(job, job.charter.study.colluders), {*job.charter.names()} - {job.member}
+        # A member that takes part speaks for itself. For one that does not, each operator decides.
+        if names := [name for name in exposed if name not in others and name not in job.options.consent]:
+            raise InvalidConfig(_exposure(names, "you approve"))
+        agreed = others if job.charter.exposed is None else job.charter.exposed
+        if names := [name for name in exposed if name in others and name not in agreed]:
+            raise InvalidConfig(_exposure(names, "it is proposed anew, and they approve"))
 
     def run(self, job: OwnJob[StudyCharter], runtime: kind.Runtime) -> Result:
         """See `Kind`."""
@@ -255,14 +262,11 @@ def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
         raise InvalidConfig(f"{what}; approve with --min-rows {floor}")
 
 
-def _exposure(job: OwnJob[StudyCharter]) -> str:
-    agreed = {*job.charter.exposed, *job.options.consent}
-    if not (names := [name for name in exposed_members(job, job.charter.study.colluders) if name not in agreed]):
-        return ""
-    who, flags = " and ".join(names), " ".join(f"--consent {name}" for name in names)
+def _exposure(names: Sequence[str], who: str) -> str:
+    flags = " ".join(f"--consent {name}" for name in names)
     return (
-        f"earlier studies of this data set had other members, so the differences expose the sums of {who}; "
-        f"it starts only if {who}, or else each member, approves with {flags}"
+        f"earlier studies of this data set had other members, so the differences expose the sums of "
+        f"{' and '.join(names)}; it starts only if {who} with {flags}"
     )
 
 
@@ -306,7 +310,7 @@ def _machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine:
         return json.dumps(found, allow_nan=False).encode()
 
     names = dict(zip(charter.roster(), charter.names(), strict=True))
-    me = PeerId(charter.roster()[charter.names().index(job.member)])
+    me = charter.roster()[charter.names().index(job.member)]
     # Its steps take longer than those of a round for the same bytes, and must not keep the links waiting.
     size = 16 * sum(each.values.nbytes for each in prepared.rows.values())
     party = Party(charter.hash(), me, names, study.min_rows, _next_start(job, prepared), size)

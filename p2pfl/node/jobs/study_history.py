@@ -17,7 +17,7 @@ from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.studies.catalog import STUDIES, StudyCharter
 from p2pfl.studies.overlap import Sketch, closest
 
-ROWS_FILE, SKETCH_FILE = "rows.json", "rows.sketch"
+JOBS_FOLDER, ROWS_FILE, SKETCH_FILE = "jobs", "rows.json", "rows.sketch"
 APPROVAL_SECONDS = 14 * 24 * 3600
 """So long an approval can still lead to a job."""
 
@@ -58,7 +58,7 @@ def keep_own_rows(folder: Path, rows: OwnRows, sketch: Sketch | None = None) -> 
 def near_jobs(job: OwnJob[StudyCharter], sketch: Sketch, min_rows: int) -> dict[str, int]:
     """Return the studies whose rows differ from these by few, with that number. Those that may still start count."""
     found = {}
-    for path in sorted(job.folder.parent.glob(f"*/{SKETCH_FILE}")):
+    for path in sorted(job.home.path.glob(f"{JOBS_FOLDER}/*/{SKETCH_FILE}")):
         distance = 1  # If the record is damaged, nobody can tell.
         with suppress(InvalidConfig, ValueError, zlib.error):
             rows = read_own_rows(path.parent)
@@ -75,7 +75,8 @@ def near_jobs(job: OwnJob[StudyCharter], sketch: Sketch, min_rows: int) -> dict[
 def exposed_members(job: OwnJob[Any], colluders: int) -> list[str]:
     """Return the members whose own sums follow from this study and earlier ones on the same data sets."""
     earlier = [set(each.datasets.items()) for each in job.earlier() if each.kind in STUDIES]
-    reached: set[tuple[str, str]] = {(job.member, job.dataset.name)}
+    # The others' names for their data sets are not known here. Most likely they are the same.
+    reached = {(name, job.dataset.name) for name in job.charter.names()}
     for _ in earlier:  # Studies without this member count too, if they are on the data sets of its partners.
         before = len(reached)
         reached = reached.union(*(each for each in earlier if each & reached))

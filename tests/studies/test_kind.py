@@ -1,0 +1,167 @@
+"""What a member checks before it approves, signs and starts a study. No peer runs."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pandas as pd
+import pytest
+
+from p2pfl import studies
+from p2pfl.core.config import Policy
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.consortium.policies import _objection
+from p2pfl.node.jobs.kind import EarlierJob, JobFailed
+from p2pfl.node.jobs.study import KIND, StudyOptions, _machine
+from tests.living import BANKS, Living, make_consortium
+
+RUNTIME = SimpleNamespace(progress=lambda *_: None)
+
+
+@pytest.fixture
+def banks(tmp_path):
+    return Living(make_consortium(tmp_path))
+
+
+def proposed(banks, study, **more):
+    """Return the job as the proposer's check sees it, and what that check found."""
+    found = []
+    job = banks["bank-a"].propose(study, confirm=lambda *both: found.extend(both), **more)
+    return replace(found[0], id=job.id, folder=job.terms().folder), found[1]
+
+
+def edit(job, change):
+    change(pd.read_csv(job.dataset.data["path"])).to_csv(job.dataset.data["path"], index=False)
+
+
+def test_the_six_lines_say_what_the_study_reveals_and_when_its_rules_hold(banks):
+    job, _ = proposed(banks, studies.Trees(target="default", depth=7, where="age > 30"))
+    summary = KIND.summary(job)
+    assert "age, income, debt, region, default" in summary.reads
+    assert 'where age > 30; target = "default"; depth = 7' in summary.reads
+    assert "whole rows can be rebuilt" in summary.others_learn
+    assert "hold only while all members run this program" in summary.others_learn
+
+
+def test_a_proposal_names_no_rare_value_and_an_approver_is_warned_of_what_it_adds(banks):
+    path = banks.folders["bank-a"] / "loans.csv"
+    pd.read_csv(path).assign(region=["east"] * 4 + ["north"] * 196).to_csv(path, index=False)
+    job, checked = proposed(banks, studies.Describe(columns=["region"]))
+    assert job.charter.columns["region"].values == ("north",)
+    assert (checked.warnings, checked.conditions["levels"]) == ((), {})
+    other = KIND.check(replace(job, dataset=banks["bank-b"].file.home.dataset("loans"), folder=job.folder / "b" / "b"))
+    assert other.conditions["levels"] == {"region": ["south"]}
+    assert "tells all members that region has the values south" in other.warnings[0]
+    charter = KIND.charter(job.charter.terms(), "bank-a", {"bank-b": other.conditions, "bank-c": {"min_rows": 9}})
+    assert (charter.columns["region"].values, charter.study.min_rows) == (("north", "south"), 9)
+    for wrong in ({"levels": {"age": ["1"]}}, {"min_rows": 10**6}, {"more": 1}):
+        with pytest.raises(InvalidConfig):
+            KIND.charter(job.charter.terms(), "bank-a", {"bank-b": wrong})
+
+
+def test_a_data_set_refuses_less_than_its_floor_and_two_members_need_open_sums(banks):
+    with pytest.raises(InvalidConfig, match="needs 5; approve with --min-rows 5"):
+        proposed(banks, studies.Describe(min_rows=1))
+    with pytest.raises(InvalidConfig, match="--open-sums"):
+        proposed(banks, studies.Describe(), min_members=2)
+    banks.add_dataset("bank-a", "loans", "loans.csv", min_rows=12)
+    assert proposed(banks, studies.Describe())[0].charter.study.min_rows == 12
+    banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0)
+    with pytest.raises(InvalidConfig, match="noise"):
+        proposed(banks, studies.Describe())
+
+
+@pytest.mark.parametrize(
+    ("study", "objection"),
+    [
+        (studies.Regression("debt ~ cut(age, 40)", where="age < 60"), ""),
+        (studies.Regression("debt ~ cut(age, 69)"), "do not list cut(age, 69)"),
+        (studies.Describe(where="age < 69"), "do not list age < 69"),
+        (studies.Describe(by="region"), "do not list region"),
+        (studies.InformationValue(target="default", cuts={"age": [69]}), "do not list age=69"),
+        (studies.Trees(target="default"), "hold a single row"),
+    ],
+)
+def test_a_policy_approves_only_what_it_lists_and_no_detailed_study(banks, study, objection):
+    listed = {"proposers": BANKS, "members": BANKS, "expressions": ["age < 60", "cut(age, 40)"], "min_members": 4}
+    policy = Policy(kinds=[study.kind], dataset="loans", per_day=1, **listed)
+    found = _objection(policy, proposed(banks, study)[0], "bank-b")
+    assert objection in found
+    assert bool(found) == bool(objection)
+
+
+def test_rows_that_differ_by_few_from_another_study_get_a_warning(banks):
+    first, _ = proposed(banks, studies.Describe(columns=["income"]))
+    assert not proposed(banks, studies.Regression("income ~ age"))[1].warnings
+    edit(first, lambda table: table.iloc[2:])
+    warnings = proposed(banks, studies.Describe(columns=["income"]))[1].warnings
+    assert any(f"differ from those of job {first.id[:8]} by only 2" in each for each in warnings)
+
+
+def test_a_study_starts_four_times_and_only_with_the_same_rows(banks):
+    job, _ = proposed(banks, studies.Describe(columns=["income"]))
+    _machine(job, RUNTIME)
+    edit(job, lambda table: table.iloc[::-1].assign(debt=0))
+    for _ in range(3):
+        _machine(job, RUNTIME)
+    with pytest.raises(JobFailed, match="has started 4 times"):
+        _machine(job, RUNTIME)
+    edit(job, lambda table: table.iloc[1:])
+    with pytest.raises(JobFailed, match="rows have changed since the study began"):
+        _machine(job, RUNTIME)
+
+
+def test_a_file_that_changes_after_the_approval_is_compared_again(banks):
+    job, _ = proposed(banks, studies.Describe(columns=["income"]))
+    proposed(banks, studies.Describe(columns=["income", "age"]))
+    edit(job, lambda table: table.iloc[1:])
+    with pytest.raises(JobFailed, match="now differ by few"):
+        _machine(job, RUNTIME)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "exposed"),
+    [
+        ([("abcd", "loans")], []),
+        ([("abc", "other")], []),
+        ([("bcd", "loans")], ["bank-a"]),
+        ([("abcde", "loans")], ["bank-e"]),
+        ([("abcdef", "loans")], ["bank-e", "bank-f"]),  # Each of the two can subtract its own sums.
+        ([("abcdefg", "loans")], []),
+        ([("abcdefg", "loans"), ("efgh", "loans"), ("fgh", "loans")], ["bank-e", "bank-f", "bank-g", "bank-h"]),
+    ],
+)
+def test_other_members_than_before_need_the_consent_of_whom_that_exposes(banks, earlier, exposed):
+    job, _ = proposed(banks, studies.Describe(columns=["income"]))
+    jobs = [EarlierJob("0", "cox", {f"bank-{each}": name for each in who}, True, job.folder) for who, name in earlier]
+    job = replace(job, earlier=lambda: jobs)
+    if exposed:
+        with pytest.raises(InvalidConfig, match=r"expose the sums of bank-[ae-h]"):
+            KIND.verify_members(job)
+    KIND.verify_members(replace(job, options=StudyOptions(consent=exposed)))
+
+
+def test_nobody_consents_for_a_member_that_takes_part(banks):
+    job, _ = proposed(banks, studies.Describe(columns=["income"]))
+    jobs = [EarlierJob("0", "cox", dict.fromkeys(BANKS[:3], "loans"), True, job.folder)]
+    job = replace(job, earlier=lambda: jobs, options=StudyOptions(consent=["bank-d"]))
+    checked = KIND.check(job)
+    assert "expose the sums of bank-d" in checked.warnings[0]
+
+    def started(conditions):
+        return replace(job, charter=KIND.charter(job.charter.terms() | {"exposed": ["bank-d"]}, "bank-a", conditions))
+
+    KIND.verify_members(started({"bank-a": checked.conditions, "bank-d": {"exposed": True}}))
+    with pytest.raises(InvalidConfig, match="expose the sums of bank-d"):
+        KIND.verify_members(started({"bank-a": checked.conditions, "bank-d": {}}))
+
+
+def test_no_path_in_a_proposal_is_opened(banks, tmp_path):
+    folder = tmp_path / "earlier"
+    folder.mkdir()
+    answer = studies.rehearse(studies.Regression("debt ~ age"), [banks.folders["bank-a"] / "loans.csv"])
+    (folder / "model.json").write_bytes(dict(answer.files(plots=False))["model.json"])
+    job, checked = proposed(banks, studies.Evaluate(model=str(folder)))
+    assert job.charter.study.model == "model.json"
+    assert KIND.scope(job).needs_person
+    elsewhere = job.charter.model_copy(update={"study": job.charter.study.changed(model=str(tmp_path / "nothing"))})
+    assert KIND.check(replace(job, charter=elsewhere)) == checked
