@@ -169,7 +169,7 @@ def _run(
             study = study.changed(model=str(consortium.job(model).finished().folder / ANSWER_FOLDER))
         options = {"consent": consent} if consent else {}
         job = consortium.propose(
-            study, dataset=dataset, members=member, min_members=min_members, options=options, tell=_aside
+            study.as_job(), dataset=dataset, members=member, min_members=min_members, options=options, tell=_aside
         )
         if not as_json:
             show_proposed(job)

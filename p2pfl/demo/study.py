@@ -72,9 +72,9 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
                 say(line)
 
         until(lambda: all(len(bank.peer.linked) == len(others) for bank in (first, *others)))
-        columns = ["age", "income", "late_payments"]
+        columns = "age", "income", "late_payments"
         show(_descriptions(run(studies.Describe(columns=columns), "--columns", ",".join(columns))))
-        regressions = run(studies.Regression(FORMULA, family="logistic"), FORMULA, "--family", "logistic")
+        regressions = run(studies.Regression(formula=FORMULA, family="logistic"), FORMULA, "--family", "logistic")
         show(_coefficients(regressions))
         trees = studies.Trees(target="default", trees=60, depth=3, rate=0.1)
         forests = run(trees, *"--target default --trees 60 --depth 3 --rate 0.1".split())  # noqa: SIM905

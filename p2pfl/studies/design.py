@@ -61,7 +61,8 @@ class Model(Study):
         sizes = {each: len(found) - (each.function != "cut") if found else 1 for each, found in levels.items()}
         widths = {term: math.prod(sizes[each] for each in term) for term in formula.terms}
         if sum(widths.values()) > MAX_WIDTH:
-            widest = ":".join(map(str, max(widths, key=widths.__getitem__)))
+            term = max(widths, key=widths.__getitem__)
+            widest = ":".join(map(str, term))
             raise InvalidConfig(f"the model has more than {MAX_WIDTH} columns, most from {widest}; leave terms out")
 
 
@@ -116,7 +117,7 @@ def columns_of(seat: Seat, model: Model, rows: Rows) -> Sums[Columns]:
     own = [np.array([value(part).sum() for part in found.values()], np.int64) for found in levels.values()]
     small = split_like((yield from few(seat, joined(own))), own)
     filled = split_like((yield from has_rows(seat, joined(own))), own)
-    notes, unknown, cells = [], [], {}
+    notes, unknown, cells = [], list[Part](), {}
     for (factor, found), is_small, is_filled in zip(levels.items(), small, filled, strict=True):
         rare, kept = [*itertools.compress(found, is_small)], [*itertools.compress(found, is_filled & ~is_small)]
         if rare and not (model.merge_rare and kept):
@@ -151,7 +152,7 @@ def center(seat: Seat, names: Sequence[str], x: Sequence[Array]) -> Sums[tuple[i
         raise NoAnswer(f"too few rows for {len(x)} columns: each needs {ROWS_PER_COLUMN} rows of the other members")
 
     def verify(counts: Sequence[Sequence[Any]]) -> Sums[None]:
-        is_small = (yield from few(seat, np.array(counts, np.int64))).any(1)
+        is_small = np.asarray((yield from few(seat, np.array(counts, np.int64))).any(1))
         if is_small.any():
             raise NoAnswer(f"too few rows differ from the others in {', '.join(itertools.compress(names, is_small))}")
 

@@ -67,7 +67,8 @@ class _Reader:
     def __init__(self, text: str, what: str) -> None:
         if len(text) > MAX_TEXT:
             raise InvalidConfig(f"{what} has more than {MAX_TEXT:,} characters; shorten it")
-        self._what, self._tokens = what, ["", "", *reversed(_TOKEN.findall(text))]
+        self._what = what
+        self._tokens: list[str] = ["", "", *reversed(_TOKEN.findall(text))]
 
     def take(self, *wanted: str) -> bool:
         found = self._tokens[: -len(wanted) - 1 : -1] == list(wanted)
@@ -94,7 +95,7 @@ class _Reader:
 
     def factor(self) -> Factor:
         function = next((each for each in _CALLS if self.take(each, "(")), "")
-        name, cuts = self.column(), set()
+        name, cuts = self.column(), set[float]()
         if not function:
             return Factor(name, f"^{self.expect('[23]', 'the power 2 or 3')}" if self.take("^") else "")
         while function == "cut" and (self.take(",") if cuts else self.expect(",", "',' and a cut")):

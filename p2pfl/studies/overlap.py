@@ -57,7 +57,9 @@ def closest(one: Sketch, other: Sketch, min_rows: int, *, is_same_table: bool) -
     distances = [0]
     for name in shared:
         first, second = one[name], other[name]
-        is_near = (np.abs(first.sum(1)[:, None] - second.sum(1)) < min_rows) & first.any(1)[:, None] & second.any(1)
+        is_near = (
+            (np.abs(first.sum(1)[:, None] - second.sum(1)) < min_rows) & first.any(1, keepdims=True) & second.any(1)
+        )
         left, right = np.nonzero(is_near)
         change = first[left] - second[right]
         distances += np.maximum(change.clip(0).sum(1), (-change).clip(0).sum(1)).tolist()

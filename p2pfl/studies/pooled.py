@@ -78,7 +78,7 @@ def merge_until_enough(seat: Seat, tables: Sequence[Array]) -> Sums[list[Array]]
             verdicts = split_like((yield from few(seat, joined(counts))), counts)
             for at, verdict in zip(waiting, verdicts, strict=True):
                 begins = np.ones(len(verdict), bool)
-                for cell in np.flatnonzero(verdict.any(1)):
+                for cell in np.flatnonzero(verdict.any(1)).tolist():
                     if begins[cell]:  # A cell that has just got a neighbor is tested again first.
                         begins[min(cell + 1, len(begins) - 1)] = False
                 groups[at] = (np.cumsum(begins) - 1)[groups[at]]

@@ -50,7 +50,7 @@ class Column:
 
     def present(self) -> Array:
         """Return the values that are not missing."""
-        return self.values[~np.isnan(self.values)]
+        return np.asarray(self.values[~np.isnan(self.values)])
 
     def recoded(self, by_level: Sequence[float]) -> Array:
         """Return for each row of a category its level's entry in `by_level`; NaN stays."""
@@ -93,7 +93,7 @@ class Column:
     def labels(self, positive: str) -> Array:
         """Return 1 for each row with the `event`, and 0 for the others."""
         self.verify_listed()
-        return (self.values == self.levels.index(self.event(positive))).astype(float)
+        return np.asarray(self.values == self.levels.index(self.event(positive)), float)
 
     def classes(self, positive: str) -> tuple[str, str]:
         """Return names for the `labels` 0 and 1."""

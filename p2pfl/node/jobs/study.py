@@ -188,7 +188,8 @@ class StudyKind(kind.Kind[StudyCharter]):
         others = {*job.charter.names()} - {job.member}
         if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
             warnings.append(_exposure(exposed, "they approve"))
-        told = f"{count(prepared.rows):,} rows take part{f'; {prepared.dropped:,} more lack a value' * bool(prepared.dropped)}"
+        told = f"{count(prepared.rows):,} rows take part"
+        told += f"; {prepared.dropped:,} more lack a value" * bool(prepared.dropped)
         return Checked((*notes, told), tuple(warnings), conditions)
 
     def verify_members(self, job: OwnJob[StudyCharter]) -> None:

@@ -70,15 +70,16 @@ class Evaluate(Study):
         """Also score the rows."""
         prepared = super().prepare(rows)
         rows, target = prepared.rows, prepared.rows[self.target]
+        is_used = np.ones(count(rows), bool)
         if self.score:
-            truth, scores, is_used = target.labels(self.positive), rows[self.score].numbers()[:, None], np.True_
+            truth, scores = target.labels(self.positive), rows[self.score].numbers()[:, None]
         else:
             fitted = load_fitted(self.model)
             if missing := [name for name in fitted.about.columns if name not in rows]:
                 raise InvalidConfig(f"the model reads {missing[0]!r}, which the study does not name; propose it anew")
             truth, scores = fitted.truth(target), fitted.predict(rows).reshape(count(rows), -1)
             scores, share = scores[:, 1:] if len(fitted.about.classes) == 2 else scores, fitted.about.held_out
-            is_used = held_out([*fitted.inputs(rows).values()], share) if share and not self.all_rows else np.True_
+            is_used = held_out([*fitted.inputs(rows).values()], share) if share and not self.all_rows else is_used
         is_known = np.isfinite(truth) & np.isfinite(scores).all(1)
         added = {f"{SCORE}{at}": Column(SCORE, each) for at, each in enumerate(scores.T)}
         rows = take({**rows, TRUTH: Column(TRUTH, truth), **added}, is_known & is_used)
@@ -129,11 +130,12 @@ def _of_two_classes(seat: Seat, target: str, label: Array, score: Array) -> Sums
     classes = yield from counts_shown(seat, np.bincount(label, minlength=2))
     if (classes <= 0).any():
         raise NoAnswer(f"too few rows have one of the two values of {target!r}; choose other rows")
-    others, events, rows = *classes.tolist(), int(classes.sum())
+    others, events, rows = int(classes[0]), int(classes[1]), int(classes.sum())
     ((twice, ties),) = yield from twice_ranks(seat, [score], np.array([rows]))
     # The ranks of the events are summed as one number, so that no fine bin shows a label.
     (ranks,) = yield from add_up("ranks", twice @ label, kind=np.int64)
-    found = {"rows": rows, "events": events, "AUC": (int(ranks) / 2 - events * (events + 1) / 2) / (events * others)}
+    found: dict[str, Any] = {"rows": rows, "events": events}
+    found |= {"AUC": (int(ranks) / 2 - events * (events + 1) / 2) / (events * others)}
     used = np.unique(((2 * ties.cumsum() - ties + 1) * BANDS // (2 * rows + 1))[ties > 0])
     band = used.searchsorted(twice * BANDS // (2 * rows + 1))
     own = np.bincount(2 * band + label, minlength=2 * len(used)).reshape(-1, 2)

@@ -86,7 +86,7 @@ def fit(
         varies = scale > 1e-14 * abs(shift)
         y, offset = (y - offset - shift) / (scale or 1.0), np.zeros(len(y))
     else:
-        varies = (yield from has_rows(seat, np.array([(y != 0).sum(), (y != 1).sum()]))).all()
+        varies = all((yield from has_rows(seat, np.array([(y != 0).sum(), (y != 1).sum()]))))
     if not varies:
         raise NoAnswer(f"the outcome {outcome[0]!r} is the same in all rows; choose other rows")
     if FAMILIES[family].link == "log":  # From 0, Newton's method would need a step for each factor of e.

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from pydantic import Field
@@ -74,7 +74,7 @@ class Survival(Study):
             notes.append("The curves have a point for each interval with enough events; medians are interpolated.")
             if min(len(curve[0]) for curve in curves.values()) < FEW_POINTS:
                 notes.append(f"Points are few, because each needs {seat.min_rows} events of others; see --every-event.")
-        by, kind = self.by or "group", "steps" if self.every_event else "lines"
+        by = self.by or "group"
         medians = {level: _median(curve[0], curve[3], self.every_event) for level, curve in curves.items()}
         summary = [
             [level, shown(size), shown(events[level]), medians.get(level, HIDDEN if events[level] else None)]
@@ -92,6 +92,7 @@ class Survival(Study):
             notes.append("The test compares groups within each member, and leaves out those with hidden events.")
         series = [Series(k, [0, *c[0]], [1, *c[3]], [1, *c[5]], [1, *c[6]]) for k, c in curves.items()]
         notes.append(f"The event is {self.event} = {rows[self.event].event(self.positive)}.")
+        kind: Literal["steps", "lines"] = "steps" if self.every_event else "lines"
         plot = Plot("survival", "Survival with 95 % intervals", kind, self.time, "share without the event", series)
         return Answer(found, notes, [plot])
 
@@ -119,7 +120,7 @@ def _intervals(seat: Seat, samples: Sequence[Sample], events: Array) -> Sums[lis
             (time[event] >= begin).sum() + ((time[~event].clip(begin, until) - begin) / (until - begin)).sum()
             for begin, until in zip(np.r_[0, end], end, strict=False)
         ]
-        own.append(np.rint([sums_by(group, died)[:-1], seen]))
+        own.append(np.rint(np.array([sums_by(group, died)[:-1], seen])))
     totals = yield from add_up("life table", *own, kind=np.int64)
     return [(end, died, at_risk) for end, (died, at_risk) in zip(ends, totals, strict=True)]
 
