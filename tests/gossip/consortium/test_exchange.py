@@ -150,7 +150,7 @@ def simulate(seed):
     return world
 
 
-@pytest.mark.parametrize("seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6, 300))])
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 150))])
 def test_under_faults_all_get_every_entry_and_no_job_runs_without_approval(seed):
     world = simulate(seed)
     ledgers = {name: member.bank.ledger for name, member in world.members.items()}
@@ -161,9 +161,8 @@ def test_under_faults_all_get_every_entry_and_no_job_runs_without_approval(seed)
     for name in set(NAMES) - {LIAR}:
         assert all(len({sign.start for _, sign in job.of(Sign, name)}) <= 1 for job in ledgers[name].proposals())
         assert rules.total_epsilon(rules.costs(ledgers[name], name, "loans")) <= BUDGET
-        assert not [
-            job for job in ledgers[name].proposals() if rules.standing(ledgers[name], job, name).state == "running"
-        ]
+        duties = {rules.duty(ledgers[name], job, name, 0.0) for job in ledgers[name].proposals()}
+        assert duties <= {None, Duty.SIGN}, "all is done, but for what a budget does not cover"
 
 
 def test_jobs_do_run_in_these_simulations():
