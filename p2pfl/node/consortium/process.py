@@ -134,7 +134,10 @@ def adopt() -> Signer:
     """Read the keys, and end this process together with the standing peer."""
     pipe = os.fdopen(os.dup(0), "rb", buffering=0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    seed, sm2 = json.loads(pipe.readline())
+    keys = pipe.readline()
+    if not keys.endswith(b"\n"):
+        os._exit(FAILED)
+    seed, sm2 = json.loads(keys)
 
     def watch() -> None:
         pipe.read()
