@@ -32,8 +32,9 @@ def are_dates(values: NDArray[np.float64], span: tuple[float, float] | None) -> 
 
 def as_years(values: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return each number of a column of dates as a year with its fraction, or nan. A year stays as it is."""
-    years = np.where(values <= LARGEST_YEAR, values, np.nan)
-    days, digits = (values > LARGEST_YEAR) & (values < _LAST_DAY), (values >= 10**7) & (values < 10**8)
+    is_year = (values <= LARGEST_YEAR) | (np.floor(values) == 9999)  # the usual year of "never"
+    years = np.where(is_year, values, np.nan)
+    days, digits = ~is_year & (values < _LAST_DAY), (values >= 10**7) & (values < 10**8)
     years[days] = _years(_EPOCH + np.floor(values[days]).astype("timedelta64[D]"))
     years[digits] = _from_digits(values[digits])
     return years

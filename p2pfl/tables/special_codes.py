@@ -26,9 +26,9 @@ def code_warning(name: str, values: NDArray[np.float64], *, are_dates: bool) -> 
             return ""
         how = setting(name, "missing", '["9999-12-31"]')
         return f"{len(odd)} dates such as one in {int(odd[0])} may stand for none; if so, list them as written: {how}"
-    rest, codes = values, []
+    rest, codes = values, list[float]()
     for end in (np.min, np.max):
-        found, inner = [], rest
+        found, inner = list[float](), rest
         while len(inner) and len(found) < MAX_CODES and _CODE.fullmatch(f"{(value := float(end(inner))):.15g}"):
             found.append(value)
             inner = inner[inner != value]

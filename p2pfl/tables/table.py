@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -212,7 +212,7 @@ def _with_gaps(column: Column, gaps: NDArray[np.intp]) -> Column:
     """Return a column with a missing value before each of the positions `gaps`."""
     if not len(gaps):
         return column
-    values = np.insert(column.values, gaps, np.nan if column.terms.kind == "number" else -1)
+    values: NDArray[Any] = np.insert(column.values, gaps, np.nan if column.terms.kind == "number" else -1)
     return Column(column.terms, values, np.insert(column.missing, gaps, True))
 
 

@@ -9,6 +9,7 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.check import check_table
 from p2pfl.tables.draft import draft_columns, draft_table
 from p2pfl.tables.read_options import NO_OPTIONS, with_answers
+from p2pfl.tables.serial_dates import as_years
 from p2pfl.tables.summary import describe_table
 from p2pfl.tables.table import read_table
 from tests.tables.test_reading import written
@@ -47,6 +48,10 @@ def test_the_drafts_notation_holds_whatever_its_range(tmp_path, cells, notation,
     terms = fitting_draft(file_of(tmp_path, cells)).terms.columns
     assert terms["x"].notation == notation
     assert read_table(file_of(tmp_path, cells[:1]), terms, every_row=True)["x"].values.tolist() == [first]
+
+
+def test_the_year_of_never_is_no_day_number():
+    assert as_years(np.array([9999.5, 45475, 20240702, 1999])).tolist() == [9999.5, 2024.5, 2024.5, 1999]
 
 
 def test_a_member_says_what_its_numbers_mean(tmp_path):
