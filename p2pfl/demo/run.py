@@ -255,7 +255,9 @@ def _table_and_data(
         own = OwnTables(TABLE, files.banks, files.test, ())
     above = Path("../..")  # from a peer's folder
     test = str(above / own.test.relative_to(path))
-    data = [{"path": str(above / file.relative_to(path)), "test_path": test} for file in own.shares]
+    data: list[dict[str, Any]] = [
+        {"path": str(above / file.relative_to(path)), "test_path": test} for file in own.shares
+    ]
     # For `predict`. What says where a table is in its file does not hold for other files.
     kept = {key: value for key, value in (settings.reading or {}).items() if key not in {"sheet", "header", "skip"}}
     data = [{**each, "reading": kept} if kept else each for each in data]
