@@ -155,7 +155,21 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> Standing:
         state = State.LAPSED
     if me in refused and state is not State.WITHDRAWN and not (me in ends and ends[me].outcome == "done"):
         state = State.REFUSED
+    if state.is_open and has_other_key(ledger, job.version, me):
+        state = State.LAPSED
     return Standing(state, lineup, approved, tuple(sorted(waits_for)) if state.is_open else ())
+
+
+def has_other_key(ledger: Ledger, version: str, me: str) -> bool:
+    """Return whether a member has replaced its key since a version. Then it can write nothing under that version."""
+    if version == ledger.present:
+        return False
+    then, now = (ledger.versions[each].charter.member(me) for each in (version, ledger.present))
+    return (
+        then is not None
+        and now is not None
+        and (then.peer_id, then.sm2_public_key) != (now.peer_id, now.sm2_public_key)
+    )
 
 
 def _outcome(lineup: Lineup, ends: Mapping[str, End], me: str) -> State:
@@ -180,7 +194,7 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
         now: its own time, in seconds since 1970.
         has_begun: whether it has started the job's process before.
     """
-    if job.first(Approve, me) is None or job.first(End, me) is not None:
+    if job.first(Approve, me) is None or job.first(End, me) is not None or has_other_key(ledger, job.version, me):
         return None
     seen, has_signed = standing(ledger, job, me), job.first(Sign, me) is not None
     is_old = is_stale(job, me, now)

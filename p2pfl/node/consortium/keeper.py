@@ -84,6 +84,8 @@ class Keeper:
         new, self._read = entries[self._read :], len(entries)
         for entry in new:
             job = self._file.ledger.job(entry.job)
+            if entry.author == self._file.me:  # a person has approved what a policy would not
+                self._not_before.pop(entry.job, None)
             if job is not None and job.proposal is not None and job.id not in self._open:
                 is_known = is_first or entry.id != job.id
                 self._open[job.id] = rules.standing(self._file.ledger, job, self._file.me).state if is_known else None

@@ -26,6 +26,7 @@ from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
+from p2pfl.gossip.consortium.rules import has_other_key
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.membership import own_membership
@@ -207,6 +208,8 @@ class LedgerFile:
 
     def entry(self, content: Content, signer: Signer, version: str, after: Entry | None = None) -> Entry:
         """Return this member's next entry, signed and not written yet; `after` is one that is not written either."""
+        if has_other_key(self.ledger, version, self.me):  # the others would take it for a forgery, and drop the link
+            raise InvalidConfig(f"this job is from before {self.me} replaced its key, and nothing can be added to it")
         previous = self.ledger.last.get((version, self.me)) if after is None else after.id
         body = Body(version=version, author=self.me, at=int(time.time()), previous=previous, content=content)
         return sign_entry(body, signer)

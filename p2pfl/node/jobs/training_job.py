@@ -127,7 +127,8 @@ class Training(Kind[Charter]):
     def fetched(self, job: OwnJob[Charter], result: Result) -> None:
         """Write the model, and end the trace, so that the commands for a run's model work."""
         home = home_of(job)
-        overlay(job.files / job.charter.model.file, home.run_path / AVERAGE_FILE, home.run_path / MODEL_FILE)
+        model = home.run_path / MODEL_FILE  # from a stop, it has this member's personal tensors
+        overlay(model if model.exists() else job.files / job.charter.model.file, home.run_path / AVERAGE_FILE, model)
         trace = TraceWriter(home.run_path / TRACE_FILE, lambda: (0, 0))
         trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
         trace.write(PeerFinished("done", result.rounds, agreed=True))

@@ -9,7 +9,7 @@ from p2pfl.core.ledger import MAX_ENTRY_BYTES, Approve, Propose, Refuse, Start, 
 from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.entries import charter_values, verify_entry
 from p2pfl.gossip.consortium.rules import Duty, State, duty, lineups, standing
-from tests.gossip.consortium.banks import FIRST, NAMES, Bank, ledger_under, proposal, version_of
+from tests.gossip.consortium.banks import FIRST, NAMES, SIGNERS, Bank, ledger_under, proposal, version_of
 
 LATE = rules.APPROVAL_SECONDS + 1
 
@@ -175,6 +175,16 @@ def test_a_new_version_lets_proposals_lapse_and_jobs_go_on(table):
     assert standing(second, second.job(waiting.id), "a").state is State.LAPSED
     assert duty(second, second.job(waiting.id), "a", 0.0) is None
     assert duty(second, second.job(running.id), "a", 0.0) is Duty.RUN
+
+
+def test_a_member_with_a_new_key_writes_nothing_about_the_jobs_of_its_old_one(table):
+    job, members = table.in_force(), list(FIRST.members)
+    members[0] = members[0].model_copy(update={"peer_id": SIGNERS["e"].identity.peer_id})
+    second = ledger_under(FIRST, FIRST.model_copy(update={"version": 2, "members": tuple(members)}))
+    for entry in table.ledger.entries:
+        second.add(entry)
+    assert [duty(second, second.job(job.id), name, 0.0) for name in "ab"] == [None, Duty.RUN]
+    assert rules.open_jobs(second, "a") == []
 
 
 def test_a_proposer_starts_no_fifth_job(table):
