@@ -101,7 +101,7 @@ def made_up(rows: int, columns: int) -> dict[str, People]:
 
 
 def cores(_: int) -> Figures:
-    members, seconds = made_up(16 * 2083, 0), {}
+    members, seconds = made_up(40_000, 0), {}
     for threads in (1, 2):
         with ThreadPoolExecutor(threads) as pool:
             start = time.monotonic()

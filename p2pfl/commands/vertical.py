@@ -61,7 +61,7 @@ def _terms(action: str, given: dict[str, Any]) -> dict[str, Any]:
     from p2pfl.core.settings import settings_from
 
     named = {key: value for key, value in given.items() if key not in _OWN and value is not None}
-    return {**named, **settings_from(given["changes"] or ()), "action": action}
+    return {"action": action, **named, **settings_from(given["changes"] or ())}
 
 
 def _propose(action: str, given: dict[str, Any]) -> None:

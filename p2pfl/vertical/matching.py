@@ -70,6 +70,7 @@ def ask(side: Side, ids: Sequence[bytes], sizes: dict[str, Size]) -> Script[Arra
     tables = {}
     for partner in side.partners:
         yield Write(partner, blinded)
+    del blinded
     for partner in side.partners:
         tables[partner] = yield from got(partner, "<u8", table.table_cells(sizes[partner].ids), 1)
 

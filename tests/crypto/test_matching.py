@@ -2,6 +2,7 @@ import os
 
 import numpy as np
 import pytest
+from coincurve import PrivateKey
 
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.crypto.matching import table
@@ -36,21 +37,25 @@ def test_the_suite_gm_computes_on_sm2_with_sm3():
     pytest.importorskip("fastecdsa")
     gm, sm2 = suite("gm"), curve()
     key = Key(gm, bytes(32), (6).to_bytes(48))
-    compressed = [bytes([2 + point.y % 2]) + point.x.to_bytes(32) for point in (sm2.G, sm2.G * 7)]
-    assert key.evaluate(compressed[0]) == compressed[1]
-    assert key.unblind(compressed[1], 1)[0, :4].tobytes() == gm.hash(b"p2pfl/tag/1\0\0" + compressed[0])
+    points = [b"\x04" + point.x.to_bytes(32) + point.y.to_bytes(32) for point in (sm2.G, sm2.G * 7)]
+    assert key.evaluate(points[0]) == points[1]
+    assert key.unblind(points[1], 1)[0, :4].tobytes() == gm.hash(b"p2pfl/tag/1\0\0" + points[0])
 
 
 def test_what_is_no_point_is_refused(new_key):
     key = new_key()
     good = key.blind(IDS[:1])
-    for bad in (bytes(33), b"\x02" + b"\xff" * 32, b"\x04" + good[1:], good[:-1], good + b"\x02"):
+    for bad in (bytes(65), b"\x04" + bytes(64), b"\x02" + good[1:], good[:-1] + bytes([good[-1] ^ 1]), good[:33]):
         with pytest.raises(Malformed, match="not on the curve"):
             key.evaluate(bad)
         with pytest.raises(Malformed, match="not on the curve"):
             key.unblind(bad, 1)
-    with pytest.raises(Malformed, match="not on the curve"):  # Half of all x are on the twist.
-        key.evaluate(b"".join(b"\x02" + x.to_bytes(32) for x in range(1, 12)))
+
+
+def test_the_bound_functions_multiply_as_coincurves_classes_do():
+    point = PrivateKey().public_key
+    product = Key(suite("aes"), bytes(32), (6).to_bytes(48)).evaluate(point.format(compressed=False))
+    assert product == point.multiply(b"\x07").format(compressed=False)
 
 
 @pytest.mark.parametrize("ids", [0, 1, 100_000])

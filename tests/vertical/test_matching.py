@@ -90,8 +90,8 @@ def test_few_common_people_are_explained():
 @pytest.mark.parametrize(
     ("sender", "size", "data", "message"),
     [
-        ("bank", 33 * 5, bytes(33 * 5), "not on the curve"),
-        ("shop", 33 * 5, b"\x02" * 33 + b"\xff" * 33 * 4, "not on the curve"),
+        ("bank", 65 * 5, bytes(65 * 5), "not on the curve"),
+        ("shop", 65 * 5, b"\x04" * 65 * 5, "not on the curve"),
         ("bank", 4, (6).to_bytes(4, "little"), "more ids are common"),
         ("bank", 16 * 5, bytes(16 * 5), "none of ours"),
         ("shop", 31, b"\xff" * 31, "more than 262144 bytes"),

@@ -5,12 +5,13 @@ have prime order, so every point of the curve is in the group. Hashing tries x c
 libraries multiply in variable time: neither resists somebody who can time single operations on the same machine.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
-from coincurve import PublicKey
+from coincurve._libsecp256k1 import ffi, lib
+from coincurve.context import GLOBAL_CONTEXT
+from coincurve.flags import EC_UNCOMPRESSED
 from coincurve.utils import GROUP_ORDER_INT
 
 from p2pfl.core.errors import Malformed
@@ -18,8 +19,10 @@ from p2pfl.crypto.draws import Array, Entropy
 from p2pfl.crypto.sm2 import curve as sm2
 from p2pfl.crypto.suite import Suite
 
-POINT_BYTES = 33
-"""A compressed point: 2 or 3 for an even or odd y, then x."""
+POINT_BYTES = 65
+"""A point on the wire: 4, x and y. Half the size would cost a square root, which takes longer than sending y."""
+Times = Callable[[bytes], bytes | None]
+"""Multiplies a point, given as on the wire or as 2 and its x. Returns None for what is not on the curve."""
 
 
 @dataclass(frozen=True)
@@ -27,32 +30,50 @@ class Curve:
     """A group of prime order.
 
     Attributes:
-        decode: returns the library's object for a compressed point; raises `ValueError` if it is none.
-        times: returns such an object times a scalar of 32 bytes, compressed.
+        times: returns the multiplication by a scalar, for use in one thread.
         seconds: about what one multiplication takes, for estimates.
     """
 
     order: int
-    decode: Callable[[bytes], Any]
-    times: Callable[[Any, bytes], bytes]
+    times: Callable[[int], Times]
     seconds: float
 
 
-def _sm2_point(data: bytes) -> Any:
-    curve, x = sm2.curve(), int.from_bytes(data[1:])
-    if data[0] not in (2, 3) or x >= curve.p:
-        raise ValueError("no compressed point")
-    y = pow(x**3 + curve.a * x + curve.b, (curve.p + 1) // 4, curve.p)  # The root if there is one, as p = 3 mod 4.
-    return sm2.library("fastecdsa.point").Point(x, y if y % 2 == data[0] % 2 else curve.p - y, curve)  # Checks it.
+def _secp256k1_times(scalar: int) -> Times:
+    # libsecp256k1's own functions, as coincurve binds them. Its classes would add an eighth to the time.
+    context, secret, point = GLOBAL_CONTEXT.ctx, scalar.to_bytes(32), ffi.new("secp256k1_pubkey *")
+    out, size = ffi.new(f"unsigned char[{POINT_BYTES}]"), ffi.new("size_t *", POINT_BYTES)
+    written = ffi.buffer(out)
+
+    def times(data: bytes) -> bytes | None:
+        is_done = (
+            lib.secp256k1_ec_pubkey_parse(context, point, data, len(data))
+            and lib.secp256k1_ec_pubkey_tweak_mul(context, point, secret)
+            and lib.secp256k1_ec_pubkey_serialize(context, out, size, point, EC_UNCOMPRESSED)
+        )
+        return written[:] if is_done else None
+
+    return times
 
 
-def _sm2_times(point: Any, scalar: bytes) -> bytes:
-    product = point * int.from_bytes(scalar)
-    return bytes([2 + product.y % 2]) + int(product.x).to_bytes(32)
+def _sm2_times(scalar: int) -> Times:
+    curve = sm2.curve()
+
+    def times(data: bytes) -> bytes | None:
+        if len(data) < POINT_BYTES:
+            x = int.from_bytes(data[1:])
+            y = pow(x**3 + curve.a * x + curve.b, (curve.p + 1) // 4, curve.p)  # The root if any, as p = 3 mod 4.
+            data = b"\x04" + data[1:] + (curve.p - y if y % 2 else y).to_bytes(32)
+        try:
+            return b"\x04" + sm2.coordinates(sm2.decode_point(data) * scalar)
+        except Malformed:
+            return None
+
+    return times
 
 
-SECP256K1 = Curve(GROUP_ORDER_INT, PublicKey, lambda point, scalar: point.multiply(scalar).format(), 60e-6)
-SM2 = Curve(sm2.ORDER, _sm2_point, _sm2_times, 1.4e-3)
+SECP256K1 = Curve(GROUP_ORDER_INT, _secp256k1_times, 50e-6)
+SM2 = Curve(sm2.ORDER, _sm2_times, 1.3e-3)
 
 
 def curve_of(suite: str) -> Curve:
@@ -72,8 +93,8 @@ class Key:
 
     def __init__(self, suite: Suite, salt: bytes, secret: bytes) -> None:
         self._hash, self._curve, self._prefix = suite.hash, curve_of(suite.name), b"p2pfl/id/1" + salt
-        scalar = 1 + int.from_bytes(secret) % (self._curve.order - 1)
-        self._scalar, self._inverse = scalar.to_bytes(32), pow(scalar, -1, self._curve.order).to_bytes(32)
+        self._scalar = 1 + int.from_bytes(secret) % (self._curve.order - 1)
+        self._inverse = pow(self._scalar, -1, self._curve.order)
 
     @classmethod
     def new(cls, suite: Suite, salt: bytes, entropy: Entropy) -> "Key":
@@ -82,7 +103,7 @@ class Key:
 
     def blind(self, ids: Sequence[bytes]) -> bytes:
         """Return the points of `ids` times this key. The ids must be distinct: equal ones would show."""
-        return b"".join(self._times(map(self._point, ids), self._scalar))
+        return b"".join(self._of_ids(ids))
 
     def evaluate(self, points: bytes) -> bytes:
         """Return another member's points times this key.
@@ -90,7 +111,7 @@ class Key:
         Raises:
             Malformed: the bytes are not points of the curve.
         """
-        return b"".join(self._times(self._decoded(points), self._scalar))
+        return b"".join(self._of_points(points, self._scalar))
 
     def unblind(self, points: bytes, words: int) -> Array:
         """Return the tags under a partner's key, from its `evaluate` of our `blind`; see `tags`.
@@ -98,7 +119,7 @@ class Key:
         Raises:
             Malformed: the bytes are not points of the curve.
         """
-        return self._tags(self._times(self._decoded(points), self._inverse), words)
+        return self._tags(self._of_points(points, self._inverse), words)
 
     def tags(self, ids: Sequence[bytes], words: int) -> Array:
         """Return the tags of `ids` under this key: uint64 [ids, 4 + words].
@@ -106,29 +127,27 @@ class Key:
         Two words choose the cells of a table, two are the row's name, and the rest is the pad of a value of `words`
         words. They are different bits of hashes, so that none tells anything about another.
         """
-        return self._tags(self._times(map(self._point, ids), self._scalar), words)
+        return self._tags(self._of_ids(ids), words)
 
-    def _point(self, name: bytes) -> Any:
-        for attempt in range(256):
-            try:
-                return self._curve.decode(b"\x02" + self._hash(b"%b%c%b" % (self._prefix, attempt, name)))
-            except ValueError:
-                continue
-        raise AssertionError("happens once in 2^256")
+    def _of_ids(self, ids: Sequence[bytes]) -> list[bytes]:
+        times, products = self._curve.times(self._scalar), []
+        for name in ids:
+            for attempt in range(256):  # Each second x is that of a point.
+                if product := times(b"\x02" + self._hash(b"%b%c%b" % (self._prefix, attempt, name))):
+                    products.append(product)
+                    break
+            else:
+                raise AssertionError("happens once in 2^256")
+        return products
 
-    def _decoded(self, points: bytes) -> Iterator[Any]:
-        try:
-            if len(points) % POINT_BYTES == 0:
-                for at in range(0, len(points), POINT_BYTES):
-                    yield self._curve.decode(points[at : at + POINT_BYTES])
-                return
-        except ValueError:
-            pass
-        # Multiplying a point of another curve would reveal the key (an invalid-curve attack).
+    def _of_points(self, points: bytes, scalar: int) -> list[bytes]:
+        if len(points) % POINT_BYTES == 0:
+            times = self._curve.times(scalar)
+            products = [times(points[at : at + POINT_BYTES]) or b"" for at in range(0, len(points), POINT_BYTES)]
+            if all(products):
+                return products
+        # The product with a point of another curve would reveal the key (an invalid-curve attack).
         raise Malformed("a point is not on the curve")
-
-    def _times(self, points: Iterable[Any], scalar: bytes) -> list[bytes]:
-        return [self._curve.times(point, scalar) for point in points]
 
     def _tags(self, points: list[bytes], words: int) -> Array:
         prefixes = [b"p2pfl/tag/1" + part.to_bytes(2) for part in range(1 + -(-words // 4))]

@@ -42,7 +42,7 @@ class VerticalKind(Kind[VerticalCharter]):
     def draft(self, request: Request) -> tuple[str, Values]:
         """Make the proposer the label holder, and leave it room for a tenth more ids than it has."""
         own = {"holder": request.home.config.name, "id_parts": max(1, len(request.options.id))}
-        terms = validate(VerticalTerms, {"most_ids": MAX_IDS, **request.values, **own}, "the job")
+        terms = validate(VerticalTerms, {"most_ids": MAX_IDS, **own, **request.values}, "the job")
         if "most_ids" not in request.values:
             room = math.ceil(1.1 * len(_people(request.dataset, terms, request.options, is_holder=True).ids))
             unit = 10 ** max(len(str(room)) - 2, 0)

@@ -56,8 +56,10 @@ def rehearse_files(
     names = [path.name.partition(".")[0] or "table" for path in files]
     names = names if len(set(names)) == len(names) else [f"{name}-{place + 1}" for place, name in enumerate(names)]
     choices = [validate(Choices, dict(each), "the options") for each in [holder] + [partner] * (len(files) - 1)]
-    values = {"most_ids": MAX_IDS, **terms, "holder": names[0], "id_parts": len(choices[0].id)}
+    values = {"most_ids": MAX_IDS, "holder": names[0], "id_parts": len(choices[0].id), **terms}
     agreed = validate(VerticalTerms, values, "the job")
+    if agreed.holder != names[0]:
+        raise InvalidConfig("holder: the label holder is the one whose table comes first; leave it out")
     members = {
         name: read_people(path, agreed, own, is_holder=name == agreed.holder, options=options)
         for name, path, own in zip(names, files, choices, strict=True)
