@@ -19,6 +19,7 @@ from p2pfl.commands.joining import joining_app
 from p2pfl.commands.lab import lab_app, scenario_app
 from p2pfl.commands.ledger import ledger_app
 from p2pfl.commands.member import member_app
+from p2pfl.commands.page import page_app
 from p2pfl.commands.privacy import privacy_app
 from p2pfl.commands.replay import replay_app
 from p2pfl.commands.results import results_app
@@ -61,6 +62,7 @@ GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (vertical_app, "vertical", JOBS),
     (study_app, "study", JOBS),
     (ledger_app, None, JOBS),
+    (page_app, None, JOBS),
     (results_app, None, MODEL),
     (curves_app, None, MODEL),
     (topology_app, None, LAB),

@@ -39,6 +39,7 @@ COMMANDS = [
     ["init"],
     *([name] for name in ("invite", "join", "sign", "change")),
     *([name] for name in ("serve", "propose", "jobs", "approve", "refuse", "withdraw", "start", "ledger", "verify")),
+    ["page"],
     ["charter"],
     *(["charter", name] for name in ("new", "next", "from", "model", "join", "sign", "merge", "show", "diff", "check")),
     ["vertical"],

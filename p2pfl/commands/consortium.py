@@ -42,15 +42,27 @@ Options = Annotated[
 def serve(
     folder: MemberFolder = Path(),
     quiet: Annotated[bool, typer.Option("--quiet", help="Print only the log. For service managers.")] = False,
+    page: Annotated[bool, typer.Option("--page", help="Also serve a page for browsers; see p2pfl page.")] = False,
+    page_port: Annotated[
+        int | None, typer.Option(min=1, max=65535, help="Its port on 127.0.0.1. Default: the last, or a free one.")
+    ] = None,
 ) -> None:
     """Stay up: keep the links to the other members and the ledger, and run each job that this member approves.
 
     If the charter has a training of its own, that runs too. Ctrl-C or SIGTERM stops the jobs at the end of their
     rounds, a second one at once. They go on after the next start.
     """
-    from p2pfl.node.server import serve as run
+    from functools import partial
 
-    run(folder, (lambda _: None) if quiet else typer.echo)
+    from p2pfl.node.server import serve as run
+    from p2pfl.web.process import keep_page, verify_installed
+
+    if page:
+        verify_installed()
+    elif page_port is not None:
+        raise InvalidConfig("--page-port applies only with --page; add that")
+    tell = (lambda _: None) if quiet else typer.echo
+    run(folder, tell, [partial(keep_page, page_port, tell)] if page else [])
 
 
 @consortium_app.command(epilog="Next: the invited members run p2pfl jobs, then p2pfl approve or p2pfl refuse.")

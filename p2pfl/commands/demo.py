@@ -96,6 +96,9 @@ def demo(
     study: Annotated[
         bool, typer.Option("--study", help="Show a description, a regression and trees: alone, and together.")
     ] = False,
+    with_page: Annotated[
+        bool, typer.Option("--page", help="Keep four banks up, and decide for one of them in your browser.")
+    ] = False,
 ) -> None:
     """Train one model with several real peers on this machine, and show what each peer gained."""
     from p2pfl.demo.launcher import interrupted_by_signals, preload
@@ -104,8 +107,9 @@ def demo(
         raise InvalidConfig("--read: is for a table of your own; add --task tabular --data FILE --target COLUMN")
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
     with interrupted_by_signals():
-        if vertical or study:
-            _run_jobs(context, "vertical" if vertical else "study", path, run is None, suite, seed)
+        if vertical or study or with_page:
+            kind = "vertical" if vertical else "study" if study else "page"
+            _run_jobs(context, kind, path, run is None, suite, seed)
             return
         # Peers load torch and libp2p while the charter is made here.
         preload()
@@ -140,7 +144,8 @@ def _run_jobs(context: typer.Context, kind: str, path: Path, numbered: bool, sui
     from p2pfl.demo.run import first_free
 
     for each in context.command.params:
-        if each.name not in (kind, "run", "suite", "seed") and context.params[str(each.name)] != each.default:
+        is_given = context.params[str(each.name)] not in (each.default, (), [])
+        if is_given and each.opts[0].lstrip("-") not in (kind, "run", "suite", "seed"):
             raise InvalidConfig(f"{each.opts[0]} does not apply to --{kind}; leave it out")
     if seed < 0 or (not numbered and path.exists() and any(path.iterdir())):
         raise InvalidConfig("--seed must not be negative" if seed < 0 else f"{path}: is not empty; name a new folder")

@@ -109,6 +109,7 @@ def install(
     serve: Annotated[
         bool, typer.Option("--serve", help="Run p2pfl serve, which stays up and takes jobs, instead of p2pfl peer.")
     ] = False,
+    with_page: Annotated[bool, typer.Option("--page", help="With --serve: also serve the page.")] = False,
 ) -> None:
     """Write a systemd unit that runs this member's peer: at boot as root's, else while this user is logged in.
 
@@ -122,6 +123,8 @@ def install(
     variables = {name: os.environ[name] for name in VARIABLES if os.environ.get(name)}
     if PASSPHRASE_FILE_VARIABLE in variables:
         variables[PASSPHRASE_FILE_VARIABLE] = str(Path(variables[PASSPHRASE_FILE_VARIABLE]).absolute())
+    if with_page and not serve:
+        raise InvalidConfig("--page applies only with --serve; add that")
     if not serve and _has_no_task(home):
         raise InvalidConfig(f"{home.charter_path}: has no task, so `p2pfl peer` has nothing to train; add --serve")
     has_passphrase = home.config.passphrase_file or PASSPHRASE_FILE_VARIABLE in variables
@@ -134,7 +137,9 @@ def install(
     name = f"p2pfl-{home.config.name}.service"
     path = output or (SYSTEM_UNITS if is_system else Path.home() / ".config/systemd/user") / name
     environment = path.absolute().with_name(f"{path.name}.env")
-    text = unit_for(home, is_system=is_system, serve=serve, environment=environment, variables=variables)
+    text = unit_for(
+        home, is_system=is_system, serve=serve, with_page=with_page, environment=environment, variables=variables
+    )
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
@@ -174,6 +179,7 @@ def unit_for(
     *,
     is_system: bool,
     serve: bool = False,
+    with_page: bool = False,
     environment: Path | None = None,
     variables: Mapping[str, str] | None = None,
 ) -> str:
@@ -183,6 +189,7 @@ def unit_for(
         home: the member.
         is_system: whether the system's systemd runs it, and not the user's.
         serve: whether it runs `p2pfl serve`.
+        with_page: whether that serves the page.
         environment: the file with its variables, which need not exist.
         variables: those in it; some name files that the peer must see.
     """
@@ -206,7 +213,7 @@ def unit_for(
         user=f"User={folder.owner()}\nGroup={folder.group()}\n" if is_system else "",
         folder=_escaped(folder),
         program=" ".join(map(_word, _program())),
-        command="serve --quiet" if serve else "peer --quiet --config",
+        command="serve --quiet" + " --page" * with_page if serve else "peer --quiet --config",
         environment="" if environment is None else f"EnvironmentFile=-{_escaped(environment)}\n",
         jobs=JOBS if serve else "",
         config=_word(folder / home.file),

@@ -1,0 +1,183 @@
+"""Reads what the screens show from a member's folder. It never loads a model, and never runs a job's code."""
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from pathlib import Path
+from threading import Lock
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.config import DEFAULT_DATASET
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.ledger import TERMS_FILE
+from p2pfl.core.trace import Evaluated
+from p2pfl.gossip.consortium.rules import State, total_epsilon
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
+from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.decisions import spent_on
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.views import JobView
+from p2pfl.node.disk.run_files import MODEL_FILE
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.jobs.kind import Job, OwnJob
+from p2pfl.node.jobs.training_job import RUN_FOLDER
+from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.plots import Plot, Series
+
+MAX_CODE_BYTES = 256 * 1024
+"""A longer task's file is only offered as a download."""
+METRICS = {"auc": "AUC", "accuracy": "accuracy", "r2": "R²", "ks": "KS", "rmse": "RMSE", "loss": "loss"}
+"""Their names for people, the most telling one first."""
+
+
+@dataclass
+class Outcome:
+    """A job's result. `figures` are large numbers with their labels; `files` are paths, or what makes the content."""
+
+    figures: list[tuple[Any, str]] = field(default_factory=list)
+    tables: list[Table] = field(default_factory=list)
+    plots: list[Plot] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    files: dict[str, Path | Callable[[], bytes]] = field(default_factory=dict)
+
+
+def dataset_names(consortium: Consortium) -> list[str]:
+    """Return the names of the member's data sets, the usual one first."""
+    config = consortium.file.home.config
+    return list(dict.fromkeys([*[DEFAULT_DATASET] * bool(config.data or not config.datasets), *config.datasets]))
+
+
+def datasets(consortium: Consortium) -> Iterator[dict[str, Any]]:
+    """Yield each data set with the number of its jobs, and its privacy budget."""
+    file = consortium.file
+    for name in dataset_names(consortium):
+        costs, budget = spent_on(file, name), file.home.dataset(name).limits.epsilon
+        yield {"name": name, "jobs": len(costs), "budget": budget, "spent": total_epsilon(costs)}
+
+
+def columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
+    """Return the names of a data set's columns.
+
+    Raises:
+        InvalidConfig: it is no table that can be read.
+    """
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - only forms need Arrow
+
+    data = consortium.file.home.dataset(dataset).data
+    if not isinstance(data.get("path"), str):
+        raise InvalidConfig(f"the data set {dataset} names no table; give it a path in peer.toml")
+    path = Path(data["path"])
+    return _columns(path, options_of(data).model_dump_json(), path.stat().st_mtime_ns if path.exists() else 0)
+
+
+@lru_cache(maxsize=32)
+def _columns(path: Path, options: str, _changed_at: int) -> tuple[str, ...]:
+    from p2pfl.tables.columns import read_columns  # noqa: PLC0415
+    from p2pfl.tables.read_options import ReadOptions  # noqa: PLC0415
+
+    return read_columns(path, None, ReadOptions.model_validate_json(options)).names
+
+
+def answer_of(view: JobView, name: str) -> tuple[str, str]:
+    """Return how far an invited member is with a job, and the tone in which to show that."""
+    if name in view.refused:
+        return "withdrawn" if name == view.proposer and view.state is State.WITHDRAWN else "refused", "bad"
+    if name in view.ended:
+        return view.ended[name], "good" if view.ended[name] == "done" else "bad"
+    if name in view.members:
+        is_unsigned = view.state is State.SIGNING and name in view.waits_for
+        return ("has not signed", "warn") if is_unsigned else ("takes part", "busy")
+    if name in view.approved:
+        return ("approved too late", "") if view.members else ("approved", "good")
+    if view.state is not State.WAITING:
+        return "did not answer", ""
+    return "has not answered" if name in view.received else "not received yet", "warn"
+
+
+def proposed_files(job: Job[Any]) -> dict[str, Path]:
+    """Return a proposal's files that people can read: its terms, and the file of a task that is not built in."""
+    task = job.charter.task if isinstance(job.charter, Charter) else None
+    code = None if task is None or task.source in BUILT_IN else task.source.rpartition(":")[0]
+    # The terms come from the proposer, so the name is looked up, and never opened as a path.
+    return {path.name: path for path in sorted(job.files.iterdir()) if path.name in (TERMS_FILE, code)}
+
+
+def code_of(job: Job[Any]) -> dict[str, list[str] | None]:
+    """Return the lines of a task's file by its name, as Python divides them; None if it is too long."""
+    return {
+        name: [line.decode(errors="replace").expandtabs() for line in path.read_bytes().splitlines()]
+        if path.stat().st_size <= MAX_CODE_BYTES
+        else None
+        for name, path in proposed_files(job).items()
+        if name != TERMS_FILE
+    }
+
+
+class _Curve:
+    """The metrics of a training by round. Each look reads only what is new in its trace."""
+
+    def __init__(self, path: Path) -> None:
+        self._reader, self._lock = TraceReader(path), Lock()
+        self._metrics: dict[int, dict[str, float]] = {}
+
+    def read(self) -> dict[int, dict[str, float]]:
+        with self._lock, suppress(P2pflError, OSError):  # the next look goes on after a damaged line
+            for entry in self._reader.read_new():
+                if isinstance(entry.event, Evaluated):
+                    self._metrics[entry.event.rounds] = entry.event.metrics
+        return dict(self._metrics)
+
+
+_curve = lru_cache(maxsize=16)(_Curve)
+
+
+def progress_of(consortium: Consortium, job: str) -> Outcome:
+    """Return a training's latest metrics on this member's held-out rows, and their curve; empty for other jobs."""
+    rounds = _curve(JobFolder.of(consortium.file.home, job).path / RUN_FOLDER / TRACE_FILE).read()
+    if not rounds or not (last := rounds[max(rounds)]):
+        return Outcome()
+    keys, x = [*(key for key in METRICS if key in last), *(key for key in last if key not in METRICS)], sorted(rounds)
+    series = Series("", x, [rounds[each].get(keys[0]) for each in x])
+    plot = Plot("curve", "On your held-out rows", "lines", "round", METRICS.get(keys[0], keys[0]), [series])
+    return Outcome([(last[key], METRICS.get(key, key)) for key in keys[:4]], plots=[plot] * (len(x) > 1))
+
+
+def outcome_of(job: JobHandle) -> Outcome:
+    """Return the result of a job that is done."""
+    own, exported = job.finished(), []
+    if own.kind == "training":
+        outcome, model = progress_of(job.consortium, job.id), own.folder / RUN_FOLDER / MODEL_FILE
+        outcome.notes.append("Measured on your own held-out rows. Only you see these numbers.")
+        exported = [model] * model.exists()
+        outcome.files |= {each.name: each for each in exported}
+    else:
+        outcome = _of_vertical(job, own) if own.kind == "vertical" else _of_study(job.result())
+    file = job.consortium.file
+    name = f"{exported[0].name if exported else job.id[:8]}{PASSPORT_SUFFIX}"
+    outcome.files[name] = partial(passport_text, file, job.consortium.signer, file.find(job.id), exported)
+    return outcome
+
+
+def _of_study(answer: Answer) -> Outcome:
+    files = {name: partial(bytes, content) for name, content in answer.files(plots=False)}
+    return Outcome([], [each for each in answer.tables if each.is_shown], [*answer.plots], [*answer.notes], {**files})
+
+
+def _of_vertical(job: JobHandle, own: OwnJob[Any]) -> Outcome:
+    result = job.result()
+    report, outcome = result.report, Outcome(notes=[*result.report.notes])
+    if report.common is None:
+        outcome.notes.append(f"Only {own.proposer} learns the number.")
+    else:
+        outcome.figures.append((report.common, "people in common"))
+    if report.alone and report.together:
+        rows = [[METRICS.get(key, key), report.alone[key], report.together[key]] for key in report.alone]
+        outcome.tables.append(Table("metrics", "On your held-out rows", ["", "alone", "together"], rows))
+    if report.added:
+        outcome.tables.append(Table("added", "What each partner adds", ["member", "gain"], [*report.added.items()]))
+    if result.common_file is not None:
+        outcome.files[result.common_file.name] = result.common_file
+    return outcome

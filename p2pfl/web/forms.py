@@ -1,0 +1,153 @@
+"""The forms that propose and approve a job, and how their fields become what `p2pfl.Consortium` takes.
+
+A form only collects. Whether the values make a job is decided where the commands have it decided.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from p2pfl.core.errors import InvalidConfig
+
+Filled = Mapping[str, Sequence[str]]
+"""What a browser has sent: the values of each field."""
+
+
+@dataclass(frozen=True)
+class Field:
+    """A field. `key` is that of a job's file; a dot leads into a table, and `options.` is what an approver gives."""
+
+    key: str
+    label: str
+    kind: Literal["column", "columns", "members", "choice", "choices", "text", "whole", "number", "flag"]
+    hint: str = ""
+    choices: Mapping[str, str] | None = None
+    is_required: bool = False
+    is_rare: bool = False
+
+
+@dataclass(frozen=True)
+class Form:
+    """The form of a kind of job."""
+
+    name: str
+    about: str
+    fields: tuple[Field, ...]
+
+
+ALL = "Tick none to use all that fit."
+COLUMNS = Field("columns", "Columns", "columns", ALL)
+INPUTS = Field("inputs", "Explained by", "columns", is_required=True)
+TARGET = Field("target", "Column to predict", "column", is_required=True)
+BY = Field("by", "Separately for each value of", "column")
+TIME = Field("time", "Time until the event", "column", is_required=True)
+EVENT = Field("event", "Whether the event happened", "column", is_required=True)
+POSITIVE = Field("positive", "The value that counts as the event", "text", "If it is not 1 or yes.", is_rare=True)
+FEWEST = Field("min_members", "Fewest members", "whole", "Leave it empty if all must take part.", is_rare=True)
+MIN_ROWS = "Fewest rows behind a number"
+STUDY = (
+    Field("where", "Only rows where", "text", "For example: age >= 40 and region != 'north'", is_rare=True),
+    Field("min_rows", MIN_ROWS, "whole", is_rare=True),
+    Field("open_sums", "Allow two members, who then learn each other's sums", "flag", is_rare=True),
+    FEWEST,
+)
+IDS = Field("options.id", "Column that identifies a person", "columns", "Usually one.", is_required=True)
+OWN_COLUMNS = Field("options.columns", "Your columns that the model may use", "columns", ALL)
+FAMILIES = {"logistic": "yes or no", "linear": "a number", "poisson": "a count", "gamma": "a positive amount"}
+ACTIONS = {
+    "count": "count the common people", "match": "find the common people", "train": "train a joint model",
+    "transfer": "give each partner a model of its own",
+}  # fmt: skip
+MODELS = {"": "the usual one", "regression": "regression", "trees": "trees"}
+CONSENTS = {
+    "trees": "trees, which show the proposer nearly the whole order of your columns",
+    "more-steps": "more scores for each person than usual",
+}
+
+FORMS = {
+    "describe": Form("Description", "Counts, means and quartiles over all members' rows.", (COLUMNS, BY, *STUDY)),
+    "crosstab": Form("Cross table", "How often the values of two columns occur together.", (
+        Field("columns", "Two columns", "columns", is_required=True), *STUDY)),
+    "compare": Form("Comparison", "Whether numbers differ between groups.", (
+        Field("by", "Column with the groups", "column", is_required=True), COLUMNS, *STUDY)),
+    "correlation": Form("Correlation", "Which numbers rise and fall together.", (COLUMNS, BY, *STUDY)),
+    "regression": Form("Regression", "What explains an outcome, with confidence intervals.", (
+        TARGET, Field("family", "This column holds", "choice", choices=FAMILIES), INPUTS, POSITIVE, *STUDY)),
+    "survival": Form("Survival curve", "How long it takes until an event.", (TIME, EVENT, BY, POSITIVE, *STUDY)),
+    "cox": Form("Cox regression", "What makes an event come sooner.", (TIME, EVENT, INPUTS, POSITIVE, *STUDY)),
+    "iv": Form("Information value", "How much each column says about an outcome.", (TARGET, COLUMNS, POSITIVE, *STUDY)),
+    "scorecard": Form("Scorecard", "Points for each column, as in credit scoring.", (
+        TARGET, COLUMNS, POSITIVE, *STUDY)),
+    "evaluate": Form("Evaluation", "How well a score in your tables predicts an outcome.", (
+        Field("score", "Column with the score", "column", is_required=True), TARGET, POSITIVE, *STUDY)),
+    "trees": Form("Boosted trees", "A strong model for tables, from exact sums.", (
+        TARGET, COLUMNS, Field("trees", "Number of trees", "whole", is_rare=True), *STUDY)),
+    "training": Form("Training", "A neural network that predicts a column.", (
+        TARGET, COLUMNS, Field("training.rounds", "Rounds", "whole", is_rare=True), FEWEST)),
+    "vertical": Form("Vertical job", "For members with different columns about the same people.", (
+        Field("action", "What to do", "choice", choices=ACTIONS), IDS,
+        Field("target", "Column to predict", "column", "Only for a model."), OWN_COLUMNS,
+        Field("model", "Kind of joint model", "choice", choices=MODELS, is_rare=True))),
+}  # fmt: skip
+COMMON = (
+    Field("members", "Invite", "members", is_required=True),
+    Field("title", "Title", "text", "All members see the title and the note."),
+    Field("note", "Note for the others", "text"),
+)
+
+
+def approval_fields(kind: str) -> tuple[Field, ...]:
+    """Return what an approver of this kind of job may give beside the data set."""
+    if kind == "vertical":
+        return IDS, OWN_COLUMNS, Field("options.consent", "I also agree to", "choices", choices=CONSENTS)
+    exposed = Field("options.consent", "I accept that this study exposes the sums of", "members", is_rare=True)
+    return () if kind == "training" else (Field("options.min_rows", MIN_ROWS, "whole", is_rare=True), exposed)
+
+
+def values_of(fields: Sequence[Field], filled: Filled) -> dict[str, Any]:
+    """Return the fields that are not empty, as nested tables.
+
+    Raises:
+        InvalidConfig: a required field is empty, or a number is none.
+    """
+    values: dict[str, Any] = {}
+    for field in fields:
+        if given := [each for each in filled.get(field.key, ()) if each.strip()]:
+            table, _, key = field.key.rpartition(".")
+            (values.setdefault(table, {}) if table else values)[key] = _value(field, given)
+        elif field.is_required:
+            raise InvalidConfig(f"{field.label}: choose at least one")
+    return values
+
+
+def _value(field: Field, given: list[str]) -> object:
+    if field.kind in ("whole", "number"):
+        try:
+            if math.isfinite(number := (int if field.kind == "whole" else float)(given[0])):
+                return number
+        except (ValueError, OverflowError):
+            pass
+        raise InvalidConfig(f"{field.label}: must be a {'whole ' * (field.kind == 'whole')}number")
+    return given if field.kind in ("columns", "members", "choices") else field.kind == "flag" or given[0]
+
+
+def job_of(kind: str, filled: Filled) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return a filled form as the content of a job's file, and the proposer's options."""
+    values = values_of((*FORMS[kind].fields, *COMMON), filled)
+    if "inputs" in values:
+        outcome = [values.pop(key) for key in ("target", "time", "event") if key in values]
+        inputs = [name for name in values.pop("inputs") if name not in outcome]
+        values["formula"] = f"{' + '.join(map(_in_formula, outcome))} ~ {' + '.join(map(_in_formula, inputs)) or 1}"
+    elif "columns" in values:  # people tick all, and mean all others
+        values["columns"] = [name for name in values["columns"] if name not in (values.get("target"), values.get("by"))]
+        if not values["columns"]:
+            raise InvalidConfig("Columns: choose at least one more")
+    options = values.pop("options", {})
+    return {"kind": kind, **values}, options
+
+
+def _in_formula(name: str) -> str:
+    if "`" in name:
+        raise InvalidConfig(f"the column {name!r} has a ` in its name, which no formula can hold; rename it")
+    return name if name.isalpha() or (name.isascii() and name.isidentifier()) else f"`{name}`"
