@@ -5,7 +5,7 @@ import tomllib
 from functools import cache
 from importlib.resources import files
 
-LANGUAGES = {"en": "English", "zh": "中文"}
+LANGUAGES = ("en", "zh")
 LONGEST_TRANSLATED = 4000
 """A longer text stays English, so that another member's words cannot keep the patterns busy."""
 
