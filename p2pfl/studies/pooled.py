@@ -38,23 +38,22 @@ def counts_shown(seat: Seat, counts: Array) -> Sums[Array]:
     return np.where(is_hidden, -1, (yield Ask("counts", counts * ~is_hidden)))
 
 
-def parts_shown(seat: Seat, wholes: Sequence[Array]) -> Sums[list[Array]]:
-    """Return `counts_shown` for the parts of wholes whose totals are known.
+def parts_hidden(seat: Seat, wholes: Sequence[Array], closed: Sequence[Array]) -> Sums[list[Array]]:
+    """Return which parts of wholes to hide if their totals are known. `closed` parts are hidden, and not tested.
 
     The total gives away what is hidden together. So further parts are hidden until that is not small.
     """
-    hidden = split_like((yield from few(seat, joined(wholes))), wholes)
-    filled = split_like((yield from has_rows(seat, joined(wholes))), wholes)
+    is_closed = joined(closed, bool)
+    hidden = split_like(is_closed | (yield from few(seat, joined(wholes) * ~is_closed)), wholes)
+    filled = split_like((yield from has_rows(seat, joined(wholes) * ~is_closed)), wholes)
     while True:
         together = np.array([own[each].sum() for own, each in zip(wholes, hidden, strict=True)], np.int64)
         is_short = yield from few(seat, together)
         more = [(at, np.flatnonzero(filled[at] & ~hidden[at])) for at in np.flatnonzero(is_short)]
         if not (more := [(at, places) for at, places in more if len(places)]):
-            break
+            return hidden
         for at, places in more:
             hidden[at][places[np.searchsorted(places, hidden[at].argmax()) % len(places)]] = True
-    is_hidden = joined(hidden, bool)
-    return split_like(np.where(is_hidden, -1, (yield Ask("counts", joined(wholes) * ~is_hidden))), wholes)
 
 
 def sums_by(groups: Array, values: Array) -> Array:

@@ -1,5 +1,6 @@
 """What all studies have in common: their terms, the check of a member's own rows, filters and groups."""
 
+import itertools
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -13,9 +14,10 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.study import MAX_MEMBERS, NoAnswer, Seat, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
+from p2pfl.crypto.small_cells import few
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.formula import matches, parse_filter
-from p2pfl.studies.pooled import counts_shown
+from p2pfl.studies.pooled import counts_shown, joined, split_like
 from p2pfl.studies.rows import Rows, count, take, verify_size
 
 MAX_COLUMNS, MAX_LEVELS, MAX_GROUPS, MAX_MIN_ROWS = 2000, 254, 50, 100
@@ -240,7 +242,14 @@ class Study(Settings):
         return replace(answer, title=self.title(), notes=notes)
 
     def _for_each_group(self, seat: Seat, rows: Rows) -> Sums[Answer]:
-        groups, notes = yield from self.groups(seat, rows)
+        # Which groups have rows with a rare value would show in their answers, and so the group of these rows.
+        columns = [rows[name] for name in self.needs().names() if rows[name].levels and not self.detail()]
+        counts, rare, is_kept = [each.counts() for each in columns], [], np.ones(count(rows), bool)
+        for column, is_small in zip(columns, split_like((yield from few(seat, joined(counts))), counts), strict=True):
+            rare += [f"{column.name} = {level}" for level in itertools.compress(column.levels, is_small)]
+            is_kept &= column.recoded(is_small.tolist()) != 1
+        groups, notes = yield from self.groups(seat, take(rows, is_kept))
+        notes += [f"Left out of all groups for too few rows: {', '.join(rare)}."] * bool(rare)
         answers = {}
         for level, own in groups.items():
             try:

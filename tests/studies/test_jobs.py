@@ -3,13 +3,16 @@
 import json
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from p2pfl import studies
 from p2pfl.core.errors import P2pflError
+from p2pfl.node.consortium.client import Consortium
 from tests.living import BANKS, living  # noqa: F401
 from tests.studies.tables import cancer, shares
+from tests.test_cli import p2pfl  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 COLUMNS = ["age", "tgrade", "pnodes", "progrec"]
@@ -85,6 +88,30 @@ def test_trees_are_those_of_the_rehearsal_also_if_a_peer_is_killed(living, files
     measure = studies.Evaluate(model=str(job.finished().folder / "answer"))
     answers, _ = assert_as_rehearsed(living, living.finish(started(living, measure, files)), measure, files)
     assert answers[0]["metrics"]["rows"] == wanted["fit"]["held out"]
+
+
+@pytest.mark.long
+def test_the_command_waits_for_the_answer_and_its_model_is_used_by_the_jobs_id(living, files, p2pfl):  # noqa: F811
+    folder, dataset, before = living.folders["bank-a"], files[0].parent.name, {j.id for j in living["bank-a"].jobs()}
+
+    def approve():
+        new = living.until(lambda: [job for job in other.jobs() if job.id not in before])
+        living.approve(new[0], *BANKS[1:], dataset=dataset)
+        return new[0].id
+
+    other = Consortium(folder)
+    with ThreadPoolExecutor(1) as pool:
+        approving = pool.submit(approve)
+        printed = p2pfl(
+            "study", "scorecard", folder, "--dataset", dataset, "--target", "cens", "--columns", "age,pnodes"
+        )
+    assert printed.code == 0, printed.error
+    assert "others learn" in printed.out
+    assert "points" in printed.out
+    job = "--job", living.finish(other.job(approving.result())).id
+    assert "rows that it was trained on" in p2pfl("evaluate", folder, *job).out
+    assert "points" in p2pfl("predict", folder, files[1], *job, "--cutoff", "balanced").out
+    assert p2pfl("export", folder, "card.onnx", *job, "--passport").code == 0
 
 
 @pytest.mark.long

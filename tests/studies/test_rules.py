@@ -100,6 +100,23 @@ def test_the_mean_of_a_column_in_which_few_rows_differ_is_hidden(usual):
         assert usual == 7 or "means" not in dict(totals_of(study, shares(table)))
 
 
+@pytest.mark.parametrize(
+    "study",
+    [
+        studies.Describe(columns=["job", "fee"], by="y"),
+        studies.Crosstab(columns=["job", "old"], by="y"),
+        studies.Regression("age ~ job", by="y"),
+    ],
+    ids=lambda study: study.kind,
+)
+def test_no_verdict_shows_the_group_of_the_few_rows_with_a_rare_value(study):
+    table = JUDGES.assign(old=1 * (JUDGES.age > 50), fee=JUDGES.age.where(JUDGES.job == "judge"))
+    moved = table.assign(y=table.y.where(table.job != "judge", 0))
+    first, second = ([label for label, _ in totals_of(study, shares(each))] for each in (table, moved))
+    assert first == second  # The labels hold the verdicts.
+    assert any("judge" in line for line in answer_of(study, table).lines())
+
+
 def test_a_model_names_a_rare_level_or_joins_it_with_the_reference():
     with pytest.raises(NoAnswer, match=r"too few rows have job\[judge\]; .* --merge-rare"):
         answer_of(studies.Regression("age ~ job"), JUDGES)

@@ -6,9 +6,10 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import Ask, Seat, Sums
+from p2pfl.core.study import Array, Ask, Seat, Sums
+from p2pfl.crypto.small_cells import few
 from p2pfl.studies.answer import HIDDEN, Answer, Table, number_text, shown
-from p2pfl.studies.pooled import counts_shown, moments, parts_shown
+from p2pfl.studies.pooled import add_up, counts_shown, moments, parts_hidden
 from p2pfl.studies.rows import Rows, count
 from p2pfl.studies.study import Names, Needs, Study
 
@@ -40,13 +41,19 @@ class Describe(Study):
         """See `Study`."""
         groups, notes = (yield from self.groups(seat, rows)) if self.by else ({}, [])
         groups = {f"{self.by} = {level}": own for level, own in groups.items()}
-        found = yield from self._describe(
-            seat, {(name, group): groups[group] for group in groups for name in self.columns}
-        )
+        # What is small among all rows is hidden in each group, untested. "0, hidden" would show the judge's group.
+        present = np.array([len(rows[name].present()) for name in self.columns], np.int64)
+        is_rare = dict(zip(self.columns, (yield from few(seat, present)).tolist(), strict=True))
+        wholes = {name: rows[name].counts() * (not is_rare[name]) for name in self.columns if rows[name].levels}
+        masks = [np.full(len(each), is_rare[name]) for name, each in wholes.items()]
+        rare = dict(zip(wholes, (yield from parts_hidden(seat, [*wholes.values()], masks)), strict=True))
+        wanted = {(name, group): groups[group] for group in groups for name in self.columns}
+        found = yield from self._describe(seat, wanted, rare, is_rare)
         # The whole less its open parts would be the hidden ones.
         closed = {name for (name, _), lines in found.items() if any(HIDDEN in line[:3] for line in lines)}
         if not notes:
-            found |= yield from self._describe(seat, {(name, ALL): rows for name in self.columns if name not in closed})
+            wanted = {(name, ALL): rows for name in self.columns if name not in closed}
+            found |= yield from self._describe(seat, wanted, rare, is_rare)
             groups[ALL] = rows
         sizes = dict(zip(groups, (yield Ask("rows", np.array([*map(count, groups.values())]))).tolist(), strict=True))
         numbers, levels = [], []
@@ -70,24 +77,29 @@ class Describe(Study):
         ]
         return Answer([self._table_one(sizes, numbers, levels), *(each for each in tables if each.rows)], notes)
 
-    def _describe(self, seat: Seat, wanted: dict[tuple[str, str], Rows]) -> Sums[Found]:
+    def _describe(
+        self, seat: Seat, wanted: dict[tuple[str, str], Rows], rare: dict[str, Array], is_rare: dict[str, bool]
+    ) -> Sums[Found]:
         numbers = {key: rows[key[0]] for key, rows in wanted.items() if not rows[key[0]].levels}
-        each = yield from moments(seat, [column.present() for column in numbers.values()], self.quantiles)
+        samples = [np.zeros(0) if is_rare[column.name] else column.present() for column in numbers.values()]
+        each = yield from moments(seat, samples, self.quantiles)
         found: Found = {}
-        for key, rows, mean, variance, quantiles in zip(numbers, *each, strict=True):
+        for key, present, mean, variance, quantiles in zip(numbers, *each, strict=True):
+            rows = -1 if is_rare[key[0]] else present
             values = [HIDDEN if rows and math.isnan(value) else value for value in (mean, variance**0.5, *quantiles)]
             found[key] = [[shown(rows), *(values if rows else [None] * len(values))]]
         categories = {key: rows[key[0]] for key, rows in wanted.items() if key not in numbers}
-        wholes = [column.counts() for column in categories.values()]
+        wholes = [column.counts() * (not is_rare[column.name]) for column in categories.values()]
         totals = yield from counts_shown(seat, np.array([whole.sum() for whole in wholes], np.int64))
-        parts = yield from parts_shown(
-            seat, [whole * (total >= 0) for whole, total in zip(wholes, totals, strict=True)]
-        )
-        for (key, column), total, counts in zip(categories.items(), totals, parts, strict=True):
-            # Below a small total, a hidden level beside empty ones would show the value of its rows.
-            cells = zip(column.levels, counts if total >= 0 else np.full(len(counts), -1), strict=True)
+        # Below a small total, a hidden level beside empty ones would show the value of its rows.
+        closed = [rare[name] | (total < 0) for (name, _), total in zip(categories, totals, strict=True)]
+        own = [whole * (total >= 0) for whole, total in zip(wholes, totals, strict=True)]
+        hidden = yield from parts_hidden(seat, own, closed)
+        parts = yield from add_up("counts", *map(np.where, hidden, [0] * len(own), own), kind=np.int64)
+        for (key, column), total, counts, is_hidden in zip(categories.items(), totals, parts, hidden, strict=True):
+            cells = zip(column.levels, np.where(is_hidden, -1, counts), strict=True)
             found[key] = [[level, shown(n), HIDDEN if n < 0 else n / max(total, 1)] for level, n in cells]
-            if not counts[-1] and (total >= 0 or len(counts) > 1):
+            if found[key][-1][1] == 0:
                 found[key].pop()  # No value is unlisted.
         return found
 
