@@ -496,8 +496,8 @@ def test_joining_without_an_address_says_where_to_write_one(p2pfl: Commands) -> 
 
 
 def documented_keys() -> dict[str, list[str]]:
-    """Return the keys that docs/interfaces.md gives for each command's JSON."""
-    page = (Path(__file__).parent.parent / "docs" / "interfaces.md").read_text("utf-8")
+    """Return the keys that docs/reference/json.md gives for each command's JSON."""
+    page = (Path(__file__).parent.parent / "docs" / "reference/json.md").read_text("utf-8")
     table = page.partition("| command | keys |\n")[2].partition("\n\n")[0]
     rows = [line.split("|")[1:3] for line in table.splitlines()[1:]]
     return {command.strip().strip("`"): keys.replace("`", "").strip().split(", ") for command, keys in rows}
@@ -511,7 +511,7 @@ def test_each_command_of_the_way_answers_programs_too(p2pfl: Commands, tmp_path:
         assert ended.code == code
         found = json.loads(ended.out)
         command = " ".join(arguments[: 2 if arguments[0] == "charter" else 1])
-        assert list(found) == documented[command], "docs/interfaces.md says so"
+        assert list(found) == documented[command], "docs/reference/json.md says so"
         assert found["next"].isprintable()
         assert found["next"]
         return dict(found)
@@ -608,7 +608,7 @@ def test_noise_of_both_kinds_is_told_to_programs_too(p2pfl: Commands, own: Folde
         return dict(json.loads(ended.out))
 
     drafted = told("privacy", own.charter_path)
-    assert list(drafted) == documented_keys()["privacy"], "docs/interfaces.md says so"
+    assert list(drafted) == documented_keys()["privacy"], "docs/reference/json.md says so"
     assert (drafted["spent"], drafted["examples"]["rate"], drafted["rounds"]) == (None, 0.1, charter.rounds)
     state, peer = home.run_path / STATE_FOLDER, home.identity().peer_id
     store = Checkpoints.open(state, charter.hash(), peer, np.zeros(8, np.float32)).checkpoints

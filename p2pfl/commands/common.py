@@ -49,7 +49,7 @@ Changes = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help="Change a setting, e.g. training.rounds=100. Repeatable."),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help=f"Print one JSON object; {page('interfaces.md')} lists its keys.")]
+AsJson = Annotated[bool, typer.Option("--json", help=f"Print one JSON object; see {page('reference/json.md')}.")]
 
 TOPOLOGIES_HELP = (
     "groups (new ones are drawn in each round), or a fixed graph: exponential, ring, complete, random-regular, torus, "

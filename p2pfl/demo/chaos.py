@@ -38,7 +38,7 @@ CALM_ROUNDS = (2, 4)
 """Rounds without faults between two faults, so that the records show the cost of each."""
 FINAL_ROUNDS = 24
 """Rounds before the end in which no fault begins: over three times as many as a killed peer misses, see
-docs/benchmarks.md."""
+docs/design/benchmarks.md."""
 MIN_ROUNDS = 50
 """The fewest training rounds that have room for each kind of fault."""
 

@@ -1,4 +1,4 @@
-"""docs/charter.md lists all settings, with their defaults and ranges, and all error messages of a charter."""
+"""docs/reference/settings.md lists all settings, with defaults and ranges, and all error messages of a charter."""
 
 import ast
 import re
@@ -14,7 +14,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "charter.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "reference/settings.md").read_text("utf-8")
 CHARTER, _, REST = PAGE.partition("\n## peer.toml\n")
 PEER, _, _ = REST.partition("\n## ")
 MESSAGES = PAGE.partition("\n## What an error means\n")[2]

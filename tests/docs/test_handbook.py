@@ -11,7 +11,7 @@ from tests.docs.handbook import MEMBERS, WAYS, Federation, blocks_of, free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 README = ROOT / "README.md"
-HANDBOOK = ROOT / "docs" / "operator.md"
+HANDBOOK = ROOT / "docs" / "setup.md"
 NOT_RUN = {
     "console": "installs, or needs systemd, a firewall or other rights",
     "text": "what a command prints",
@@ -20,7 +20,7 @@ NOT_RUN = {
 """Languages of blocks that no test runs, and why."""
 
 TRANSLATED = {
-    HANDBOOK: ROOT / "docs" / "operator.zh.md",
+    HANDBOOK: ROOT / "docs" / "setup.zh.md",
     README: ROOT / "README.zh.md",
 }
 
@@ -69,7 +69,9 @@ def test_messages_in_the_table_of_faults_are_what_the_program_says() -> None:
     code = "\n".join(path.read_text("utf-8") for path in (ROOT / "p2pfl").rglob("*.py"))
     code = re.sub(r'"\s*\n\s*f?"', "", code)
     table = HANDBOOK.read_text("utf-8").partition("## Troubleshooting")[2].partition("\n## ")[0]
-    table += (ROOT / "docs" / "interfaces.md").read_text("utf-8").split("### Common findings")[1].partition("\n## ")[0]
+    table += (
+        (ROOT / "docs" / "reference/json.md").read_text("utf-8").split("### Common findings")[1].partition("\n## ")[0]
+    )
     for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE):
         for message in re.findall(r"`(.*?)`", row):
             # Compare the parts between names of checks, numbers, paths, members and messages of the operating system.

@@ -1,4 +1,4 @@
-"""docs/interfaces.md names the keys of all objects that programs read; tests/test_cli.py checks those of commands."""
+"""docs/reference/json.md names the keys of what programs read; tests/test_cli.py checks those of commands."""
 
 import re
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ from p2pfl.node.monitoring.status import CharterStatus, DiskStatus, ModelStatus
 from p2pfl.node.monitoring.status_file import LastRound, Progress
 from p2pfl.report.summary import PeerSummary, Summary
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "interfaces.md").read_text("utf-8")
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "reference/json.md").read_text("utf-8")
 OBJECTS = {
     "`terms` and `signatures` of `charter diff`, each": Difference,
     "`findings` of `doctor`, each": Finding,

@@ -8,7 +8,7 @@ import pytest
 from tests.docs.handbook import without_blocks
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -33,7 +33,7 @@ def test_every_page_of_the_documents_can_be_reached_from_the_readme() -> None:
         seen.add(page)
         links = re.findall(r"\]\(([^)#\s]+\.md)", page.read_text("utf-8"))
         waiting += [(page.parent / link).resolve() for link in links if ":" not in link]
-    assert seen >= {page for page in PAGES if page.parent.name == "docs"}
+    assert seen >= {page for page in PAGES if page.parent != ROOT}
 
 
 def anchors_of(text: str) -> set[str]:

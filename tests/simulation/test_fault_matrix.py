@@ -153,7 +153,7 @@ ABSENT, READY, ACKNOWLEDGED, VOTED, REVEALED = range(5)
     ],
 )
 def test_the_walks(group: int, levels: dict[int, int], outcomes: set[str]) -> None:
-    """The outcomes in docs/protocol.md: T members must vote, and must return shares for whoever is silent."""
+    """The outcomes in docs/design/protocol.md: T members must vote, and must return shares for whoever is silent."""
     members = [place for place in range(group) if levels.get(place) != ABSENT]
     survivors = [place for place in members if levels.get(place) != READY]
     assert possible_outcomes(members, survivors, 3, group, levels) == outcomes

@@ -12,7 +12,7 @@ topology_app = typer.Typer()
 
 
 @topology_app.command(
-    epilog=f"Next: p2pfl charter new --topology NAME. {page('secure-averaging.md')} explains the numbers."
+    epilog=f"Next: p2pfl charter new --topology NAME. {page('design/secure-averaging.md')} explains the numbers."
 )
 def topology(
     context: typer.Context,

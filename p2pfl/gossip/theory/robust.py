@@ -305,7 +305,7 @@ class NormChecked(Mean):
     """
 
     name = "norm-check"
-    source = "docs/secure-averaging.md, the norm check"
+    source = "docs/design/secure-averaging.md, the norm check"
 
 
 RULES: Mapping[str, type[Rule]] = MappingProxyType(

@@ -42,7 +42,8 @@ def _verify_terms(scenario: Scenario) -> None:
     name = scenario.training.algorithm
     if is_own(name):
         raise InvalidConfig(
-            "training.algorithm: real peers do not support your own yet; take one that docs/charter.md lists, or the "
+            "training.algorithm: real peers do not support your own yet; take one that "
+            "docs/reference/settings.md lists, or the "
             'engine "dense"'
         )
     if name in NOT_FOR_PEERS:

@@ -1,4 +1,4 @@
-"""What a running peer counts, in Prometheus' text format: docs/interfaces.md has the list.
+"""What a running peer counts, in Prometheus' text format: docs/reference/json.md has the list.
 
 Of other members there are names and whether they seem to be there, no figures: no loss, no sum, nothing of their data.
 The library writes the format; nothing is registered globally, and nothing here asks the network.

@@ -1,6 +1,6 @@
 """How a round may end for the members that did not fail, given who failed and how far they had got.
 
-These rules follow from the protocol's description alone (docs/protocol.md), not from its implementation.
+These rules follow from the protocol's description alone (docs/design/protocol.md), not from its implementation.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""The masked sum once more, straight from the formulas of docs/secure-averaging.md, slowly and with other code.
+"""The masked sum once more, straight from the formulas of docs/design/secure-averaging.md, slowly and with other code.
 
     y_u = q_u + PRG(self key of u) + sum over v > u of PRG(pair key) - sum over v < u of PRG(pair key)   mod 2^32
 
