@@ -38,7 +38,7 @@ def test_a_job_outlives_its_process_and_all_name_one_result(living, trained):  #
 
 
 def test_each_job_has_a_secret_seed_of_its_own(living, trained):  # noqa: F811
-    seeds = {int((living.folders[name] / "jobs" / trained.id / "run" / "seed").read_text()) for name in MEMBERS}
+    seeds = {int((living.folders[name] / "jobs" / trained.id / "run/state/seed").read_text()) for name in MEMBERS}
     assert len(seeds - {0}) == 3
 
 
