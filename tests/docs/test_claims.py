@@ -1,4 +1,4 @@
-"""Every test that docs/security.md names for a claim exists."""
+"""Every test that tests/README.md names for a claim exists."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-NAMED = re.findall(r"`([\w/]+\.py)(?:::(\w+))?`", (ROOT / "docs/security.md").read_text("utf-8").split("### Tests")[1])
+CLAIMS = (ROOT / "tests/README.md").read_text("utf-8").split("## Claims and their tests")[1]
+NAMED = re.findall(r"`([\w/]+\.py)(?:::(\w+))?`", CLAIMS)
 
 
 def test_many_are_named() -> None:
