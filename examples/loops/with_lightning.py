@@ -35,7 +35,7 @@ def main(index: int) -> None:
     model = Digits()
     with p2pfl.join(f"bank-{index}", model) as federation:
         for _ in federation:
-            lightning.Trainer(max_epochs=1, barebones=True).fit(model, loader)
+            lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False).fit(model, loader)
     print(f"accuracy {(model.layers(images[1500:]).argmax(1) == labels[1500:]).float().mean():.3f}")
 
 

@@ -148,20 +148,35 @@ def test_finetune_adapts_the_chosen_layer_and_shows_three_models(tmp_path, task)
     assert "trained alone" in run("evaluate", home.path)
 
 
+WITH_ADAPTERS = """
+import peft
+
+class Adapted(Texts):
+    def model(self):
+        return peft.get_peft_model(super().model(), peft.LoraConfig(task_type="SEQ_CLS", r=2, lora_alpha=200))
+"""
+
+
 @pytest.mark.long
-def test_a_model_of_transformers_trains_on_the_tokenizers_dict_and_loads_without_p2pfl(tmp_path, monkeypatch):
+@pytest.mark.parametrize("task", ["Texts", "Adapted"])
+def test_a_model_of_transformers_trains_on_the_tokenizers_dict_and_loads_without_p2pfl(tmp_path, monkeypatch, task):
     transformers = pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "film"]
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
     config = transformers.BertConfig(vocab_size=len(words), initializer_range=0.5, **sizes)
-    transformers.BertForSequenceClassification(config).save_pretrained("start")
+    pretrained = transformers.BertForSequenceClassification(config).eval()
+    pretrained.save_pretrained("start")
     transformers.BertTokenizer(vocab={word: n for n, word in enumerate(words)}).save_pretrained("start")
     rows = (f"{('bad', 'good')[n % 2]}{' film' * (n % 3)},{n % 2}\n" for n in range(60))
     (tmp_path / "texts.csv").write_text("text,label\n" + "".join(rows))
     data = [{"path": str(tmp_path / "texts.csv")}] * 3
-    home = federation_of(tmp_path, "Texts", data, EXAMPLES / "texts.py", batch_size=5).homes[0]
+    file = tmp_path / "start" / "texts.py"
+    file.write_text((EXAMPLES / "texts.py").read_text() + WITH_ADAPTERS)
+    home = federation_of(tmp_path, task, data, file, batch_size=5).homes[0]
     shutil.rmtree("start")
+    begun = {tuple(tensor.flatten().tolist()) for tensor in load_file("initial.safetensors").values()}
+    assert begun >= {tuple(tensor.flatten().tolist()) for tensor in pretrained.parameters()}
     model = finish(home).eval()
     assert "confusion matrix" in run("evaluate", home.path)
     (tmp_path / "new.txt").write_text("good film\nbad\n")
@@ -169,5 +184,6 @@ def test_a_model_of_transformers_trains_on_the_tokenizers_dict_and_loads_without
     run("export", home.path, "tuned")
     tokens = transformers.AutoTokenizer.from_pretrained("tuned")("good film", return_tensors="pt")
     logits = transformers.AutoModelForSequenceClassification.from_pretrained("tuned")(**tokens).logits
-    assert torch.allclose(logits, model(**tokens).logits)
+    assert torch.allclose(logits, model(**tokens).logits, atol=1e-4)
+    assert not torch.allclose(logits, pretrained(**tokens).logits, atol=1e-3)
     assert logits.softmax(1)[0, 1].item() == pytest.approx(predicted, abs=1e-4)

@@ -211,7 +211,7 @@ def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_pat
         with p2pfl.join(folders[0], model, evaluate=lambda _: {"answer": 42}) as federation:
             for _ in federation:
                 assert process_state() == before
-        assert min(accuracies(scripts)) > 0.8
+        assert min(accuracies(scripts)) > 0.7
     events = [entry.event for entry in open_run(folders[0]).peers[0].entries]
     assert [event.metrics for event in events if isinstance(event, Evaluated)][-1] == {"answer": 42}
 

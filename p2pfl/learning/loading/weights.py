@@ -1,5 +1,6 @@
 """Reads an existing checkpoint into a model, as people really have them: renamed by wrappers, or with another head."""
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -13,6 +14,8 @@ from p2pfl.learning.starting_point import CARRIED, STARTED, weight_files
 
 _WRAPPERS = ("_orig_mod", "base_layer")
 """Parts of names that `torch.compile` and the adapters of `peft` insert anywhere."""
+_COPIES = re.compile(r"\.(original_module|modules_to_save\.[^.]+)(?=\.)")
+"""`peft` keeps a head that it trains twice, under these names."""
 
 
 def read_weights(path: Path) -> dict[str, Tensor]:
@@ -44,8 +47,10 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
     """
     saved = {bare(name): tensor for name, tensor in read_weights(path).items()}
     own = {bare(name): value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
-    before, after = _prefixes(saved, own)
+    before, after = _prefixes(saved, {_COPIES.sub("", name) for name in own})
     saved = {after + name.removeprefix(before) if name.startswith(before) else name: saved[name] for name in saved}
+    copied = {name: source for name in own if name not in saved and (source := _COPIES.sub("", name)) in saved}
+    saved |= {name: saved[source] for name, source in copied.items()}
     fitting = {name: tensor for name, tensor in own.items() if name in saved and saved[name].shape == tensor.shape}
     given = {id(tensor): tensor.numel() for tensor in fitting.values()}
     new = {id(tensor): name for name, tensor in reversed(own.items()) if id(tensor) not in given}
@@ -63,7 +68,7 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
                 raise InvalidConfig(f"{path}: {name} has nan or inf; take a checkpoint from before training diverged")
             tensor.data = saved[name].to(tensor.dtype, copy=True)
     vars(model)[CARRIED] = {**vars(model).get(CARRIED, {}), STARTED: "true"}
-    unused = [name for name in saved if name not in fitting and name not in missing]
+    unused = [name for name in saved if name not in own and name not in copied.values()]
     lines = [f"{path}: training starts from {len(given)} of its tensors"]
     lines += [f"not in the checkpoint with this shape, and so untrained: {some(missing)}"] if missing else []
     return lines + ([f"in the checkpoint, but not in the model: {some(unused)}"] if unused else [])
