@@ -54,7 +54,7 @@ class Column:
 
     def recoded(self, by_level: Sequence[float]) -> Array:
         """Return for each row of a category its level's entry in `by_level`; NaN stays."""
-        return np.array([*by_level, math.nan], float)[np.nan_to_num(self.values, nan=-1).astype(int)]
+        return np.asarray(np.array([*by_level, math.nan], float)[np.nan_to_num(self.values, nan=-1).astype(int)])
 
     def numbers(self) -> Array:
         """Return the numbers, also of a category whose levels are numerals.
