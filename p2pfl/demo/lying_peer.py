@@ -4,10 +4,10 @@ import random
 from dataclasses import dataclass
 
 from p2pfl.core.ids import PeerId
-from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.machine import Vector
 from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.keyring import Keyring
-from p2pfl.node.peer import Peer
+from p2pfl.node.peer import Peer, TrainingMachine
 from p2pfl.simulation.faults import Lie
 from p2pfl.simulation.liars import LyingMachine
 from p2pfl.simulation.matrix.cases import TO_HALF, TO_ONE
@@ -23,7 +23,7 @@ class LyingPeer(Peer):
 
     lie: str = ""
 
-    def machine(self, initial: Vector, resume: Resume | None) -> Machine:
+    def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
         """See `Peer`."""
         charter = self.federation.charter
         roster, keyring = charter.roster(), Keyring(self.signer, charter)

@@ -6,11 +6,12 @@
 import os
 import time
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
-from p2pfl.core.machine import Vector
+from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.trace import PeerStarted
 from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.keyring import Keyring, Signer
@@ -19,6 +20,7 @@ from p2pfl.gossip.contribution import noise_of, weight_for
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.limits.statistic_limit import Statistics
 from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.overlay.machine import PeerMachine
@@ -48,6 +50,14 @@ GATHER_SECONDS = 10.0
 those who run have just agreed on the model to begin with, and whoever comes later catches up."""
 RING_BITS = 32
 """Size of the integers that masked sums are computed with."""
+
+
+class TrainingMachine(Machine, Protocol):
+    """The protocol of a training."""
+
+    @property
+    def last_average(self) -> LastAverage | None:
+        """The last average that this peer adopted; None before the first."""
 
 
 class InitialVector:
@@ -154,7 +164,7 @@ class Peer:
             is_served,
         )  # fmt: skip
 
-    def machine(self, initial: Vector, resume: Resume | None) -> GroupMachine | StarMachine | PeerMachine:
+    def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
         """Return the peer's protocol, at round 0 or where `resume` says."""
         if isinstance(self.plan, GroupPlan):
             keyring = Keyring(self.signer, self.federation.charter)

@@ -11,6 +11,7 @@ from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.machine import Effect, Input, Machine, SendBulk, Trained, Vector
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.faults import Lie
@@ -50,6 +51,12 @@ class LyingMachine(Liar):
         self._machine, self._lie, self._clock = machine, lie, clock
         self._way = LIES[lie.how]
         self.truth: list[Effect] = []
+
+    @property
+    def last_average(self) -> LastAverage | None:
+        """That of the honest machine, which a real peer stores at its end."""
+        last: LastAverage | None = getattr(self._machine, "last_average", None)
+        return last
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """See `p2pfl.core.machine.Machine`."""

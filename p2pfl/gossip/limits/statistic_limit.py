@@ -30,7 +30,7 @@ class Statistics:
 
     def of(self, vector: Vector) -> NDArray[np.float64]:
         """Return the statistics in a vector, float64 [statistics]."""
-        return (self.factors[:, None] * vector[self.positions]).sum(0)
+        return np.asarray((self.factors[:, None] * vector[self.positions]).sum(0))
 
     def limited(
         self,

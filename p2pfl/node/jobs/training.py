@@ -18,9 +18,6 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Evaluated, Event, Note, PeerFinished, Refused, RoundEnded, State, Waiting
 from p2pfl.core.upload_log import Checkpoint, Record
 from p2pfl.core.wire import VERSION
-from p2pfl.gossip.group.machine import GroupMachine
-from p2pfl.gossip.group.star_machine import StarMachine
-from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import assign, notes, save_model, share_the_rest
@@ -46,7 +43,7 @@ from p2pfl.node.monitoring.metrics import Metrics, Sources, pages
 from p2pfl.node.monitoring.status import bytes_in, free_bytes
 from p2pfl.node.monitoring.status_file import METRICS_FILE, STATUS_FILE, StatusWriter
 from p2pfl.node.network.discovery import address_signer
-from p2pfl.node.peer import Peer
+from p2pfl.node.peer import Peer, TrainingMachine
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 METRICS_SECONDS = 2.0
@@ -132,7 +129,7 @@ class _Run:
 
     peer: Peer
     checkpoints: Checkpoints
-    machine: GroupMachine | StarMachine | PeerMachine
+    machine: TrainingMachine
     keeper: ModelKeeper
     trainer_state: bytes | None
     trace: TraceWriter
