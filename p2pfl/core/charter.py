@@ -17,6 +17,7 @@ from p2pfl.core.privacy import Budget
 from p2pfl.core.settings import Settings
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.terms import (
+    LARGE,
     AveragingTerms,
     Deadlines,
     ModelTerms,
@@ -152,6 +153,16 @@ class BaseCharter(Settings):
         joined = {member.name for member in self.members if member.salt_commitment is not None}
         return tuple(sorted(set(self.invited or ()) - joined))
 
+    def grown(self, before: int = 0) -> Self:
+        """Return a draft with the settings that its size calls for, after it had `before` members or invited ones."""
+        del before
+        return self
+
+    @property
+    def size(self) -> int:
+        """How many members there are, or are to be."""
+        return max(len(self.members), len(self.invited or ()))
+
     def member(self, name: str) -> Member | None:
         """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
@@ -173,6 +184,12 @@ class Charter(BaseCharter):
     averaging: AveragingTerms = AveragingTerms()
     privacy: PrivacyTerms | None = None
     deadlines: Deadlines = Deadlines()
+
+    def grown(self, before: int = 0) -> Self:
+        """Add `averaging.combine_groups` as the draft becomes large, and no sooner: release 0.1 refuses the key."""
+        if not before < LARGE <= self.size or not self.averaging.can_combine:
+            return self
+        return self.model_copy(update={"averaging": self.averaging.model_copy(update={"combine_groups": True})})
 
     @model_validator(mode="after")
     def _check_scaling(self) -> "Charter":

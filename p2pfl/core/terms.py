@@ -40,6 +40,8 @@ ABSENT = 86_400.0
 """The `absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
 MAX_WITH_PATIENCE = 10_000
 """The most rounds of a charter with `patience`: 80 kB in each vector."""
+LARGE, MAX_IN_GROUPS = 16, 256
+"""From how many members on a new charter has `averaging.combine_groups`, and how many it may have then."""
 MAX_PARTS = 64
 """The most `parts`. With more, models drift apart between two averages of a value; a guess."""
 MAX_IN_BYTES = 16
@@ -203,6 +205,8 @@ class AveragingTerms(Settings):
         defense: `group-median` lets each group announce its average to all members, and all take the median of each
             value over the groups. With `norm-check` members prove that no update is longer than `training.clip_norm`.
             None: each group takes its own average, and updates can have any length.
+        combine_groups: whether members combine the averages of groups where all need the same average, instead of
+            meeting in one sum. It has no effect below `LARGE` members. None in the first release.
         tolerance: after training, peers go on averaging until their consensus distance is below this. The default is
             far below what changes a prediction of the built-in tasks.
         settle_rounds: the most rounds of averaging after training. The default is a guess.
@@ -227,6 +231,7 @@ class AveragingTerms(Settings):
     audit: Literal["full", "off"] = "full"
     protection: Literal[2, 3, 4] | None = None
     defense: Literal["group-median", "norm-check"] | None = None
+    combine_groups: Literal[True] | None = None
     tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
     settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500
 
@@ -270,6 +275,17 @@ class AveragingTerms(Settings):
         if (key := self.parts_key) and (self.topology != "groups" or self.defense is not None):
             raise ValueError(f"{key} needs topology = groups, and no defense; change them, or remove {key}")
         return self
+
+    @model_validator(mode="after")
+    def _check_combining(self) -> "AveragingTerms":
+        if self.combine_groups and not self.can_combine:
+            raise ValueError("combine_groups needs topology = groups and protection = 4; set them, or remove it")
+        return self
+
+    @property
+    def can_combine(self) -> bool:
+        """Whether the other settings allow `combine_groups`."""
+        return self.topology == "groups" and self.protection == PROTECTION
 
     @property
     def parts_key(self) -> str | None:

@@ -66,6 +66,18 @@ def weighted_sum(vectors: Sequence[Vector], weights: Sequence[float]) -> Vector:
     return result
 
 
+def write_mean(out: Vector, vectors: Sequence[Vector], weights: Sequence[int]) -> None:
+    """Write the weighted mean of float32 [k] vectors; `out` may be one of them.
+
+    It is summed in float64 and in the given order, so equal inputs give equal bits on every machine.
+    """
+    for start in range(0, len(out), _BLOCK):
+        total = np.zeros(len(out[start : start + _BLOCK]))
+        for vector, weight in zip(vectors, weights, strict=True):
+            total += weight * vector[start : start + _BLOCK].astype(np.float64)
+        out[start : start + _BLOCK] = total / sum(weights)
+
+
 def write_median(out: Vector, vectors: Sequence[Vector]) -> None:
     """Write the median of each coordinate; of an even number of vectors, the mean of the two middle values.
 

@@ -153,6 +153,8 @@ def exchanges(run: Run, round: int) -> set[tuple[int, int]]:
             if record.round != round or not record.heard:
                 continue
             together = {peer.name, *record.heard}
+            if run.charter.averaging.combine_groups:  # A mean has other groups, too.
+                together &= {*record.enrolled}
             if in_groups:
                 pairs: Iterable[tuple[str, str]] = combinations(sorted(together), 2)
             else:

@@ -49,6 +49,7 @@ class Promise:
         clip_norm: the largest L2 norm of an update; 0 for no limit.
         protection: see `p2pfl.core.terms.AveragingTerms`.
         has_median: whether members take the median over the groups' averages.
+        means: the rounds in which they take the mean of these.
         are_measured: whether members prove that no update is longer than `clip_norm`.
     """
 
@@ -63,6 +64,7 @@ class Promise:
     protection: int = 1
     has_median: bool = False
     are_measured: bool = False
+    means: frozenset[int] = frozenset()
 
     def radius(self, round: Round) -> float:
         """Return R of docs/secure-averaging.md, how far honest members can lead an average of this round."""
@@ -214,6 +216,8 @@ class NearHonestMean(Check):
         promise, models = self._promise, np.stack([upload.model for upload in honest.values()])
         weights, base = np.array([upload.weight for upload in honest.values()]), next(iter(honest.values())).base
         rounding = promise.rounding(is_change=base is not None) + 1e-5 * (1 + np.abs(models).max(axis=0))
+        if record.round in promise.means:  # Other groups may have liars; `MeansComputed` checks these.
+            return np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf)
         if promise.has_median and not record.settling:
             low, high = self._spans[record.round]
             return low - rounding, high + rounding

@@ -1,6 +1,6 @@
-"""The invariant that nobody adopts a median that is not one over the groups' averages."""
+"""The invariant that nobody adopts a median or a mean that is not one over the groups' averages."""
 
-from itertools import combinations
+from itertools import combinations, islice
 
 import numpy as np
 
@@ -45,3 +45,31 @@ class MediansComputed(AveragesComputed):
                 if found.all():
                     return True
         return False
+
+
+class MeansComputed(AveragesComputed):
+    """The same as `AveragesComputed`, where members take the weighted mean of the averages of some groups.
+
+    Attributes:
+        rounds: the rounds with means.
+        is_masked: whether the weight in a result is an integer.
+    """
+
+    rounds: frozenset[int] = frozenset()
+    is_masked = True
+    _TRIED = 1024
+    """How many sets of groups are tried, the largest first: all sets of 10 groups, or all but two of 32."""
+
+    def _checkpoint(self, peer: PeerView, checkpoint: Checkpoint) -> None:
+        base = checkpoint.base
+        if checkpoint.released in self.rounds and base.tobytes() not in self._released:
+            sums = [each for each in self._sessions.values() if each.round == checkpoint.released]
+            whole = [each.results for each in sums if 0 < each.chunks == len(each.results)]
+            averages = np.array([np.concatenate([each[chunk][1] for chunk in sorted(each)]) for each in whole])
+            word = "<u4" if self.is_masked else "<f4"
+            weights = np.array([np.frombuffer(each[0][0], word, 1)[0] for each in whole], np.float64)
+            sets = (list(each) for size in range(len(whole), 0, -1) for each in combinations(range(len(whole)), size))
+            means = (np.average(averages[each], 0, weights[each]) for each in islice(sets, self._TRIED))
+            if any(np.allclose(mean, base, 1e-6, 1e-9) for mean in means):
+                self._released.add(base.tobytes())
+        super()._checkpoint(peer, checkpoint)

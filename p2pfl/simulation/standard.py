@@ -47,7 +47,7 @@ from p2pfl.simulation.invariants import (
     SpentOnce,
 )
 from p2pfl.simulation.lies import salts
-from p2pfl.simulation.medians import MediansComputed
+from p2pfl.simulation.medians import MeansComputed, MediansComputed
 from p2pfl.simulation.mixes import MIXES
 from p2pfl.simulation.simnet import Director, Disk, Network, PeerSpec, SimulatedKeyring
 
@@ -83,6 +83,8 @@ class Case:
         weighted: whether members have the weights 1/n, 2/n, ..., 1 in averages, as if by their numbers of samples.
         median: whether members take the median over the groups' averages.
         measured: whether members prove that no update is longer than `clip_norm`.
+        combined: whether many members combine the averages of groups, as under new charters.
+        together: whether all members need the same average in each round, as with `training.patience`.
         says: what went wrong when the case was saved; for readers.
     """
 
@@ -101,6 +103,8 @@ class Case:
     clip_norm: float = 0.0
     protection: int = PROTECTION
     measured: bool = False
+    combined: bool = True
+    together: bool = False
     says: str = ""
 
     def schedule(self) -> Schedule:
@@ -117,11 +121,14 @@ def charter_of(case: Case) -> Charter:
         Member(name=f"m{place:0{len(str(case.peers - 1))}}", peer_id=f"peer-{place}", addresses=("/memory",))
         for place in range(case.peers)
     )
-    return Charter(
+    charter = Charter(
         name="simulated",
         task=TaskTerms(source="digits", sha256="0" * 64),
         model=ModelTerms(file="m.safetensors", sha256="0" * 64, parameters=case.words),
-        training=TrainingTerms(rounds=case.rounds, local_steps=LOCAL_STEPS, window=2.0, clip_norm=case.clip_norm),
+        training=TrainingTerms(
+            rounds=case.rounds, local_steps=LOCAL_STEPS, window=2.0, clip_norm=case.clip_norm,
+            patience=case.rounds if case.together else None,
+        ),
         averaging=AveragingTerms(
             topology=topology,
             masks=masks,
@@ -133,7 +140,8 @@ def charter_of(case: Case) -> Charter:
         ),
         deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
         members=members,
-    )
+    )  # fmt: skip
+    return charter.grown() if case.combined else charter
 
 
 @lru_cache(maxsize=8)
@@ -192,12 +200,14 @@ def standard_network(
     last = case.rounds if settling else math.inf
     promise = _promise(case, plans[0], initial)
     initial.flags.writeable = False
-    averages = (MediansComputed if case.median else AveragesComputed)(
+    averages = (MediansComputed if case.median else MeansComputed if plans[0].combines else AveragesComputed)(
         initial, bounds, FixedPoint(CLIP), last, FixedPoint(CHANGE_CLIP, 16), promise.radius
     )
     averages.medians_from = case.rounds if guards_of(case.protection).checks_all else math.inf
     if isinstance(averages, MediansComputed):
         averages.groups, averages.training = len(plans[0].groups(Round(0))), case.rounds
+    if isinstance(averages, MeansComputed):
+        averages.rounds, averages.is_masked = promise.means, case.masked
     return Network(
         [_spec(plan, settling[plan.me] if settling else None, weights[plan.me], initial, case) for plan in plans],
         case.schedule(),
@@ -209,7 +219,7 @@ def standard_network(
             Bounds(),
             averages,
             HonestUnharmed(plans[0].roster, case.schedule().liars),
-            LeastSizes(plans[0].min_survivors, has_median=case.median),
+            LeastSizes(plans[0].min_survivors, has_median=case.median or plans[0].combines),
             NearHonestMean(promise),
             *([] if settling else [AgreementProven(), DoneWithLastAverage(case.rounds)]),
             *checks,
@@ -244,6 +254,7 @@ def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
         protection=case.protection,
         has_median=case.median,
         are_measured=case.measured,
+        means=frozenset(round for round in range(case.rounds) if plan.takes_mean(Round(round))),
     )
 
 
@@ -303,7 +314,7 @@ def decode_case(text: str) -> Case:
             raise InvalidConfig("this version reads cases of version 1 only")
         faults = values.pop("faults")
         # Cases that were saved before these settings existed ran without them.
-        values = {"masked": False, "protection": 1} | values
+        values = {"masked": False, "protection": 1, "combined": False} | values
         return Case(**values, faults=None if faults is None else decode_schedule(faults))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidConfig(f"not a case of the simulated network: {error!r}") from error

@@ -18,7 +18,7 @@ from p2pfl.crypto.suite import SUITES
 from p2pfl.gossip.contribution import class_weights
 from p2pfl.gossip.group.feasibility import told_by_lengths
 from p2pfl.gossip.group.group_median import enough, tolerated
-from p2pfl.gossip.group.grouping import cohort_size, group_count, group_sizes, stops_together
+from p2pfl.gossip.group.grouping import cohort_size, combines_groups, group_count, group_sizes, is_one_sum
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.topology import diameter, overlay_of
 from p2pfl.gossip.round.longest_update import SLACK
@@ -187,8 +187,10 @@ def _group_facts(charter: Charter) -> str:
     else:
         together = ""
     drawn = f"{count} groups, newly drawn in each round" if count > 1 else "one group of all members"
-    if stops_together(charter) and group_count(len(charter.members), averaging) > 1:
+    if is_one_sum(charter) and group_count(len(charter.members), averaging) > 1:
         return f": {drawn}, because of training.patience"
+    if combines_groups(charter):
+        together += "; where all need one average, every member gets those of all groups"
     return f": {drawn}{together}"
 
 
@@ -198,7 +200,7 @@ def describe_sums(charter: Charter) -> Iterator[str]:
     if members < MIN_MASKED:
         return
     if charter.averaging.topology == "groups":
-        smallest, largest = (members, members) if stops_together(charter) else group_sizes(members, charter.averaging)
+        smallest, largest = (members, members) if is_one_sum(charter) else group_sizes(members, charter.averaging)
         kind = "group"
     else:
         try:

@@ -8,6 +8,7 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
+from p2pfl.core.terms import LARGE
 from p2pfl.crypto.charter.diff import compare
 from p2pfl.crypto.charter.signatures import has_revealed, member_faults
 
@@ -53,9 +54,11 @@ def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
                     changed.add(member.name)
             members[member.peer_id] = member
     _verify_names(copies, members)
-    values = base.model_dump() | {"signatures": {}, "salts": {}}
+    largest = max(copies.values(), key=lambda copy: copy.size)
+    values = largest.model_dump() | {"signatures": {}, "salts": {}}
     ordered = sorted(members.values(), key=lambda member: member.name)
     merged = validate(type(base), values | {"members": [member.model_dump() for member in ordered]}, "merged")
+    merged = merged.grown(largest.size)
     signatures, salts = dict[str, str](), dict[str, str]()
     signed = set[str]()
     for name, copy in copies.items():
@@ -76,7 +79,9 @@ def state_of(charter: BaseCharter) -> bytes:
 
 
 def _verify_same_terms(first: str, base: BaseCharter, name: str, copy: BaseCharter) -> None:
-    differing = next((each for each in compare(base, copy).terms if not each.key.startswith("members.")), None)
+    has_grown = min(base.size, copy.size) < LARGE <= max(base.size, copy.size)  # see `Charter.grown`
+    free = ("members.", "averaging.combine_groups") if has_grown else ("members.",)
+    differing = next((each for each in compare(base, copy).terms if not each.key.startswith(free)), None)
     if differing is not None:
         raise InvalidConfig(
             f"{first} and {name} have different settings: {differing.key}; agree on one of them, which "

@@ -7,12 +7,13 @@ messages (`Members.may_send`).
 from collections.abc import Iterable
 
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import Effect, Send, SendBulk
+from p2pfl.core.machine import Effect, Payload, Send, SendBulk
 from p2pfl.core.statements import Advert, Enrollment, Statement
 from p2pfl.core.wire import Chunk, Part, Proof, Want
 from p2pfl.gossip.group.members import MESSAGE_BURST, Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.progress import NO_SESSION
+from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.session import Session
 
 ROUNDS_AHEAD = 2
@@ -29,11 +30,16 @@ BYTES_PER_COST = 1e5
 
 
 class PastRounds:
-    """Answers questions about rounds that are over, and sends their averages to peers that catch up."""
+    """Answers questions about rounds that are over, and sends their averages to peers that catch up.
+
+    Attributes:
+        last: the last average with what `Released.open` reads, if a committee without this peer has settled it.
+    """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
         self._plan, self._members = plan, members
         self._sessions: dict[Round, Session] = {}
+        self.last: tuple[Released, Payload] | None = None
 
     @property
     def held(self) -> int:
@@ -59,25 +65,28 @@ class PastRounds:
         """Send a member that catches up the proof of the newest average, or the average that it names."""
         peer, charter = self._plan.roster[place], self._plan.charter
         if want.session == NO_SESSION:
-            newest = self._newest_release()
+            newest = self._newest_release() if self.last is None else self.last[0].round
             # Amplification: a short request gets a long proof.
             if newest < want.round or not self._members.may_send(place, now, MESSAGE_BURST / 8):
                 return []
-            proof = self._sessions[newest].proof()
+            proof = self._sessions[newest].proof() if self.last is None else self.last[0].proof
             return [Send(peer, Proof(charter, newest, proof))] if proof else []
         past = self._sessions.get(want.round)
+        values = self.last[1] if self.last is not None and self.last[0].session == want.session else None
+        is_held = values is not None or (past is not None and past.id == want.session)
         # Amplification: a short request gets a whole model.
-        if past is None or past.id != want.session or not self._members.may_send(place, now, MESSAGE_BURST / 4):
+        if not is_held or not self._members.may_send(place, now, MESSAGE_BURST / 4):
             return []
-        if not past.is_released:
-            return []
-        values = past.released()
+        if values is None:
+            if past is None or not past.is_released:
+                return []
+            values = past.released()
         message = Chunk(charter, want.round, want.session, Part.AVERAGE, 0, values.nbytes)
         return [SendBulk((peer,), message, values)]
 
 
 class Announcements:
-    """Announces the averages of this peer's groups to members of other groups, which take a median over them.
+    """Announces the averages of this peer's groups to members of other groups, which combine them.
 
     Whoever asks before a round is over gets the answer when it is.
     """
@@ -96,7 +105,7 @@ class Announcements:
             now: the time.
             is_over: whether the round is over for this peer.
         """
-        if not self._plan.has_median:
+        if not (self._plan.has_median or self._plan.combines):
             return []
         if want.session == NO_SESSION:
             # Amplification: a short request gets a long proof.
@@ -135,6 +144,11 @@ class EarlyStatements:
 
     def __len__(self) -> int:
         return sum(map(len, self._statements.values()))
+
+    @property
+    def senders(self) -> int:
+        """How many members have sent some."""
+        return sum(map(bool, self._statements.values()))
 
     def add(self, place: int, statement: Statement) -> None:
         """Keep an advert or an enrollment; the other kinds mean nothing before these."""

@@ -118,8 +118,10 @@ class CatchUp:
 
     def _ask(self, wanted: Round, now: Seconds) -> list[Effect]:
         """Ask the members that are furthest; those that proved an average and did not send it come last."""
+        first = self._plan.me if self._plan.combines else 0  # so that many peers do not all ask the same ones
         order = {
-            place: (place in self._due, -known.claim, place) for place, known in self._members.items() if known.linked
+            place: (place in self._due, -self._members[place].claim, place < first, place)
+            for place in self._members.linked()
         }
         asked = sorted(order, key=order.__getitem__)[: self._plan.colluders + 2]
         self._asked, self._due, self._offered = dict.fromkeys(asked), {}, {}
@@ -188,10 +190,10 @@ class CatchUp:
     def on_proven(self, place: int, released: Released, wanted: Round) -> None:
         """Note the average that a member has proved to hold, unless it is old or the member has had its turn.
 
-        Neither if members took the median in its round: a single group's average may be a liar's.
+        Neither if members combined the groups' averages in its round: a single one may be a liar's.
         """
         self._answered.add(place)
-        if released.round >= wanted and place not in self._due and not self._plan.takes_median(released.round):
+        if released.round >= wanted and place not in self._due and not self._plan.collects(released.round):
             self._asked[place] = released
 
     def refusal(self, place: int, chunk: Chunk) -> str | None:
@@ -221,16 +223,16 @@ class CatchUp:
         if released is None:
             return []
         data: Bytes = np.frombuffer(payload, np.uint8)
-        return [Compute(WorkKey("sync", peer=place), lambda: (released, released.open(data)), data.nbytes)]
+        return [Compute(WorkKey("sync", peer=place), lambda: (released, released.open(data), data), data.nbytes)]
 
-    def opened(self, place: int, result: object) -> tuple[Released, Vector]:
-        """Return an average and its proof from the answer to `received`.
+    def opened(self, place: int, result: object) -> tuple[Released, Vector, Bytes]:
+        """Return a proof, its average, and the bytes that it came in, from the answer to `received`.
 
         Raises:
             Malformed: the average contradicts its proof.
         """
         match result:
-            case Released() as released, np.ndarray() as average:
-                return released, average
+            case Released() as released, np.ndarray() as average, np.ndarray() as data:
+                return released, average, data
         self.forget(place)
         raise Malformed("sent an average that contradicts its proof", self._plan.roster[place])

@@ -2,7 +2,11 @@
 
 After training, all members meet in one group and end with its average. A peer that has it stays until the others have
 said goodbye, because they may still ask for it.
+
+With `averaging.combine_groups` that group is a committee, drawn anew for each round. The others wait for its proof.
 """
+
+from collections import Counter
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Effect, Send
@@ -19,6 +23,7 @@ class Ending:
 
     Attributes:
         common: the average of all members after training, once this peer has adopted it. With it the peer leaves.
+        backed: an average of a committee that more members than may collude have proved to hold.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -33,6 +38,11 @@ class Ending:
         self._own: Statement | None = None
         """The same of this peer, if it still holds for `common`."""
         self._reminded: set[int] = set()
+        self._proven: dict[tuple[Round, bytes, bytes], Released] = {}
+        """What committees have released, by round, session and results."""
+        self._holders: Counter[bytes] = Counter()
+        """By session, how many members have proved its average."""
+        self.backed: Released | None = None
 
     @property
     def held(self) -> int:
@@ -45,15 +55,17 @@ class Ending:
         return 2 * self._plan.deadlines.round
 
     def is_common(self, round: Round) -> bool:
-        """Return whether a round brings all members together in one group, after training."""
-        return self._plan.graph is None and round >= self._plan.rounds and len(self._plan.roster) <= MAX_GROUP
+        """Return whether a round gives all members one average, after training."""
+        plan = self._plan
+        return plan.graph is None and round >= plan.rounds and (len(plan.roster) <= MAX_GROUP or plan.combines)
 
     def end_round(self, round: Round, session: Session) -> None:
         """Note how a round after training ended; `common` is set if this peer adopted the average of all."""
         self._rounds += 1
         is_adopted = session.outcome in (Outcome.FULL, Outcome.LATE)
         self.common = session.release() if is_adopted and self.is_common(round) else None
-        self._own = None if self.common is None else session.adopted_by_me(self.common)
+        # Those outside a committee need the whole proof.
+        self._own = None if self.common is None or self._plan.combines else session.adopted_by_me(self.common)
 
     def is_over(self, now: Seconds, gone_at: float | None) -> bool:
         """Return whether no further round can bring the members together.
@@ -66,9 +78,8 @@ class Ending:
 
     def is_deserted(self, now: Seconds, gone_at: float | None) -> bool:
         """Return whether some have left, or all are long gone, and too few are here for a sum; see `is_over`."""
-        members = [known for _, known in self._members.items()]
-        here = sum(known.linked and known.left_after is None for known in members)
-        some_left = any(known.left_after is not None for known in members) or (gone_at is not None and now >= gone_at)
+        here, left = self._members.attendance()
+        some_left = left > 0 or (gone_at is not None and now >= gone_at)
         return some_left and 1 + here < self._plan.min_survivors
 
     def have_others_left(self) -> bool:
@@ -85,6 +96,12 @@ class Ending:
     def is_proven(self) -> bool:
         """Whether a member has proved that there is a last average."""
         return any(self._shown.values())
+
+    def absent_from(self, round: Round) -> tuple[int, ...]:
+        """Return who is missing in a round's committee; nobody while enough of its members are there for a sum."""
+        (group,) = self._plan.groups(round)
+        working = {who for who in self._members.present(group) if self._members[who].claim <= round}
+        return () if len(working) >= self._plan.min_survivors else tuple(who for who in group if who not in working)
 
     # Goodbyes
 
@@ -122,7 +139,7 @@ class Ending:
 
     def is_awaited(self, now: Seconds) -> bool:
         """Return whether a member that said no goodbye is here, or was a moment ago: it may still need the average."""
-        return any(
+        return self._members.attendance()[0] > 0 or any(
             known.linked or now < known.heard_at + self.linger
             for _, known in self._members.items()
             if known.left_after is None
@@ -130,6 +147,8 @@ class Ending:
 
     def changes_at(self, now: Seconds) -> float | None:
         """Return when the next member that is cut off is waited for no more."""
+        if self._plan.combines and self._members.attendance()[0]:
+            return None  # Others are waited for anyway, and each of them sends several messages.
         times = [known.heard_at + self.linger for _, known in self._members.items() if not known.linked]
         return min((at for at in times if at > now), default=None)
 
@@ -137,7 +156,23 @@ class Ending:
 
     def note_proof(self, place: int, released: Released | None) -> None:
         """Note which last average a member has proved to hold; None if that is not proved."""
-        self._shown[place] = released
+        before, self._shown[place] = self._shown.get(place), released
+        if before is not None:
+            self._holders[before.session] -= 1
+        if released is None or not self._plan.combines:
+            return
+        self._proven.setdefault((released.round, released.session, released.results), released)
+        self._holders[released.session] += 1
+        known = self._members[place]
+        known.claim = max(known.claim, Round(released.round + 1))  # so that it is asked first for the average
+        # Split end: a liar may hold the only proof of an average that the committee gave up, and show it to a few.
+        if self.backed is None and self._holders[released.session] > self._plan.colluders:
+            self.backed = released
+
+    def known(self, proof: Proof) -> Released | None:
+        """Return the average that a proof names, if another proof of it was checked: every member sends one."""
+        said = proof.statements[-1].content if proof.statements else None
+        return self._proven.get((proof.round, said.session, said.results)) if isinstance(said, Adopted) else None
 
     def note_adopted(self, place: int, adopted: Adopted) -> None:
         """Note what a member has signed that it adopted after training."""

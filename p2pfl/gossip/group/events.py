@@ -1,6 +1,7 @@
 """The events of rounds in groups for the trace, as pure functions of a session."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.ids import Round
@@ -29,6 +30,8 @@ def round_ended(
     """
     names, me, round_number = plan.names, plan.me, session.terms.round
     leader, totals = session.leader(), session.totals
+    alone = "a committee settles the last average" if plan.has_committee(round_number) else ""
+    alone = alone if plan.graph is None else "in no star this round"
     return RoundEnded(
         round=round_number,
         seconds=round(seconds, 6),
@@ -43,7 +46,7 @@ def round_ended(
         leader="" if leader is None else names[leader],
         evidence="" if session.id == NO_SESSION else session.id.hex(),
         steps=training.steps,
-        reason="" if len(session.terms.group) > 1 or plan.graph is None else "in no star this round",
+        reason="" if len(session.terms.group) > 1 else alone,
         group_loss=None if totals is None else totals.loss,
         group_steps=None if totals is None else totals.steps,
         weight=0.0 if totals is None else totals.weight / WEIGHT_ONE,
@@ -51,6 +54,11 @@ def round_ended(
         distance=session.distance,
         audit=session.audit,
     )
+
+
+def with_mean(plan: GroupPlan, ended: RoundEnded, members: Sequence[int], weight: int) -> RoundEnded:
+    """Return the record of a round whose average is the mean over several groups, with these members and weight."""
+    return replace(ended, heard=tuple(plan.names[who] for who in members if who != plan.me), weight=weight / WEIGHT_ONE)
 
 
 def refutations(plan: GroupPlan, session: Session) -> list[Note]:
@@ -104,6 +112,11 @@ def waits(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Waitin
     away = [who for who in absent if who not in expected] or absent
     missing = tuple(plan.names[who] for who in away)
     return Waiting(session.terms.round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
+
+
+def waits_for(plan: GroupPlan, round: Round, absent: tuple[int, ...]) -> Waiting:
+    """Return the event that a round waits for these members of its committee."""
+    return Waiting(round, tuple(plan.names[who] for who in absent), plan.min_survivors, plan.deadlines.absent or 0.0)
 
 
 def given_up(waiting: Waiting) -> RoundFailed:

@@ -7,13 +7,14 @@ import networkx as nx
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.statements import MAX_GROUP
-from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms import MAX_IN_GROUPS, AveragingTerms
+from p2pfl.core.untrusted import MAX_MEMBERS
 from p2pfl.crypto.masking.noisy_words import verify_room
 from p2pfl.crypto.masking.projections import PROJECTIONS
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.group_median import MAX_GROUPS, MIN_GROUPS, tolerated
-from p2pfl.gossip.group.grouping import group_count, group_sizes, max_star_colluders, stops_together
+from p2pfl.gossip.group.grouping import combines_groups, group_count, group_sizes, is_one_sum, max_star_colluders
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders
 
@@ -152,10 +153,10 @@ def privacy_faults(charter: Charter, graph: nx.Graph | None = None) -> list[str]
         charter: with at least two members.
         graph: the overlay; None in groups.
     """
-    if stops_together(charter) and len(charter.members) > MAX_GROUP:
+    if is_one_sum(charter) and len(charter.members) > MAX_GROUP:
         return [
             f"{len(charter.members)} members with training.patience: under masks all must be in one sum, which can "
-            f"have at most {MAX_GROUP}; remove patience"
+            f"have at most {MAX_GROUP}; set averaging.combine_groups = true, or remove patience"
         ]
     noise, averaging = noise_of(charter), charter.averaging
     if noise is None:
@@ -184,8 +185,8 @@ def scaling_faults(members: int, all_member_rounds: int) -> list[str]:
     """Return why all members cannot agree on the scaling of their tables in the first rounds."""
     if all_member_rounds and members > MAX_GROUP:
         return [
-            f"{members} members with task.table.scaling = session: a sum can have at most {MAX_GROUP}; set scaling to "
-            "charter, with the mean and deviation of each number"
+            f"{members} members with task.table.scaling = session: a sum can have at most {MAX_GROUP}; set "
+            "averaging.combine_groups = true, or scaling to charter, with the mean and deviation of each number"
         ]
     return []
 
@@ -193,6 +194,8 @@ def scaling_faults(members: int, all_member_rounds: int) -> list[str]:
 def topology_faults(charter: Charter) -> list[str]:
     """Return why the members cannot average as the charter says, one line each."""
     graph, members = None, len(charter.members)
+    if members > (most := MAX_IN_GROUPS if charter.averaging.combine_groups else MAX_MEMBERS):
+        return [f"{members} members, and a training can have at most {most}; divide them into several federations"]
     if charter.averaging.topology != "groups" and members > 1:
         try:
             graph = overlay_of(charter)
@@ -201,4 +204,4 @@ def topology_faults(charter: Charter) -> list[str]:
     faults = averaging_faults(members, charter.averaging, graph) if members > 1 else []
     faults = faults or (privacy_faults(charter, graph) if members > 1 else [])
     faults = faults or length_faults(charter)
-    return [*faults, *scaling_faults(members, charter.task.all_member_rounds)]
+    return faults if combines_groups(charter) else [*faults, *scaling_faults(members, charter.task.all_member_rounds)]

@@ -8,11 +8,14 @@ A peer waits for a group while more of its members than may collude are still at
 others wait for a slow member. If a group is done just when this time is over, some members count its average and others
 do not. Their medians then differ, but lie between the honest groups' averages, and after the next round in which all
 count the same averages, all have the same model again.
+
+With `averaging.combine_groups`, the weighted mean is taken in the same way. It is what one sum of all would give.
 """
 
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 
 import numpy as np
@@ -32,7 +35,7 @@ from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
 from p2pfl.gossip.round.traffic import MIN_RATE
-from p2pfl.gossip.vectors import write_median
+from p2pfl.gossip.vectors import write_mean, write_median
 
 MIN_GROUPS, MAX_GROUPS = 5, 32
 """How many groups a median is taken over. With five, two may contain a liar, or one may and two fail. With more than 32
@@ -46,6 +49,8 @@ LONGEST_HOLD = 40
 for 23. An honest member's own deadlines end its sum, so the limit is for groups with more liars than may collude."""
 _WINDOW = 1 << 18
 """How many values of one average are requested or held at a time, if two chunks have fewer: 1 MiB."""
+_AT_ONCE = 4
+"""How many chunks are requested at a time: a link queues so many payloads, and drops further ones."""
 
 
 def tolerated(groups: int) -> int:
@@ -79,6 +84,8 @@ class _Announced:
         offered: the chunks whose transfer the source has begun.
         parts: parts of the average by the index of their first value.
         requested: the index of the first value that was not requested.
+        weight: of its members together, in units of 1 / WEIGHT_ONE; 0 before the first chunk.
+        survivors: who is in it.
         is_out: whether it does not count.
     """
 
@@ -98,6 +105,8 @@ class _Announced:
     offered: set[int] = field(default_factory=set)
     parts: dict[int, Vector] = field(default_factory=dict)
     requested: int = 0
+    weight: int = 0
+    survivors: tuple[int, ...] = ()
     is_out: bool = False
 
     def part_at(self, place: int) -> Vector | None:
@@ -110,11 +119,11 @@ class _Announced:
     def has_room(self) -> bool:
         """Return whether a further chunk may be requested."""
         held = [*self.coming.values(), *self.opening.values(), *map(len, self.parts.values())]
-        return len(held) < 2 or sum(held) < _WINDOW
+        return len(self.coming) < _AT_ONCE and (len(held) < 2 or sum(held) < _WINDOW)
 
 
 class GroupMedian:
-    """Takes the median over the groups' averages of one round at a time.
+    """Takes the median, or the weighted mean, of the groups' averages of one round at a time.
 
     Args:
         plan: this peer's.
@@ -137,7 +146,7 @@ class GroupMedian:
         self._is_combining = False
         self._failures: Counter[int] = Counter()
         """How often each member did not send what it had proved. Those with the fewest failures are asked first."""
-        self._are_most_ahead = False
+        self._are_most_ahead = self._is_mean = False
         self._now = self._stage = 0.0
         self._latest = 0.0
         """When this peer stops waiting even for a group that is still at its sum."""
@@ -160,6 +169,13 @@ class GroupMedian:
         ]
         return min((at for at in times if self._now < at < inf), default=None)
 
+    def in_mean(self) -> tuple[list[int], int] | None:
+        """Return who is in the mean, and their weight in units of 1 / WEIGHT_ONE; None if there is no mean."""
+        if self.round is None or not self._is_mean or self._done < self._plan.parameters:
+            return None
+        counted = [group for group in self._groups if not group.is_out]
+        return sorted(who for group in counted for who in group.survivors), sum(group.weight for group in counted)
+
     def begin(self, round: Round, session: Session | None, now: Seconds, stage: float, *, is_late: bool) -> None:
         """Begin to collect the averages of a round.
 
@@ -172,7 +188,7 @@ class GroupMedian:
             is_late: whether the others are so far ahead that this peer will catch up with a later median instead.
         """
         plan, average = self._plan, None if session is None else session.average()
-        self.round, self.is_over = round, is_late
+        self.round, self.is_over, self._is_mean = round, is_late, plan.takes_mean(round)
         self._now, self._stage, self._done, self._is_combining = now, stage, 0, False
         self._latest = now + LONGEST_HOLD * plan.deadlines.round
         self._terms = plan.all_terms(round)
@@ -185,9 +201,11 @@ class GroupMedian:
             )
             for terms in self._terms
         ]
-        if average is not None:
+        # No other group can count an average without a proof, and all are to count the same ones.
+        if session is not None and average is not None and (session.proof() or not self._is_mean):
             own = next(group for group in self._groups if plan.me in group.members)
             own.parts, own.requested = {0: average}, plan.parameters
+            own.weight, own.survivors = 0 if session.totals is None else session.totals.weight, session.survivors or ()
 
     def is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
         """Return whether to give up a session, `seconds` old, because too few of its members are linked for a sum.
@@ -195,7 +213,7 @@ class GroupMedian:
         The other groups wait for it, and cannot decide this themselves: a liar may stay linked to its own group alone.
         A peer without links to most members keeps waiting, so that a minority does not get rounds ahead.
         """
-        if not self._plan.takes_median(session.terms.round):
+        if not self._plan.collects(session.terms.round):
             return False
         is_short = session.is_trained and len(session.linked) < self._plan.min_survivors
         return is_short and seconds >= LAST_STAGES * stage and 2 * len(self._members.linked()) >= len(self._plan.roster)
@@ -227,7 +245,10 @@ class GroupMedian:
             return []
         who = "; ".join(", ".join(names[place] for place in sorted(group.members)) for group in missing)
         count = f"{len(groups) - len(missing)} of {len(groups)} groups announced an average in time"
-        then = "the median is over these" if is_there else "that is too few for a median, so the model stays as it was"
+        what = "mean" if self._is_mean else "median"
+        then = (
+            f"the {what} is over these" if is_there else f"that is too few for a {what}, so the model stays as it was"
+        )
         return [Emit(Note(f"round {self.round}: {count}; {then}; missing: {who}"))]
 
     # What follows
@@ -238,14 +259,13 @@ class GroupMedian:
         if self.round is None or self.is_over:
             return []
         effects: list[Effect] = []
-        everybody = range(len(self._plan.roster))
-        self._are_most_ahead = 2 * self._members.claiming(everybody, Round(self.round + 1)) > len(everybody)
+        self._are_most_ahead = 2 * self._members.reached(Round(self.round + 1)) > len(self._plan.roster)
         for group in self._groups:
             if not group.is_out and not self._is_whole(group):
                 effects += self._pursue(group, now)
         counted = [group for group in self._groups if not group.is_out]
         # Capture of the median: liars keep honest groups from announcing, until their own groups decide it.
-        if len(counted) < enough(len(self._groups)):
+        if len(counted) < (1 if self._is_mean else enough(len(self._groups))):
             self.is_over = True
         elif self._done or all(group.source is not None or self._is_whole(group) for group in counted):
             effects += self._combine(counted)
@@ -288,7 +308,8 @@ class GroupMedian:
                 group.late_until = inf
         group.source = group.released = None
         group.coming, group.opening, group.offered, group.due = {}, {}, set(), inf
-        group.ask_at, group.until = now, now + REPEATS * self._stage
+        # Members that count different groups have different means, so one slow sender does not shorten the wait.
+        group.ask_at, group.until = now, max(now + REPEATS * self._stage, group.until if self._is_mean else now)
         group.requested = self._done
         while (part := group.part_at(group.requested)) is not None:
             group.requested += len(part)
@@ -324,11 +345,12 @@ class GroupMedian:
             end += size
         if not pieces:
             return []
-        self._is_combining = True
+        self._is_combining, weights = True, [group.weight for group in groups]
+        write = partial(write_mean, weights=weights) if self._is_mean else write_median
 
         def combined() -> int:
             for out, vectors in pieces:
-                write_median(out, vectors)
+                write(out, vectors)
             return end
 
         return [Compute(WorkKey(COMBINED, self.round), combined, 4 * len(groups) * (end - self._done))]
@@ -354,12 +376,13 @@ class GroupMedian:
             group.ask_at = self._now
             return True
         group.without.add(place)  # until it is proved
-        released = verified_release(self._terms, self._keyring, proof.statements, self._masks)
+        masks = self._plan.masks_in(proof.round, self._masks)
+        released = verified_release(self._terms, self._keyring, proof.statements, masks)
         # Replay, or double counting: one group's average is announced as another's.
         if released.round != self.round or not set(released.members) <= set(group.members):
             raise Malformed("announced an average that is not its group's")
         group.without.discard(place)
-        group.source, group.released, group.due = place, released, inf
+        group.source, group.released, group.due, group.survivors = place, released, inf, released.survivors
         return True
 
     def refusal(self, place: int, chunk: Chunk) -> str | None:
@@ -427,6 +450,7 @@ class GroupMedian:
             group.coming[opened.chunk], group.due = size, self._now  # another member has to send it
             raise Malformed("sent a part of an average that contradicts its proof")
         group.parts[bounds(self._plan.parameters, opened.released.format.chunks, opened.chunk)[0]] = opened.values
+        group.weight = group.weight or opened.weight
 
 
 @dataclass(frozen=True, slots=True)
@@ -436,6 +460,7 @@ class _Opened:
     released: Released
     chunk: int
     values: Vector | None
+    weight: int = 0
 
 
 def _opened(released: Released, chunk: int, payload: Block) -> _Opened:
@@ -448,7 +473,8 @@ def _opened(released: Released, chunk: int, payload: Block) -> _Opened:
     first, end = bounds(layout.parameters, layout.chunks, chunk)
     values: Vector = np.empty(end - first, np.float32)
     try:
-        replace(layout, parameters=end - first, chunks=1).decode_into(values, 0, part, len(released.survivors))
+        alone = replace(layout, parameters=end - first, chunks=1)
+        totals, _ = alone.decode_into(values, 0, part, len(released.survivors))
     except RemoteError:
         return _Opened(released, chunk, None)
-    return _Opened(released, chunk, values)
+    return _Opened(released, chunk, values, totals.weight)

@@ -13,7 +13,7 @@ import networkx as nx
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import Round
-from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.terms import LARGE, AveragingTerms
 from p2pfl.gossip.round.rules import min_masked, tolerates
 
 
@@ -113,12 +113,28 @@ def max_star_colluders(graph: nx.Graph) -> int | None:
 
 
 def stops_together(charter: Charter) -> bool:
-    """Return whether all members are in one group, and an update counts only in its own round.
+    """Return whether all members adopt one average in each round, and an update counts only in its own round.
 
     With `training.patience`, members that have stopped contribute known models, which would not hide the update of a
     member that has not. So under masks all must read the end, or a veto, in the same average.
     """
     return charter.training.patience is not None and charter.averaging.masks == "on"
+
+
+def combines_groups(charter: Charter) -> bool:
+    """Return whether members that all need the same average combine those of their groups, and never sum as one."""
+    averaging = charter.averaging
+    return bool(averaging.combine_groups) and len(charter.members) >= max(LARGE, 2 * averaging.group_size)
+
+
+def is_one_sum(charter: Charter) -> bool:
+    """Return whether all members are in one sum in each round, whatever the size of groups."""
+    return stops_together(charter) and not combines_groups(charter)
+
+
+def committee(beacon: bytes, round: Round, members: Sequence[int], size: int) -> tuple[int, ...]:
+    """Return the members that settle the last average in a round after training: a group as large as one may be."""
+    return tuple(sorted(_drawn(beacon, round, members)[: 2 * size - 1]))
 
 
 def group_sizes(members: int, averaging: AveragingTerms) -> tuple[int, int]:

@@ -34,6 +34,11 @@ class Inbox:
         """How many statements and chunks are in memory."""
         return self.past.held + len(self._early) + len(self._latest)
 
+    @property
+    def begun(self) -> int:
+        """How many members have begun a round that this peer has not entered yet, and expect it there."""
+        return self._early.senders
+
     def take(self, input: Received | BulkOffered | BulkReceived, now: Seconds) -> list[Effect]:
         """Take what a peer sends. Whoever sends what it must not loses its link."""
         peer, message, place = input.peer, input.message, self._state.places.get(input.peer)
@@ -208,7 +213,7 @@ class Inbox:
 
     def _on_proof(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
         """Check the proof of a released average, if this peer asked for it, or if it is of the last average."""
-        if self._plan.has_median and not proof.statements:
+        if (self._plan.has_median or self._plan.combines) and not proof.statements:
             self._state.median.on_proof(place, proof)
             return []
         if self._plan.guards.proves_lies and is_accusation(proof.statements):
@@ -222,7 +227,8 @@ class Inbox:
         if not (is_asked or is_common) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
         terms, masks = self._plan.all_terms(proof.round), self._plan.masks_in(proof.round, self._state.masks)
-        released = verified_release(terms, self._state.keyring, proof.statements, masks)
+        known = self._state.ending.known(proof)
+        released = known or verified_release(terms, self._state.keyring, proof.statements, masks)
         if is_common:
             self._state.ending.note_proof(place, released)
         if is_asked:

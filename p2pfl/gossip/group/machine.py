@@ -40,19 +40,20 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.trace import LinkChanged, MemberChanged, RoundEnded, State, Waiting
 from p2pfl.core.upload_log import Resume
+from p2pfl.core.wire import Ping
 from p2pfl.crypto.masking.scales import write_ranges
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.catch_up import FallingBehind
 from p2pfl.gossip.group.first_statistics import FirstStatistics
-from p2pfl.gossip.group.group_median import COMBINED, OPENED
+from p2pfl.gossip.group.group_median import COMBINED, LONGEST_HOLD, OPENED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.model_state import Carried, SumResult, read_only
 from p2pfl.gossip.group.part import after_part
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import HEARTBEAT
-from p2pfl.gossip.group.proven import proven_average
+from p2pfl.gossip.group.proven import proven_average, proven_last
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.suspension.left_out import LeftOut
@@ -60,11 +61,12 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.limits.step_limit import FAR, StepLimit
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.conviction import convict
 from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.release import Keyring
+from p2pfl.gossip.round.release import Keyring, Released
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
@@ -165,6 +167,7 @@ class GroupMachine:
         round = self.released
         session = self.session if round == self.round else self._inbox.past.get(round)
         proof = () if session is None else proven_average(self._plan, session)
+        proof = proof if self._inbox.past.last is None else proven_last(self._plan, *self._inbox.past.last)
         return None if round == NO_ROUND else LastAverage(round + 1, self._state.carried.base, proof)
 
     @property
@@ -204,6 +207,8 @@ class GroupMachine:
 
     def _may_wait(self, input: Input, effects: list[Effect]) -> bool:
         """Return whether the round may go on with the next input instead of this one, which saves processor time."""
+        if self._plan.combines and not self._is_advance_due and self._is_far_heartbeat(input):
+            return True
         # A peer that only follows a session has to find it first, or it would drop the results that come next.
         if self.session is None or not self.session.is_member:
             return False
@@ -218,6 +223,15 @@ class GroupMachine:
             and not self._is_advance_due
             and self.session.outcome is None
         )
+
+    def _is_far_heartbeat(self, input: Input) -> bool:
+        """Return whether a member of another group only says that it keeps step, which can wait for the next input."""
+        session = self.session
+        if not isinstance(input, Received) or not isinstance(input.message, Ping) or session is None:
+            return False
+        is_summing = session.outcome is None and self.round < self._plan.rounds
+        is_far = self._state.places.get(input.peer) not in session.terms.group
+        return is_summing and is_far and input.message.round < self.round + 2
 
     def _take(self, input: Input, now: Seconds) -> list[Effect]:
         match input:  # the most frequent ones first
@@ -313,6 +327,8 @@ class GroupMachine:
         # If more members than may collude are under way, in this round or a later one, the federation runs.
         # Luring: colluders alone cannot make this peer begin without its other neighbors.
         running = self._members.front(self._plan.colluders) >= max(1, self.round)
+        # Among many members a single link can be late, and the own group should not begin without this peer for it.
+        running = running or (self._plan.combines and self._inbox.begun > self._plan.colluders)
         if linked < len(self._plan.neighbors) and not running:
             return []
         return [CancelTimer(START), *self._go_on(now)]
@@ -359,7 +375,7 @@ class GroupMachine:
             session.convict(conviction)
         self._pace.unready = self._left_out.unready.members
         effects += self._inbox.announced.end_round(Round(self.round - 1), None)
-        effects += map(self._state.ping, self._members.linked())
+        effects += self._presence.announce(self.round)
         if self.round < plan.rounds:
             effects += self._state.enter(State.TRAINING)
             effects += self._training.begin(self.round, self._state.carried, now, self._stage)
@@ -445,17 +461,9 @@ class GroupMachine:
         plan, terms = self._plan, session.terms
         status, is_new = self._presence.status(terms, self.round)
         session.may_skip, session.linked = status.may_skip, status.linked
-        if self._pace.sits_out(session, self.round, now, self._stage) and session.is_trained:
-            session.give_up()
-        is_short = plan.graph is None and len(terms.group) < plan.min_survivors
-        is_short = is_short or self._median.is_awaited_in_vain(session, now - self._round_began, self._stage)
-        is_deserted = self._is_deserted(now)
-        session.is_deserted = is_deserted and terms.after_training
-        is_over = is_deserted and not terms.after_training
-        if not session.spent and (is_over or is_short or self._may_stop(session)):
-            session.give_up()
-        if terms.after_training and (self._ending.have_left_after(self.round) or self._is_stranded(session)):
-            session.give_up()
+        if plan.has_committee(self.round) and len(terms.group) == 1:
+            return self._await_committee(session, now, may_skip=status.may_skip)
+        self._give_up_if_in_vain(session, now)
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
         effects: list[Effect] = []
@@ -474,11 +482,48 @@ class GroupMachine:
         self._behind.consider(session, status, now, self._stage)
         if session.outcome is None:
             return effects
-        if plan.takes_median(self.round):
+        if plan.collects(self.round):
             effects += self._take_median(session, now)
             if not self._median.is_over:
                 return effects
         return effects + self._end_session(session, session.outcome, now)
+
+    def _give_up_if_in_vain(self, session: Session, now: Seconds) -> None:
+        plan, terms = self._plan, session.terms
+        if self._pace.sits_out(session, self.round, now, self._stage) and session.is_trained:
+            session.give_up()
+        is_short = plan.graph is None and len(terms.group) < plan.min_survivors
+        if self._median.is_awaited_in_vain(session, now - self._round_began, self._stage):
+            is_short = is_short or not self._presence.still_connecting(terms)
+        is_deserted = self._is_deserted(now)
+        session.is_deserted = is_deserted and terms.after_training
+        is_over = is_deserted and not terms.after_training
+        if not session.spent and (is_over or is_short or self._may_stop(session)):
+            session.give_up()
+        if terms.after_training and (self._ending.have_left_after(self.round) or self._is_stranded(session)):
+            session.give_up()
+        if self._ending.backed is not None and self._ending.backed.round != self.round:
+            session.give_up()
+
+    def _await_committee(self, session: Session, now: Seconds, *, may_skip: bool) -> list[Effect]:
+        """Wait for the last average while a committee without this peer is at work; then leave it to the next one."""
+        plan, absent = self._plan, self._ending.absent_from(self.round)
+        soon = now + (self._stage if self._front() > self.round else plan.deadlines.round)
+        latest = self._round_began + LONGEST_HOLD * plan.deadlines.round
+        self._behind.leave_at = min(self._behind.leave_at or latest, soon) if absent else latest
+        is_due = now >= self._behind.leave_at
+        if self._ending.backed or self._state.stop_asked or self._is_deserted(now) or (is_due and may_skip):
+            session.give_up()
+        if session.outcome is not None:
+            return self._end_session(session, session.outcome, now)
+        return self._wait(events.waits_for(plan, self.round, absent), now) if is_due else []
+
+    def _settled_base(self, session: Session) -> Released | None:
+        """Return what a committee has settled, if this peer has no average from its session and that is its base."""
+        backed = self._ending.backed
+        if backed is None or session.is_released or not session.terms.after_training or backed.digests:
+            return None
+        return backed if backed.format.base == digest(self._state.carried.base) else None
 
     def _wait(self, waiting: Waiting, now: Seconds) -> list[Effect]:
         """Say once that too few members are here, and end if that lasts for `deadlines.absent`."""
@@ -509,8 +554,12 @@ class GroupMachine:
         has_left, average, effects = session.spent, session.average(), list[Effect]()
         part, is_first = self._plan.part(self.round), self._statistics.are_due(self._state.carried.base)
         self._statistics.is_spent |= has_left
+        in_mean = self._median.in_mean()
         if self._median.round is not None:
             average, outcome, effects = self._median.end(outcome, has_left=has_left)
+        if (settled := self._settled_base(session)) is not None:
+            average, outcome = self._state.carried.base, Outcome.LATE if session.enrolled else Outcome.FULL
+            self._inbox.past.last = settled, average
         patched = session.patch(part.of(self._state.carried.base)) if outcome is Outcome.PARTIAL else None
         adopted, distance = patched if average is None else average, 0.0
         if (released := adopted) is not None:
@@ -537,7 +586,7 @@ class GroupMachine:
             self._state.carried = replace(self._state.carried, update=None)
         if is_first:  # before the checkpoint, so that a restart does not forget it
             effects += self._close_statistics(self._plan.terms(Round(self.round + 1)))
-        effects += self._left_out.note(session, far=released if distance > FAR else None)
+        effects += self._left_out.note(session, far=released if distance > FAR and self._is_cause(session) else None)
         effects += [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
         # Members that found the lengths right know of no mismatch, and would let nobody rest.
         self._elimination.note(self.round, {} if session.is_released else session.mismatches)
@@ -552,6 +601,7 @@ class GroupMachine:
         self._patience = session.patience
         standing, seconds = self._members.standing(self.round), now - self._round_began
         ended = events.round_ended(self._plan, session, self._training, standing, seconds)
+        ended = ended if in_mean is None else events.with_mean(self._plan, ended, *in_mean)
         self._ended = replace(ended, clipped=self._cut or ended.clipped, outcome=str(outcome))
         self._is_kept, self._is_wait_noted, self._gives_up_at = False, False, None
         self._pace.enter_at = now + self._plan.deadlines.round
@@ -559,6 +609,13 @@ class GroupMachine:
             self._is_cut_noted = True
             effects.append(Emit(events.cut_off(self.round, self._cut, self._plan.parameters)))
         return [*effects, Persist(CHECKPOINT, self._state.carried.checkpoint(Round(self.round + 1), session.results()))]
+
+    def _is_cause(self, session: Session) -> bool:
+        """Return whether this peer's group can be why an average is far; a mean has other groups, too."""
+        limit = self._bounds.steps.limit
+        if limit is None or not self._plan.takes_mean(self.round):
+            return True
+        return (session.distance or 0.0) * math.sqrt(session.terms.parameters) > FAR * limit.radius(1)
 
     def _at_most(self, session: Session) -> float:
         """Return how far the average is from the base at most: the own update, and from there to the average."""
@@ -582,7 +639,10 @@ class GroupMachine:
         self._state.round = Round(round + 1)
         if round >= self._plan.rounds:
             self._ending.end_round(round, session)
-            is_last = self._ending.have_others_left() or self._is_stranded(session)
+            if self._inbox.past.last is not None:
+                self._ending.common = common = self._inbox.past.last[0]
+                self._state.round = Round(max(round, common.round) + 1)
+            is_last = self._ending.have_others_left() or self._is_stranded(session) or self._ending.backed is not None
             if self._ending.common is None and not self._state.stop_asked and is_last:
                 return effects + self._begin_sync(now, is_final=True)
             if self._ending.common is not None or self._ending.is_over(now, self._presence.gone_at):
@@ -609,7 +669,7 @@ class GroupMachine:
 
     def _begin_sync(self, now: Seconds, *, is_final: bool) -> list[Effect]:
         entered, last = self._state.enter(State.SYNCING), Round(max(0, self.round - 1))
-        if not is_final and self._plan.takes_median(last):
+        if not is_final and self._plan.collects(last):
             self._median.begin(last, None, now, self._stage, is_late=False)
             return entered + self._median.advance(now)
         return entered + self._state.catch_up.begin(self._state.wanted, now, self._stage, is_final=is_final)
@@ -645,7 +705,7 @@ class GroupMachine:
     def _on_average(self, place: int, result: object) -> list[Effect]:
         """Take over an average that a member sent, if it is the one that was proved and still new."""
         try:
-            released, average = self._state.catch_up.opened(place, result)
+            released, average, data = self._state.catch_up.opened(place, result)
         except RemoteError as error:
             return self._state.drop_sender(place, error)
         # Rollback: a true but old average would undo later rounds.
@@ -655,6 +715,7 @@ class GroupMachine:
         base = self._plan.part(released.round).put(self._state.carried.base, adopted)
         self._state.carried = Carried(read_only(base), self._state.carried.update, released.round)
         self._ending.common = released if self._ending.is_common(released.round) else None
+        self._inbox.past.last = (released, data) if self._plan.has_committee(released.round) else None
         return [Emit(events.caught_up(released.round, self._plan.names[place]))]
 
     # Leaving
@@ -711,7 +772,7 @@ class GroupMachine:
             times += [at for at in (self._pace.enter_at, self._gives_up_at) if at is not None and now < at]
         if self.session is not None and self._ended is None:
             waits = (self.session.wakes_at, self._behind.leave_at, self._training.advert_at, self._presence.gone_at)
-            more = (self._pace.skip_at, self._median.wakes_at if self._plan.has_median else None, self._gives_up_at)
+            more = (self._pace.skip_at, self._median.wakes_at, self._gives_up_at)
             times += [at for at in waits + more if at is not None and now < at < math.inf]
         wakes_at = min([at for at in times if at is not None], default=None)
         if wakes_at == self._wakes_at:

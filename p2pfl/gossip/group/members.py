@@ -1,8 +1,9 @@
 """What a peer knows of all other members: who is linked, in which round each is, and how much each may send."""
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from operator import attrgetter
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 
 from p2pfl.core.ids import Round
 from p2pfl.gossip.membership import NO_ROUND, MemberView, Standing
@@ -10,7 +11,7 @@ from p2pfl.gossip.membership import NO_ROUND, MemberView, Standing
 MESSAGE_RATE, MESSAGE_BURST = 500.0, 3000.0
 """How many messages a second, and at once, are handled of one member; checking a signature takes 0.1 ms. A round of a
 group of 16 has 160 statements, and any member may pass on each of them. The burst is enough for two rounds."""
-_STANDING = attrgetter("linked", "claim", "left_after", "in_step", "wait_from")
+_STANDING = frozenset(("linked", "claim", "left_after", "in_step", "wait_from"))
 
 
 @dataclass
@@ -22,12 +23,22 @@ class Member(MemberView):
         wait_from: the first round that waits for it again because it says to be there.
         spent: how much of its budget of messages was used up at `spent_at`.
         spent_at: when a message was last counted.
+        count: is called with -1 before its standing may change, and with 1 afterwards.
     """
 
     misses: int = 0
     wait_from: Round = NO_ROUND
     spent: float = 0.0
     spent_at: float = 0.0
+    count: Callable[[int], None] | None = field(default=None, repr=False, compare=False)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        count = self.count if name in _STANDING and value != getattr(self, name) else None
+        if count is not None:
+            count(-1)
+        self.__dict__[name] = value
+        if count is not None:
+            count(1)
 
     def is_back(self, round: Round) -> bool:
         """Return whether the member is waited for again; see `note_round`."""
@@ -48,11 +59,32 @@ class Member(MemberView):
 
 
 class Members:
-    """All other members, by their place in the roster."""
+    """All other members, by their place in the roster.
+
+    What each input asks about all of them is counted as they change, so that an input costs the same at any size.
+
+    Attributes:
+        changes: grows whenever any member's standing may have changed.
+    """
 
     def __init__(self, places: Iterable[int]) -> None:
-        self._members = {place: Member() for place in places}
+        self._members = {place: Member(count=partial(self._count, place)) for place in places}
+        self._claims = Counter({(NO_ROUND, False): len(self._members)})
+        """How many members say to be in each round, with a link and without."""
+        self.changes = self._present = self._left = 0
         self._reported: dict[int, Standing] = {}
+        self._reported_in: Round | None = None
+        self._unreported: set[int] = set()
+
+    def _count(self, place: int, step: int) -> None:
+        member = self._members[place]
+        self._claims[key := (member.claim, member.linked)] += step
+        if not self._claims[key]:
+            del self._claims[key]
+        self._present += step * (member.linked and member.left_after is None)
+        self._left += step * (member.left_after is not None)
+        self._unreported.add(place)
+        self.changes += 1
 
     def __getitem__(self, place: int) -> Member:
         return self._members[place]
@@ -61,9 +93,13 @@ class Members:
         """Return all members with their places."""
         return self._members.items()
 
-    def fingerprint(self) -> tuple[object, ...]:
-        """Return a value that changes whenever any member's standing may have changed."""
-        return tuple(map(_STANDING, self._members.values()))
+    def attendance(self) -> tuple[int, int]:
+        """Return how many members are linked and have not left, and how many have left."""
+        return self._present, self._left
+
+    def reached(self, round: Round) -> int:
+        """Return how many members are linked and say to be in `round` or a later one."""
+        return sum(count for (claim, linked), count in self._claims.items() if linked and claim >= round)
 
     def linked(self) -> list[int]:
         """Return the members that have a link with this peer."""
@@ -79,7 +115,10 @@ class Members:
 
     def changed(self, round: Round) -> dict[int, Standing]:
         """Return the members whose standing has changed since this was last called, with their standing in `round`."""
-        changed = {who: now for who, now in self.standing(round).items() if now is not self._reported.get(who)}
+        places = sorted(self._unreported) if round == self._reported_in else self._members
+        self._reported_in, self._unreported = round, set()
+        standing = ((who, self._members[who].standing(round)) for who in places)
+        changed = {who: now for who, now in standing if now is not self._reported.get(who)}
         self._reported.update(changed)
         return changed
 
@@ -90,13 +129,16 @@ class Members:
 
     def present(self, group: Sequence[int]) -> frozenset[int]:
         """Return the members of a group that are linked and have not left, even if they are late."""
-        present = {who for who, member in self._members.items() if member.linked and member.left_after is None}
-        return frozenset(present.intersection(group))
+        known = ((who, self._members.get(who)) for who in group)
+        return frozenset(who for who, member in known if member and member.linked and member.left_after is None)
 
     def front(self, colluders: int) -> Round:
         """Return the (c+1)-th highest round that members say to be in, so that c liars cannot raise it."""
-        claims = sorted((member.claim for member in self._members.values()), reverse=True)
-        return claims[colluders] if len(claims) > colluders else NO_ROUND
+        ahead = 0
+        for (claim, _), count in sorted(self._claims.items(), reverse=True):
+            if (ahead := ahead + count) > colluders:
+                return claim
+        return NO_ROUND
 
     def claiming(self, places: Iterable[int], round: Round) -> int:
         """Return how many of these members are linked and say to be in `round` or a later one."""

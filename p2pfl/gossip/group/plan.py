@@ -1,7 +1,8 @@
 """What one peer derives from the charter to take part in rounds: the groups or stars, and the rules for their sums."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import networkx as nx
 
@@ -16,8 +17,11 @@ from p2pfl.gossip.contribution import min_survivors, min_weight
 from p2pfl.gossip.group.grouping import (
     cohort_size,
     cohorts,
+    combines_groups,
+    committee,
     groups,
     groups_of_cohorts,
+    is_one_sum,
     max_star_colluders,
     stars,
     stops_together,
@@ -66,6 +70,7 @@ class GroupPlan:
         step_limit: how far an average may move this peer's model; None for no limit.
         is_audited: whether the charter asks to check sums.
         stops_together: see `grouping.stops_together`.
+        combines: see `grouping.combines_groups`.
     """
 
     me: int
@@ -97,6 +102,7 @@ class GroupPlan:
     step_limit: StepLimit | None = None
     is_audited: bool = True
     stops_together: bool = False
+    combines: bool = False
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "GroupPlan":
@@ -119,7 +125,7 @@ class GroupPlan:
             roster=roster,
             names=tuple(names[peer] for peer in roster),
             beacon=beacon,
-            group_size=len(roster) if stops_together(charter) else size,
+            group_size=len(roster) if is_one_sum(charter) else size,
             colluders=colluders,
             min_survivors=min_survivors(charter) if averaging.masks == "on" else min(colluders + 2, len(roster)),
             parameters=charter.model.parameters,
@@ -139,6 +145,7 @@ class GroupPlan:
             are_measured=averaging.defense == "norm-check",
             is_audited=averaging.audit == "full",
             stops_together=stops_together(charter),
+            combines=combines_groups(charter),
         )
 
     @property
@@ -181,16 +188,39 @@ class GroupPlan:
         """
         return self.has_median and self.all_member_rounds <= round < self.rounds
 
+    def takes_mean(self, round: Round) -> bool:
+        """Return whether members take the weighted mean of all groups' averages in a round, in place of one sum."""
+        is_for_all = self.stops_together or not self.all_member_rounds <= round < self.rounds - 1
+        return self.combines and is_for_all and round < self.rounds and not self.takes_median(round)
+
+    def collects(self, round: Round) -> bool:
+        """Return whether each member gets the averages of all groups in a round, for their median or their mean."""
+        return self.takes_median(round) or self.takes_mean(round)
+
+    def has_committee(self, round: Round) -> bool:
+        """Return whether the round's only group settles the last average for all members."""
+        return self.combines and round >= self.rounds
+
     def groups(self, round: Round) -> tuple[tuple[int, ...], ...]:
         """Return the groups of a round, each with its members in ascending order.
 
         In the first `all_member_rounds` and after training, all members are in one group if it can be that large. So
         they are in the last round with training, see `_ends_together`. On an overlay the groups are the round's stars,
-        and a member may be in none.
+        and a member may be in none. If groups are combined, none has all members, and after training there is only one.
         """
+        return self._recent_groups(round)
+
+    @cached_property
+    def _recent_groups(self) -> Callable[[Round], tuple[tuple[int, ...], ...]]:
+        """A draw hashes every member, and each proof of an average is checked against it."""
+        return lru_cache(maxsize=4)(self._draw_groups)
+
+    def _draw_groups(self, round: Round) -> tuple[tuple[int, ...], ...]:
         if self.graph is not None:
             return tuple(star for _, star in stars(self.beacon, round, self.graph, self.colluders))
-        is_cut = self.all_member_rounds <= round < self.rounds and not self._ends_together(round)
+        if self.has_committee(round):
+            return (committee(self.beacon, round, range(len(self.roster)), self.group_size),)
+        is_cut = self.combines or (self.all_member_rounds <= round < self.rounds and not self._ends_together(round))
         if self.cohorts and is_cut:
             return groups_of_cohorts(self.beacon, round, self.cohorts, self.group_size)
         # A group can have up to 2 * size - 1 members.
@@ -213,8 +243,10 @@ class GroupPlan:
         In the first rounds that have all members in one group, they agree on values that are no change from a base.
         With words of 8 bits, nobody knows the ranges of changes in the first round with training, and in the last one
         nothing must stay behind. After training, only bases are averaged, which are known. They are masked only
-        where that is the one way to check the sum.
+        where that is the one way to check the sum. Other groups can decode an average only if it is of whole models.
         """
+        if masks is not None and self.takes_mean(round):
+            return replace(masks, change_clip=None)
         if masks is not None and masks.ranges and round in (self.all_member_rounds, self.rounds - 1):
             return replace(masks, change_clip=None)
         if masks is None or self.all_member_rounds <= round < self.rounds:
@@ -226,8 +258,10 @@ class GroupPlan:
         )
 
     def terms(self, round: Round) -> Terms:
-        """Return the terms of this peer's group in a round; if it is in no star, terms for a group of itself alone."""
+        """Return the terms of this peer's group in a round; if it is in none, terms for a group of itself alone."""
         alone = self._terms(round, (self.me,), None)
+        if self.graph is None:
+            return next((self._terms(round, group, None) for group in self.groups(round) if self.me in group), alone)
         return next((terms for terms in self.all_terms(round) if self.me in terms.group), alone)
 
     def all_terms(self, round: Round) -> tuple[Terms, ...]:

@@ -5,7 +5,6 @@ All of this is one peer's view. It decides how long to wait, never who belongs t
 
 import math
 from dataclasses import dataclass
-from functools import lru_cache
 
 from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
@@ -56,7 +55,6 @@ class Presence:
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
         self._plan, self._members = plan, members
-        self._groups = lru_cache(maxsize=1)(plan.groups)
         self._heartbeat_due = 0.0
         self._cut_off_at: float | None = None
         """When the last of all links fell; None while there is one, and before the first."""
@@ -85,6 +83,14 @@ class Presence:
     def ping(self, place: int, round: Round) -> Effect:
         """Tell a member that this peer is there, and in which round."""
         return Send(self._plan.roster[place], Ping(self._plan.charter, round))
+
+    def announce(self, round: Round) -> list[Effect]:
+        """Tell of the round that this peer enters. Among many members, most learn it from the next heartbeat."""
+        plan = self._plan
+        if not plan.combines or round >= plan.rounds:
+            return [self.ping(place, round) for place in self._members.linked()]
+        near = {who for each in (max(0, round - 1), round) for who in plan.terms(Round(each)).group}
+        return [self.ping(place, round) for place in sorted(self._members.present(tuple(near)))]
 
     def set_heartbeat(self, now: Seconds) -> Effect:
         """Set the timer for the next heartbeat."""
@@ -119,7 +125,7 @@ class Presence:
 
         Most inputs change nothing of it, so the last answer is kept.
         """
-        looked_at = (self._members.fingerprint(), round, terms.group)
+        looked_at = (self._members.changes, round, terms.group)
         if self._latest is not None and self._latest[0] == looked_at:
             return self._latest[1], False
         members, colluders, later = self._members, self._plan.colluders, Round(round + 1)
@@ -127,6 +133,7 @@ class Presence:
         # All are to end with the last average, so after training a round also waits for members that are slow.
         is_training = round < self._plan.rounds
         expected = members.expected(terms.group, round) if is_training else members.present(terms.group)
+        expected |= self.still_connecting(terms)
         if terms.center in (None, terms.me):
             # Luring: colluders claim a later round, to make this peer give up its own.
             is_behind = ahead > colluders
@@ -145,6 +152,12 @@ class Presence:
         )
         self._latest = looked_at, status
         return status, True
+
+    def still_connecting(self, terms: Terms) -> frozenset[int]:
+        """Return who is waited for without a link: among many members, the last links take long to come up."""
+        if not self._plan.combines or terms.round > 0 or self._plan.gather < math.inf:
+            return frozenset()
+        return frozenset(who for who in terms.group if who != terms.me and self._members[who].heard_at == -math.inf)
 
     def _is_outrun(self, group: tuple[int, ...], round: Round, here: int) -> bool:
         """Return whether the others are two rounds ahead, so that this peer's group should give up its round.
@@ -166,8 +179,8 @@ class Presence:
             return frozenset()
         return frozenset(
             who
-            for group in self._groups(Round(round - 1))
-            if members.claiming(group, round) + (me in group) <= self._plan.colluders
+            for group in self._plan.groups(Round(round - 1))
+            if not late.isdisjoint(group) and members.claiming(group, round) + (me in group) <= self._plan.colluders
             for who in late.intersection(group)
         )
 
@@ -178,11 +191,12 @@ class Presence:
         of them are enough, and those count that have left after this round: they will not come back.
         """
         neighbors, enough = self._plan.neighbors, self._plan.min_survivors - 1
-        if self._plan.graph is not None:
-            enough = min(enough, (len(neighbors) + 1) // 2)
-            ends = {who: self._members[who].left_after for who in neighbors}
-            neighbors = tuple(who for who, last in ends.items() if last is None or last < round)
-            enough -= len(ends) - len(neighbors)
+        if self._plan.graph is None:
+            return self._members.reached(round) >= enough
+        enough = min(enough, (len(neighbors) + 1) // 2)
+        ends = {who: self._members[who].left_after for who in neighbors}
+        neighbors = tuple(who for who, last in ends.items() if last is None or last < round)
+        enough -= len(ends) - len(neighbors)
         return self._members.claiming(neighbors, round) >= enough
 
     def are_enough_for_sum(self, terms: Terms, round: Round) -> bool:

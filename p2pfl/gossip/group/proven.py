@@ -13,7 +13,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Payload, Vector
 from p2pfl.core.wire import LENGTH_BYTES, Proof, Versions, decode_header, encode_header, header_length
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.release import Keyring, verified_release
+from p2pfl.gossip.round.release import Keyring, Released, verified_release
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 
@@ -32,6 +32,11 @@ def proven_average(plan: GroupPlan, session: Session) -> tuple[bytes | Payload, 
     if not statements or not _is_provable(plan, round):
         return ()
     return encode_header(Proof(plan.charter, round, statements), _VERSION), session.released()
+
+
+def proven_last(plan: GroupPlan, released: Released, data: Payload) -> tuple[bytes | Payload, ...]:
+    """Return the same for the last average of a committee that this peer was not in."""
+    return encode_header(Proof(plan.charter, released.round, released.proof), _VERSION), data
 
 
 def verify_average(plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, content: bytes) -> tuple[Round, Vector]:

@@ -46,8 +46,9 @@ class LocalTraining:
         It follows from the round's number, so members that have missed an average go on together with the others.
         """
         ended, plan = self._ended_in, self._plan
-        is_one_group = plan.graph is None and 2 * plan.group_size > len(plan.roster)
-        return ended is not None and is_one_group and round >= ended + AFTER_END and released >= ended + 2
+        is_combined = plan.combines and plan.stops_together
+        is_for_all = plan.graph is None and (2 * plan.group_size > len(plan.roster) or is_combined)
+        return ended is not None and is_for_all and round >= ended + AFTER_END and released >= ended + 2
 
     def enter_round(self, now: Seconds) -> None:
         """Begin to count anew; steps under way go on."""

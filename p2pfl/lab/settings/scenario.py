@@ -37,7 +37,7 @@ MASKABLE = ("groups", "stars")
 
 NOT_SIMULATED: Mapping[str, tuple[str, ...]] = {
     "training": ("patience",),
-    "averaging": ("edges", "regroup", "weights", "samples_max", "weight_classes", "defense"),
+    "averaging": ("edges", "regroup", "weights", "samples_max", "weight_classes", "defense", "combine_groups"),
 }  # fmt: skip
 """Keys of a charter that would change a run's results, but are not simulated. Scenarios that set them are refused."""
 COMPRESSING = ("bits", "change_clip", "random_parts", "parts")
@@ -52,6 +52,7 @@ FORMER_COMPRESSORS: Mapping[str, str] = {"quantise": "quantize"}
 LATER = (
     *("data.options", "training.schedule", "training.schedule_options", "averaging.gossip_steps"),
     *("averaging.global_every", "compression.options", "attackers.options", "defense.options"),
+    "averaging.combine_groups",
 )
 """Settings that are newer than the first stored runs. A run's hash leaves them out if they have their defaults, so that
 those runs are still found."""

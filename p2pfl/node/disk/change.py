@@ -67,7 +67,7 @@ def draft_change(
     }
     if rounds is not None:
         values["training"] |= {"rounds": rounds}
-    return validate(type(present), values, "draft")
+    return validate(type(present), values, "draft").grown(present.size)
 
 
 def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_rounds: bool = False) -> Change:
@@ -140,7 +140,9 @@ def with_settings(
     is_named = any(change.startswith("training.patience") for change in changes)
     if may_drop_patience and "training" in changed and not is_named and not can_stop(changed):
         changed["training"]["patience"] = None
-    return validate(type(draft), changed, "draft")
+    result = validate(type(draft), changed, "draft")
+    is_chosen = any(change.startswith("averaging.combine_groups") for change in changes)
+    return result if is_chosen else result.grown(draft.size)
 
 
 def _value(text: str) -> Any:

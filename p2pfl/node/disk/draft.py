@@ -81,7 +81,7 @@ def draft_charter(
         "deadlines": {"absent": ABSENT, **terms.get("deadlines", {})},
         "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
     }
-    draft = validate(Charter, values, "draft")
+    draft = validate(Charter, values, "draft").grown()
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
     verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
     return _with_model(folder, draft, loaded, seed, data, tell)

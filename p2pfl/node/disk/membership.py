@@ -41,7 +41,7 @@ def join_charter(charter: AnyCharter, member: Member) -> AnyCharter:
     values = charter.model_dump()
     values["members"] = [*(known.model_dump() for known in others), member.model_dump()]
     salts = {known.name: charter.salts[known.name] for known in others if has_revealed(charter, known)}
-    joined = validate(type(charter), {**values, "signatures": {}, "salts": salts}, "draft")
+    joined = validate(type(charter), {**values, "signatures": {}, "salts": salts}, "draft").grown(charter.size)
     return charter if joined.hash() == charter.hash() else joined
 
 

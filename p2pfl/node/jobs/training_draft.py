@@ -77,7 +77,7 @@ def draft_training(request: Request) -> tuple[str, Values]:
     draft = (
         _new(request, given, sections) if request.continues is None else _continued(request, request.continues, given)
     )
-    table = draft.task.table
+    draft, table = draft.model_copy(update={"invited": tuple(request.invited)}).grown(), draft.task.table
     title = f"predict {table.target.column}" if table is not None else f"train {draft.task.source}"
     return given.name or title, draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
 

@@ -1,0 +1,170 @@
+"""With `averaging.combine_groups`, many members end with one model, and no sum has all of them."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ids import Round
+from p2pfl.core.trace import PeerFinished, RoundEnded
+from p2pfl.crypto.charter.merge import merge_charters
+from p2pfl.crypto.suite import suite
+from p2pfl.gossip.group.ending import Ending
+from p2pfl.gossip.group.feasibility import topology_faults
+from p2pfl.gossip.group.members import Members
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.group.proven import verify_average
+from p2pfl.gossip.round.release import released_base
+from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.node.disk.change import with_settings
+from p2pfl.node.disk.membership import join_charter
+from p2pfl.simulation import simnet
+from p2pfl.simulation.faults import Crash, Cut, Partition, Schedule
+from p2pfl.simulation.soak import PATIENCE
+from p2pfl.simulation.standard import CLIP, SECRET, Case, charter_of, plans_of, standard_network
+
+
+def run(*faults, seed=1, **settings):
+    case = Case(seed, "none", Schedule(faults), **{"peers": 16, "group": 4, "rounds": 1} | settings)
+    network = standard_network(case)
+    network.run(PATIENCE)
+    return network
+
+
+def events(peer, kind):
+    return [event for _, event in peer.events if isinstance(event, kind)]
+
+
+def the_model(network):
+    """Return the model of all peers that are up, which have ended as done."""
+    peers = [peer for peer in network.peers if not peer.gone and not peer.lying]
+    assert {events(peer, PeerFinished)[-1].outcome for peer in peers} == {"done"}
+    assert len({peer.adopted[-1][1].tobytes() for peer in peers}) == 1
+    return peers[0].adopted[-1][1]
+
+
+def plan_of(members, **settings):
+    charter = charter_of(Case(0, peers=members, **{"group": 8} | settings))
+    return replace(GroupPlan.for_peer(charter, charter.roster()[0]), all_member_rounds=1)
+
+
+def largest_sum(plan):
+    return max(len(group) for round in range(plan.rounds + 2) for group in plan.groups(Round(round)))
+
+
+# The charter
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("members", [16, 23, 65, 256])
+def test_no_sum_has_twice_the_group_size(members, together):
+    plan = plan_of(members, together=together)
+    assert largest_sum(plan) == 15
+    assert [plan.takes_mean(Round(round)) for round in range(4)] == [True, together, True, False]
+
+
+@pytest.mark.parametrize(("members", "combined"), [(15, True), (40, False)])
+def test_few_members_and_earlier_charters_keep_one_sum(members, combined):
+    assert largest_sum(plan_of(members, group=4, combined=combined)) == members
+    assert "combine_groups" not in charter_of(Case(0, peers=members, combined=combined)).terms()["averaging"]
+
+
+def test_the_largest_number_of_members_is_stated():
+    assert topology_faults(charter_of(Case(0, peers=256, group=8, together=True))) == []
+    assert "at most 256" in topology_faults(charter_of(Case(0, peers=257)))[0]
+    assert "combine_groups" in topology_faults(charter_of(Case(0, peers=65, together=True, combined=False)))[0]
+
+
+def test_a_draft_gets_the_key_as_it_becomes_large():
+    *members, last, later = charter_of(Case(0, peers=17)).members
+    small = charter_of(Case(0, peers=4)).model_copy(update={"members": tuple(members)})
+    joined = join_charter(small, last)
+    assert joined.averaging.combine_groups
+    assert merge_charters({"small": small, "joined": joined}).charter.hash() == joined.hash()
+    other = small.model_copy(update={"members": (*members[1:], last)})
+    assert merge_charters({"small": small, "other": other}).charter.hash() == joined.hash()
+    assert with_settings(small, {"invited": joined.names()}, []).averaging.combine_groups
+    # Members with release 0.1 need a charter without it.
+    without = with_settings(joined, {}, ["averaging.combine_groups="])
+    assert join_charter(without, later).averaging.combine_groups is None
+    with pytest.raises(InvalidConfig, match="different settings"):
+        merge_charters({"joined": joined, "without": without})
+    with pytest.raises(InvalidConfig, match="combine_groups needs"):
+        with_settings(joined, {}, ["averaging.topology=ring"])
+
+
+# Runs
+
+
+def test_all_end_with_the_weighted_mean_of_all_and_can_prove_it():
+    settings = {"peers": 17, "group": 8, "weighted": True}
+    network, (plans, _, weights) = run(**settings), plans_of(Case(1, rounds=1, **settings))
+    trained = (np.arange(17)[:, None] + np.arange(64) / 64) * (1 - 0.9**10)
+    assert the_model(network) == pytest.approx(np.average(trained, 0, weights), abs=1e-4)
+    assert network.now < 5  # No chunk was dropped by a full queue and asked for again.
+    masks, keyring = MaskTerms(suite("aes"), 32, CLIP, bytes), simnet.SimulatedKeyring(SECRET, 0, 17)
+    for peer in network.peers:
+        assert events(peer, PeerFinished)[0].agreed
+        assert len(events(peer, RoundEnded)[0].heard) == 16
+        header, data = peer.machine.last_average.proof
+        assert (verify_average(plans[0], keyring, masks, header + data.tobytes())[1] == the_model(network)).all()
+
+
+def test_a_member_that_connects_late_is_in_the_first_sum():
+    """All begin at their deadline of 10 s; the links of m00 come up later."""
+    network = run(Partition(0.0, 12.0, ((0,),), silent=False), Crash(1.5, 0, 8.0), masked=False)
+    assert {len(events(peer, RoundEnded)[0].heard) for peer in network.peers} == {15}
+
+
+def test_a_member_that_lacks_one_link_begins_with_its_group():
+    (first, *_), (second, *_), *_ = plans_of(Case(1, peers=16, rounds=1))[0][0].groups(Round(0))
+    network = run(Cut(0.0, 60.0, first, second, one_way=False), masked=False)
+    assert {len(events(peer, RoundEnded)[0].heard) for peer in network.peers} == {15}
+    assert max(at for peer in network.peers for at, event in peer.events if isinstance(event, RoundEnded)) < 8
+
+
+def test_colluders_alone_do_not_back_a_last_average():
+    plan = plan_of(16)
+    ending, proven = Ending(plan, Members(range(1, 16))), released_base(plan.terms(Round(3)), bytes(32), (), ())
+    for _ in range(2):
+        ending.note_proof(1, proven)
+    assert ending.backed is None
+    ending.note_proof(2, proven)
+    assert ending.backed is proven
+
+
+@pytest.mark.long
+def test_the_next_committee_takes_over_from_one_that_has_died():
+    (committee,) = plans_of(Case(1, peers=24, rounds=1))[0][0].groups(Round(1))
+    the_model(run(*(Crash(1.8, place, None) for place in committee), peers=24))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("together", [False, True])
+def test_members_with_different_bases_end_with_one_model(together):
+    network = run(
+        Partition(1.3, 16.0, (tuple(range(12)),), silent=False), peers=24, rounds=1 + 3 * together, together=together
+    )
+    assert len({peer.adopted[0][1].tobytes() for peer in network.peers}) > 1
+    the_model(network)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mix", ["standard", "hostile"])
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_the_invariants_hold_under_random_faults(seed, mix):
+    network = standard_network(Case(seed, mix, peers=16, together=seed % 2 == 0))
+    network.run(PATIENCE)
+    the_model(network)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_256_members_of_which_a_tenth_crash_and_return_end_with_one_model(monkeypatch):
+    monkeypatch.setattr(simnet, "MAX_STEPS", 10_000_000)
+    crashes = [Crash(1.5 + 0.1 * number, 10 * number, 1.0 + number % 4) for number in range(26)]
+    network = run(*crashes, peers=256, group=8, rounds=2)
+    the_model(network)
+    assert sum(peer.life > network.peers[1].life for peer in network.peers) == 26
+    assert max(len(ended.enrolled) for peer in network.peers for ended in events(peer, RoundEnded)) <= 15
