@@ -12,6 +12,7 @@ from p2pfl import __version__
 from p2pfl.commands.charter import charter_app
 from p2pfl.commands.common import say
 from p2pfl.commands.consortium import consortium_app
+from p2pfl.commands.contributions import contributions_app
 from p2pfl.commands.curves import curves_app
 from p2pfl.commands.data import data_app
 from p2pfl.commands.demo import EACH, demo_app
@@ -62,6 +63,7 @@ GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (vertical_app, "vertical", JOBS),
     (study_app, "study", JOBS),
     (ledger_app, None, JOBS),
+    (contributions_app, None, JOBS),
     (page_app, None, JOBS),
     (results_app, None, MODEL),
     (curves_app, None, MODEL),

@@ -76,6 +76,9 @@ def propose(
         list[str] | None, typer.Option("--columns", "--column", help="Predict from these: a,b,c. Default: from all.")
     ] = None,
     task: Annotated[str | None, typer.Option(help="A built-in task, or file.py:ClassName.")] = None,
+    contributions: Annotated[
+        bool, typer.Option("--contributions", help="End with each member's share. Fees: --set contributions.fee=100.")
+    ] = False,
     changes: Changes = None,
     member: Invited = None,
     min_members: MinMembers = None,
@@ -95,7 +98,8 @@ def propose(
     listed = None if columns is None else [name.strip() for each in columns for name in each.split(",") if name.strip()]
     if task is not None and file is not None and ":" in task:  # it is named from here, not from the job's file
         task = str(Path(task).absolute())
-    named = {"target": target, "columns": listed, "task": None if task is None else {"source": task}}
+    named: dict[str, Any] = {"target": target, "columns": listed, "task": None if task is None else {"source": task}}
+    named["contributions"] = {} if contributions else None
     settings = merged({key: value for key, value in named.items() if value is not None}, settings_from(changes or ()))
     tell = _aside if as_json else say
     job = Consortium(folder).propose(

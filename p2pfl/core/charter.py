@@ -11,6 +11,7 @@ from typing import Annotated, Any, Self, TypeVar
 from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.canonical import canonical
+from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.ids import PeerId
 from p2pfl.core.privacy import Budget
@@ -184,6 +185,19 @@ class Charter(BaseCharter):
     averaging: AveragingTerms = AveragingTerms()
     privacy: PrivacyTerms | None = None
     deadlines: Deadlines = Deadlines()
+    contributions: ContributionTerms | None = None
+
+    @model_validator(mode="after")
+    def _check_contributions(self) -> "Charter":
+        if self.contributions is None:
+            return self
+        if not self.name.startswith("job-"):
+            raise ValueError("contributions need the ledger, and so a job; remove them, or use `p2pfl propose`")
+        if self.task.source != "tabular" or self.task.table is None:
+            raise ValueError("contributions need a training on a table; name its --target, or remove them")
+        if self.privacy is not None:
+            raise ValueError("privacy does not work with contributions, whose sums have no noise; remove one of them")
+        return self
 
     def grown(self, before: int = 0) -> Self:
         """Add `averaging.combine_groups` as the draft becomes large, and no sooner: release 0.1 refuses the key."""

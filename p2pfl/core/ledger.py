@@ -157,6 +157,7 @@ class End(Settings):
         rounds: how many rounds, sums or steps it took.
         result: names the result.
         figures: numbers that the kind of job publishes.
+        digests: hashes that it publishes.
     """
 
     type: Literal["end"] = "end"
@@ -165,6 +166,7 @@ class End(Settings):
     rounds: Annotated[int, Field(ge=0, le=2**53)] = 0
     result: Sha256 | None = None
     figures: Annotated[dict[Name, Number], Field(max_length=16)] = Field(default_factory=dict)
+    digests: Annotated[dict[Name, Sha256], Field(max_length=4)] = Field(default_factory=dict)
 
 
 Content = Propose | Approve | Refuse | Withdraw | Start | Sign | End

@@ -18,14 +18,14 @@ from p2pfl.node.disk.store import is_held
 from p2pfl.web.access import Access
 from p2pfl.web.process import verify_installed
 
-BANKS = {"bank-a": 900, "bank-b": 1500, "bank-c": 600, "bank-d": 1200}
-CARELESS, WRONG = "bank-d", 0.9
-"""A bank, and the share of its outcomes that are shuffled."""
+BANKS = {"bank-a": 2700, "bank-b": 4500, "bank-c": 1800, "bank-d": 2400}
+CARELESS = "bank-d"
+"""The bank whose outcomes are shuffled."""
 STUDY = {
     "kind": "regression", "family": "logistic", "formula": "default ~ log(amount) + late_payments + months + age",
     "title": "What drives defaults?", "note": "For the risk committee's next meeting.",
 }  # fmt: skip
-TRAINING = {"target": "default", "title": "A common default model"}
+TRAINING = {"target": "default", "title": "A common default model", "contributions": {"fee": 1000, "price": 2}}
 
 
 def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> None:
@@ -41,13 +41,13 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
         columns = {
             key: each.to_numpy(float) if each.dtype.kind in "if" else each.tolist() for key, each in table.items()
         }
-        wrong = round(WRONG * rows) * (name == CARELESS)
-        columns["default"][:wrong] = random.permutation(columns["default"][:wrong]).tolist()
+        if name == CARELESS:
+            random.shuffle(columns["default"])
         tables[name] = "loans", columns
     found_consortium(path, suite, tables)
     you, *others = (Consortium(path / name) for name in BANKS)
     access = Access(path / you.name)
-    say(f"Four banks have {sum(BANKS.values()):,} made-up loans. {CARELESS} has mixed up most of its outcomes.")
+    say(f"Four banks have {sum(BANKS.values()):,} made-up loans. {CARELESS} has mixed up its outcomes.")
     say(f"$ p2pfl serve {you.name} --page    # and p2pfl serve for each of the others")
     with ExitStack() as stack, suppress(KeyboardInterrupt):
         peers = [stack.enter_context(serving(path / name, *["--page"] * (name == you.name))) for name in BANKS]

@@ -339,7 +339,7 @@ def application(config: Path, signer: Signer) -> Guard:
     routes = [
         Route("/{session}/", _entrance),
         Route("/{session}/{language}/style.css", lambda _: Response(style, media_type="text/css")),
-        *(page.route(path, screen) for path, screen in screens.items()),  # type: ignore[arg-type]
+        *(page.route(path, screen) for path, screen in screens.items()),
         *(page.route(path, button, "POST") for path, button in buttons.items()),
     ]
     return Guard(page.access, Starlette(routes=routes))

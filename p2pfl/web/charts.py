@@ -21,8 +21,8 @@ class Axis:
     ticks: list[float]
 
     @classmethod
-    def over(cls, values: Iterable[float | None], start: float, end: float) -> "Axis":
-        """Return an axis that holds these values."""
+    def over(cls, values: Iterable[float | None], start: float, end: float, *, is_tight: bool = False) -> "Axis":
+        """Return an axis that holds these values. It ends at a round value, or if it `is_tight` at the largest."""
         known = [max(-1e150, min(each, 1e150)) for each in values if each is not None] or [0.0]
         low, high = min(known), max(known)
         rough = max(high - low, abs(high) * 1e-3, 1e-9) / 5
@@ -30,6 +30,8 @@ class Axis:
         step = next(unit * factor for factor in (1, 2, 5, 10, 20) if unit * factor >= rough)
         first = math.floor(low / step + 1e-9)
         ticks = [step * each for each in range(first, max(first + 1, math.ceil(high / step - 1e-9)) + 1)]
+        if is_tight and len(ticks) > 2 and high < ticks[-1] - step / 10:
+            return cls(ticks[0], high, start, end, ticks[:-1])
         return cls(ticks[0], ticks[-1], start, end, ticks)
 
     def __call__(self, value: float) -> float:
@@ -50,7 +52,7 @@ def layout(plot: Plot) -> dict[str, Any]:
         ][:MAX_NAMES]
         x = Axis.over([0, *(value for each in series for value in each.x), *bounds], 210, WIDTH - 24)
         return {"height": ROW * len(rows) + 10, "x": x, "y": None, "rows": rows, "curves": []}
-    x = Axis.over((value for each in series for value in each.x), 56, WIDTH - 24)
+    x = Axis.over((value for each in series for value in each.x), 64, WIDTH - 24, is_tight=True)
     y = Axis.over([*(value for each in series for value in each.y), *bounds], HEIGHT, 10)
 
     def points(each: Series, values: Any, order: Callable[[Any], Any] = list) -> str:

@@ -1,17 +1,19 @@
 """Reads what the screens show from a member's folder. It never loads a model, and never runs a job's code."""
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from threading import Lock
 from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig, P2pflError
-from p2pfl.core.ledger import TERMS_FILE
+from p2pfl.core.ledger import TERMS_FILE, Sign
 from p2pfl.core.trace import Evaluated
 from p2pfl.gossip.consortium.rules import State, total_epsilon
 from p2pfl.learning.loading.built_in import BUILT_IN
@@ -22,6 +24,7 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.jobs.contributions.statement import Statement
 from p2pfl.node.jobs.kind import Job, OwnJob
 from p2pfl.node.jobs.training_job import RUN_FOLDER
 from p2pfl.studies.answer import Answer, Table
@@ -42,6 +45,7 @@ class Outcome:
     plots: list[Plot] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     files: dict[str, Path | Callable[[], bytes]] = field(default_factory=dict)
+    statement: Statement | None = None
 
 
 def dataset_names(consortium: Consortium) -> list[str]:
@@ -53,9 +57,10 @@ def dataset_names(consortium: Consortium) -> list[str]:
 def datasets(consortium: Consortium) -> Iterator[dict[str, Any]]:
     """Yield each data set with the number of its jobs, and its privacy budget."""
     file = consortium.file
+    signed = Counter(sign.dataset for job in file.ledger.proposals() if (sign := job.first(Sign, file.me)))
     for name in dataset_names(consortium):
         costs, budget = spent_on(file, name), file.home.dataset(name).limits.epsilon
-        yield {"name": name, "jobs": len(costs), "budget": budget, "spent": total_epsilon(costs)}
+        yield {"name": name, "jobs": signed[name], "budget": budget, "spent": total_epsilon(costs)}
 
 
 def columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
@@ -151,6 +156,15 @@ def outcome_of(job: JobHandle) -> Outcome:
     if own.kind == "training":
         outcome, model = progress_of(job.consortium, job.id), own.folder / RUN_FOLDER / MODEL_FILE
         outcome.notes.append("Measured on your own held-out rows. Only you see these numbers.")
+        if own.charter.contributions is not None:
+            found = outcome.statement = job.contributions()
+            if found.benefit is not None:
+                name, gain = METRICS[found.metric], f"{found.benefit:+.4f}"
+                outcome.figures = [
+                    (found.together, f"{name} together"),
+                    (found.alone, f"{name} alone"),
+                    (gain, "your gain"),
+                ]
         exported = [model] * model.exists()
         outcome.files |= {each.name: each for each in exported}
     else:
@@ -180,4 +194,13 @@ def _of_vertical(job: JobHandle, own: OwnJob[Any]) -> Outcome:
         outcome.tables.append(Table("added", "What each partner adds", ["member", "gain"], [*report.added.items()]))
     if result.common_file is not None:
         outcome.files[result.common_file.name] = result.common_file
+    if (terms := own.charter.vertical).action == "train":
+        name = "model.json" if terms.has_trees and own.member == terms.holder else "model.csv"
+        outcome.files[name] = partial(_exported, job, name)
     return outcome
+
+
+def _exported(job: JobHandle, name: str) -> bytes:
+    own = job.finished()
+    with TemporaryDirectory(dir=own.folder) as folder:
+        return job.implementation.export(own, Path(folder, name), None)[0].read_bytes()

@@ -59,6 +59,16 @@ ACTIONS = {
     "count": "count the common people", "match": "find the common people", "train": "train a joint model",
     "transfer": "give each partner a model of its own",
 }  # fmt: skip
+CONTRIBUTIONS = (
+    Field(
+        "with_contributions",
+        "Estimate what each member contributes",
+        "flag",
+        "All then see how good each one's data is.",
+    ),
+    Field("contributions.fee", "Fee of each member", "number", "With contributions. No money moves.", is_rare=True),
+    Field("contributions.price", "What a member earns for each round", "number", is_rare=True),
+)
 MODELS = {"": "the usual one", "regression": "regression", "trees": "trees"}
 CONSENTS = {
     "trees": "trees, which show the proposer nearly the whole order of your columns",
@@ -84,7 +94,7 @@ FORMS = {
     "trees": Form("Boosted trees", "A strong model for tables, from exact sums.", (
         TARGET, COLUMNS, Field("trees", "Number of trees", "whole", is_rare=True), *STUDY)),
     "training": Form("Training", "A neural network that predicts a column.", (
-        TARGET, COLUMNS, Field("training.rounds", "Rounds", "whole", is_rare=True), FEWEST)),
+        TARGET, COLUMNS, *CONTRIBUTIONS, Field("training.rounds", "Rounds", "whole", is_rare=True), FEWEST)),
     "vertical": Form("Vertical job", "For members with different columns about the same people.", (
         Field("action", "What to do", "choice", choices=ACTIONS), IDS,
         Field("target", "Column to predict", "column", "Only for a model."), OWN_COLUMNS,
@@ -143,6 +153,10 @@ def job_of(kind: str, filled: Filled) -> tuple[dict[str, Any], dict[str, Any]]:
         values["columns"] = [name for name in values["columns"] if name not in (values.get("target"), values.get("by"))]
         if not values["columns"]:
             raise InvalidConfig("Columns: choose at least one more")
+    if values.pop("with_contributions", False):
+        values.setdefault("contributions", {})
+    elif "contributions" in values:
+        raise InvalidConfig("a fee and a price apply only with contributions; tick that box, or leave them empty")
     options = values.pop("options", {})
     return {"kind": kind, **values}, options
 

@@ -1,5 +1,7 @@
 """What every request must pass before a screen sees it."""
 
+from contextlib import aclosing
+
 import trio
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
@@ -61,10 +63,11 @@ class Guard:
             return _text(403, "This form was sent by another page, and nothing was done.")
         try:
             with trio.fail_after(BODY_SECONDS):
-                async for piece in request.stream():
-                    body += piece
-                    if len(body) > MAX_BODY:
-                        return _text(413, "This form is too long, and nothing was done.")
+                async with aclosing(request.stream()) as pieces:
+                    async for piece in pieces:
+                        body += piece
+                        if len(body) > MAX_BODY:
+                            return _text(413, "This form is too long, and nothing was done.")
         except (trio.TooSlowError, ClientDisconnect):
             return _text(408, "This form did not arrive whole, and nothing was done.")
         return None

@@ -83,7 +83,7 @@ def main(config: Path, descriptor: int) -> None:
     settings = Config.from_mapping(
         bind=[f"fd://{descriptor}"], include_server_header=False, keep_alive_timeout=READ_SECONDS, loglevel="warning"
     )
-    trio.run(serve, application(config, adopt()), settings)  # type: ignore[arg-type]
+    trio.run(serve, application(config, adopt()), settings)
 
 
 if __name__ == "__main__":

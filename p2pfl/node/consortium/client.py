@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
-from p2pfl.core.ledger import TERMS_FILE
+from p2pfl.core.ledger import TERMS_FILE, End
 from p2pfl.core.settings import Settings, merged, parse_toml, validate
 from p2pfl.core.terms import Names
 from p2pfl.core.text import printable
@@ -25,6 +25,7 @@ from p2pfl.node.disk.drafts import Change, Drafts
 from p2pfl.node.disk.home import Home, open_home, upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.store import read_text, write_atomic
+from p2pfl.node.jobs.contributions.statement import Statement, statement_of
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary
 from p2pfl.node.jobs.kinds import kind_named
 
@@ -371,6 +372,13 @@ class JobHandle:
     def result(self) -> Any:
         """Return the result of a job that is done: a training's model, or a study's answer; see `finished`."""
         return self.implementation.result(self.finished())
+
+    def contributions(self) -> Statement:
+        """Return each member's value, cost and payment in a training that has contributions; see `finished`."""
+        own, job = self.finished(), self._entries()[1]
+        return statement_of(
+            own, own.folder / "run", {name: end for name in self.members if (end := job.first(End, name))}
+        )
 
     def passport(self, path: str | os.PathLike[str], exported: Sequence[Path] = ()) -> Path:
         """Write the passport of a job that is done, for the files that were `exported` from it; return its path."""

@@ -146,7 +146,9 @@ class SocketLane:
 class JobTransport:
     """See `p2pfl.node.network.transport.PeerTransport`. The standing peer owns the port and the connections."""
 
-    def __init__(self, home: Home, charter: BaseCharter) -> None:
+    def __init__(self, home: Home, charter: BaseCharter, prefix: str = "") -> None:
+        self._prefix = prefix
+        """Of the names of its lanes."""
         own = charter.member(home.config.name)
         self.identity = PeerId("" if own is None else own.peer_id)
         self.guests: set[PeerId] = set()
@@ -177,7 +179,7 @@ class JobTransport:
             async with trio.open_nursery() as self._nursery:
                 try:
                     for kind in LaneKind:
-                        await self._nursery.start(self.accept, kind.value, partial(on_lane, kind))
+                        await self._nursery.start(self.accept, self._prefix + kind.value, partial(on_lane, kind))
                     yield listen
                 except trio.Cancelled:
                     raise
@@ -245,7 +247,7 @@ class JobTransport:
 
     async def open(self, peer: PeerId, kind: LaneKind | str) -> SocketLane:
         """Open a lane."""
-        lane = await self._request("open", peer=peer, name=str(kind))
+        lane = await self._request("open", peer=peer, name=self._prefix + kind)
         lane.peer = peer
         return lane
 

@@ -107,7 +107,7 @@ def main(work: Work, config: Path, job: str) -> int:
             file = LedgerFile(home)
             own = job_in_force(file, file.find(job))
             kind, transport = kind_named(own.kind), JobTransport(home, own.charter)
-            runtime = Runtime(transport, signer, folder.progress)
+            runtime = Runtime(transport, signer, folder.progress, JobTransport(home, own.charter, "second/"))
             with exclusive(folder.path, "the job's last process is still ending"):
                 if work is Work.RUN:
                     folder.note_problem("")

@@ -91,6 +91,7 @@ class Runner:
         values: dict[str, Any] = {"job": self._job.id, "outcome": outcome}
         if result is not None:
             values |= {"result": result.digest, "rounds": result.rounds, "figures": dict(result.figures)}
+            values["digests"] = dict(result.digests)
             self._folder.note_problem("")
         return validate(End, values, "the job's result")
 
@@ -119,8 +120,7 @@ class Runner:
         self._folder.progress(f"fetching the result from {' or '.join(holders)}")
         result = Result(str(end.result), end.rounds)
         if await self._members.fetch_result(self._job, result.digest, holders):
-            self._kind.fetched(self._job, result)
-            self._folder.keep_result(result)
+            self._folder.keep_result(self._kind.fetched(self._job, result) or result)
         else:
             await trio.sleep(2)
 

@@ -91,11 +91,13 @@ class Result:
         digest: names the result: 32 bytes, in hexadecimal. Members with the same result give the same.
         rounds: how many rounds, sums or steps it took.
         figures: at most 16 numbers that this member publishes.
+        digests: at most 4 further hashes that it publishes.
     """
 
     digest: str
     rounds: int = 0
     figures: Mapping[str, float] = field(default_factory=dict)
+    digests: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -226,11 +228,13 @@ class Runtime:
         transport: lanes and streams to the job's members. Give `run` no addresses: the standing peer listens.
         signer: the member's keys.
         progress: see `Progress`.
+        second_transport: the same on other lanes, for a job that runs two protocols in a row.
     """
 
     transport: PeerTransport
     signer: Signer
     progress: Progress
+    second_transport: PeerTransport | None = None
 
 
 class NoOptions(Settings):
@@ -316,8 +320,8 @@ class Kind(ABC, Generic[AnyCharter]):
         """Return how many members may lie together. A shared result is fetched only if more of them name it."""
         return 1
 
-    def fetched(self, job: OwnJob[AnyCharter], result: Result) -> None:
-        """Complete the job's folder after `shared_result` has been fetched. The standing peer calls this."""
+    def fetched(self, job: OwnJob[AnyCharter], result: Result) -> Result | None:
+        """Complete the job's folder after the standing peer has fetched `shared_result`; may add to the result."""
 
     def digest_of(self, path: Path) -> str:
         """Return `Result.digest` of a file that another member sent as `shared_result`."""

@@ -212,7 +212,7 @@ class StudyKind(kind.Kind[StudyCharter]):
             machine = _machine(job, runtime)
             runtime.progress("waits for the other members")
             try:
-                run_machine(job, runtime, machine, lambda record: _keep_ending(job.folder, record))
+                run_machine(job, runtime, machine, lambda record: keep_ending(job.folder, record))
             except (RoundFailed, InvalidConfig) as error:
                 raise JobFailed(str(error)) from error  # Another start would give a cheater another try.
             if machine.agreed is not None:
@@ -315,11 +315,17 @@ def _machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine:
     # Its steps take longer than those of a round for the same bytes, and must not keep the links waiting.
     size = 16 * sum(each.values.nbytes for each in prepared.rows.values())
     party = Party(charter.hash(), me, names, study.min_rows, _next_start(job, prepared), size)
-    earlier = [_ending(path) for path in (job.folder / ENDINGS_FOLDER).glob("[0-9a-f]" * 64)]
+    earlier = endings_in(job.folder)
     return StudyMachine(party, suite(charter.security.suite), answer, os.urandom, earlier, runtime.progress)
 
 
-def _keep_ending(folder: Path, record: Record) -> None:
+def endings_in(folder: Path) -> list[Answered]:
+    """Return the answers that `keep_ending` has written."""
+    return [_ending(path) for path in (folder / ENDINGS_FOLDER).glob("[0-9a-f]" * 64)]
+
+
+def keep_ending(folder: Path, record: Record) -> None:
+    """Write an answer of a `StudyMachine` durably."""
     if isinstance(record, Answered):
         (folder / ENDINGS_FOLDER).mkdir(exist_ok=True)
         write_atomic(folder / ENDINGS_FOLDER / record.chain.hex(), b"%d\n%s" % (record.round, record.answer), 0o600)

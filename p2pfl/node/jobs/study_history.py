@@ -3,7 +3,7 @@
 import json
 import time
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.node.disk.store import read_bytes, write_atomic
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind import EarlierJob, OwnJob
 from p2pfl.studies.catalog import STUDIES, StudyCharter
 from p2pfl.studies.overlap import Sketch, closest
 
@@ -72,9 +72,11 @@ def near_jobs(job: OwnJob[StudyCharter], sketch: Sketch, min_rows: int) -> dict[
     return found
 
 
-def exposed_members(job: OwnJob[Any], colluders: int) -> list[str]:
-    """Return the members whose own sums follow from this study and earlier ones on the same data sets."""
-    earlier = [set(each.datasets.items()) for each in job.earlier() if each.kind in STUDIES]
+def exposed_members(
+    job: OwnJob[Any], colluders: int, counts: Callable[[EarlierJob], bool] = lambda each: each.kind in STUDIES
+) -> list[str]:
+    """Return the members whose own sums follow from this job and the earlier ones on its data sets that `counts`."""
+    earlier = [set(each.datasets.items()) for each in job.earlier() if counts(each)]
     # The others' names for their data sets are not known here. Most likely they are the same.
     reached = {(name, job.dataset.name) for name in job.charter.names()}
     for _ in earlier:  # Studies without this member count too, if they are on the data sets of its partners.

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.table_terms import TableTerms
@@ -40,6 +41,7 @@ class _JobFile(Settings):
         target: the column to predict. The table's terms are then drafted from the proposer's data set.
         columns: the columns to predict it from; None for all that are usable.
         name: a title.
+        contributions: true, or the keys of `p2pfl.core.contribution_terms.ContributionTerms`.
         seed: of the initial model.
         start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
         model: `file` names the initial model. Its other keys, if given, must be true of it.
@@ -50,6 +52,7 @@ class _JobFile(Settings):
     columns: Names | None = None
     task: _Task = _Task()
     name: str | None = None
+    contributions: bool | dict[str, Any] = False
     seed: int = 0
     start: str | None = None
     model: dict[str, Any] | None = None
@@ -79,7 +82,13 @@ def draft_training(request: Request) -> tuple[str, Values]:
     )
     draft, table = draft.model_copy(update={"invited": tuple(request.invited)}).grown(), draft.task.table
     title = f"predict {table.target.column}" if table is not None else f"train {draft.task.source}"
-    return given.name or title, draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
+    terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
+    if given.contributions is not False:
+        if given.start is not None or given.model is not None:
+            raise InvalidConfig("the job: contributions need an untrained model; remove them, or start and model")
+        asked = {} if given.contributions is True else given.contributions
+        terms["contributions"] = validate(ContributionTerms, asked, "the job: contributions").model_dump()
+    return given.name or title, terms
 
 
 def _new(request: Request, given: _JobFile, sections: Values) -> Charter:
@@ -173,7 +182,7 @@ def _continued(request: Request, earlier: Job[Charter], given: _JobFile) -> Char
         shutil.copyfile(earlier.files / name, request.files / name)
     path = request.files / before.model.file
     overlay(earlier.files / before.model.file, earlier.folder / "run" / AVERAGE_FILE, path)
-    values = before.model_dump(exclude={"members", "signatures", "salts"}, exclude_none=True)
+    values = before.model_dump(exclude={"members", "signatures", "salts", "contributions"}, exclude_none=True)
     sections = given.model_dump(include=set(SECTIONS), exclude_none=True)
     values = merged(values, {**sections, "model": {"sha256": sha256_of(path, "the initial model")}})
     return validate(Charter, values, "the job")

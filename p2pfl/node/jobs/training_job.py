@@ -1,6 +1,7 @@
 """A training as a job. It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder."""
 
 import os
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import overlay, tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.jobs.contributions import terms as contributions
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
 from p2pfl.node.jobs.training_summary import SCRIPT, summarize
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
@@ -48,12 +50,15 @@ class Training(Kind[Charter]):
 
     def summary(self, job: Job[Charter]) -> Summary:
         """Return the six lines."""
-        return summarize(job)
+        terms = job.charter.contributions
+        return summarize(job) if terms is None else contributions.with_contributions(summarize(job), job, terms)
 
     def scope(self, job: Job[Charter]) -> Scope:
         """Return the columns of a built-in task's table, or the hash of another task's file, which can read all."""
         task, table = job.charter.task, job.charter.task.table
         unmasked = "it sends this member's model without masks" if job.charter.averaging.masks == "off" else ""
+        if job.charter.contributions is not None:
+            return Scope(needs_person="it tells all members how good this member's data is")
         if task.source == SCRIPT:
             return Scope(needs_person="somebody has to run a script for it")
         if task.source not in BUILT_IN:
@@ -90,8 +95,15 @@ class Training(Kind[Charter]):
                 raise InvalidConfig(f"with {count} members, which min_members allows: {fault}")
         for fault in terms_faults(job.files / RESERVED_FILE, charter):
             raise InvalidConfig(fault)
+        if charter.contributions is not None:
+            contributions.verify(job, charter.contributions)
         examples, notes = _examples(job)
         return Checked(notes, (*_full_batches(charter, examples), *_unknown_start(job)))
+
+    def verify_members(self, job: OwnJob[Charter]) -> None:
+        """Check that the sum for contributions has the members of earlier ones."""
+        if job.charter.contributions is not None:
+            contributions.verify_members(job)
 
     def run(self, job: OwnJob[Charter], runtime: Runtime) -> Result:
         """Train, from the checkpoint if there is one."""
@@ -112,19 +124,25 @@ class Training(Kind[Charter]):
             from p2pfl.node.jobs.training import run_charter  # noqa: PLC0415 - loads torch
             from p2pfl.node.peer import Peer  # noqa: PLC0415 - loads torch
 
+            if charter.contributions is not None:
+                from p2pfl.node.jobs.contributions.estimate import estimate  # noqa: PLC0415 - loads torch
+
+                estimate(job, home, runtime, charter.contributions.min_rows)
             run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch)
         progress = read_progress(home.run_path / STATUS_FILE)
         if not has_finished(home.run_path, charter):
             raise RoundFailed("the training was stopped")
         if not (average := home.run_path / AVERAGE_FILE).exists():
             raise RoundFailed("no round of the training has given an average")
-        return Result(tensors_digest(average), charter.rounds if progress is None else progress.rounds)
+        result = Result(tensors_digest(average), charter.rounds if progress is None else progress.rounds)
+        costs = {"sent": runtime.transport.bytes_out, "seconds": round(time.process_time())}
+        return contributions.published(job, home.run_path / TRACE_FILE, result, **costs)
 
     def digest_of(self, path: Path) -> str:
         """Return the hash of a file's tensors: each member's file has its own metadata."""
         return tensors_digest(path)
 
-    def fetched(self, job: OwnJob[Charter], result: Result) -> None:
+    def fetched(self, job: OwnJob[Charter], result: Result) -> Result:
         """Write the model, and end the trace, so that the commands for a run's model work."""
         home = home_of(job)
         model = home.run_path / MODEL_FILE  # from a stop, it has this member's personal tensors
@@ -133,6 +151,7 @@ class Training(Kind[Charter]):
         trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
         trace.write(PeerFinished("done", result.rounds, agreed=True))
         trace.close()
+        return contributions.published(job, home.run_path / TRACE_FILE, result)
 
     def result(self, job: OwnJob[Charter]) -> Any:
         """Return the trained `torch.nn.Module`, in evaluation mode."""
@@ -152,6 +171,8 @@ class Training(Kind[Charter]):
         metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
         figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
         measured = [f"on this member's held-out data: {figures}"] if figures else []
+        if job.charter.contributions is not None:
+            measured.append(f"each member's share: p2pfl contributions {quoted(job.home.path)} {job.id[:8]}")
         return [*measured, f"next: p2pfl evaluate {quoted(job.home.path)} --job {job.id[:8]}"]
 
 

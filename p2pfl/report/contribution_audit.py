@@ -1,0 +1,82 @@
+"""The folder with which a member shows an auditor that its value is true, and the auditor's check."""
+
+import json
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import End
+from p2pfl.core.settings import validate
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, NotVerified, read_audit_file
+from p2pfl.node.consortium.client import JobHandle
+from p2pfl.node.consortium.job_folder import terms_in
+from p2pfl.node.disk.store import make_folder, privately, read_bytes, sha256_of
+from p2pfl.node.jobs.contributions.record import BASIS_FILE, FOLDER, MODEL_FILE, read_record
+
+PASSPORT_FILE = f"job{PASSPORT_SUFFIX}"
+TOLERANCE = 1e-3
+"""Processors round differently, and four of the made-up rows may change sides."""
+
+
+@dataclass(frozen=True)
+class CheckedValue:
+    """A true value: its member, the others that signed the same basis, and the codes to compare, by version."""
+
+    member: str
+    value: float
+    witnesses: tuple[str, ...]
+    codes: dict[int, str]
+
+
+def write_evidence(job: JobHandle, folder: Path) -> None:
+    """Write this member's own model, the basis and the job's passport into a new folder.
+
+    Raises:
+        InvalidConfig: this member has no value, or the folder is not empty.
+    """
+    job.contributions()
+    own = job.finished().folder
+    if read_record(own).value is None:
+        raise InvalidConfig(f"job {job.id[:8]}: this member has no value, so there is nothing to check")
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise InvalidConfig(f"{folder}: is not an empty folder; name a new one")
+    make_folder(folder)
+    with privately():
+        for name in (MODEL_FILE, BASIS_FILE):
+            shutil.copyfile(own / FOLDER / name, folder / name)
+    job.passport(folder / PASSPORT_FILE)
+
+
+def check_evidence(folder: Path) -> CheckedValue:
+    """Compute a member's value again from what `write_evidence` wrote. Needs no network, and runs no member's code.
+
+    Raises:
+        InvalidConfig: a file cannot be read.
+        NotVerified: the model is not the one that was fixed before the sum, or has another value.
+    """
+    from p2pfl.learning.tasks.tabular import Tabular  # noqa: PLC0415 - loads torch
+    from p2pfl.node.jobs.contributions.estimate import value_of  # noqa: PLC0415 - loads torch
+
+    path = folder / PASSPORT_FILE
+    found, file = audit(path), read_audit_file(read_bytes(path, "the passport"), str(path))
+    if file.passport is None or found.findings:
+        raise NotVerified(f"{path}: {found.findings[0] if found.findings else 'is no passport'}")
+    member, digest = file.sealed_by, sha256_of(folder / BASIS_FILE, "the basis")
+    ends = [(each.author, end) for each in file.entries if isinstance(end := each.body.content, End)]
+    own = [end for name, end in ends if name == member]
+    same = {name for name, end in ends if end.job == file.passport.id and end.digests.get("basis") == digest}
+    witnesses = tuple(sorted(same & found.approvals.keys() - {member}))
+    # Else the member could make up a basis that suits its model.
+    if len(own) != 1 or member not in same or 2 * (len(witnesses) + 1) <= len(found.approvals):
+        raise NotVerified(f"{folder / BASIS_FILE}: is not the one that {member} and most of the job's members signed")
+    basis = json.loads(read_bytes(folder / BASIS_FILE, "the basis"))
+    if basis["models"].get(member) != sha256_of(folder / MODEL_FILE, "the model"):
+        raise NotVerified(f"{folder / MODEL_FILE}: is not the model that {member} named before the sum")
+    table = validate(TableTerms, terms_in(file.passport.terms.encode())["task"]["table"], str(path))
+    value, claimed = value_of(Tabular(table), folder / MODEL_FILE, basis), own[0].figures.get("value", 0.0)
+    if abs(value - claimed) > TOLERANCE:
+        raise NotVerified(f"{folder}: {member} has reported the value {claimed:.4f}, but its model has {value:.4f}")
+    return CheckedValue(member, value, witnesses, found.codes)

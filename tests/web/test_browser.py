@@ -1,0 +1,121 @@
+"""The page in a real Chromium, with real peers."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from p2pfl.demo.consortium import serving
+from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.audit_file import NotVerified
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.web.access import Access
+from tests.living import BANKS, PATIENCE, Living, make_consortium
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * PATIENCE)]
+OFFLINE = "--disable-gpu --disable-quic --disable-background-networking --disable-component-update --disable-sync"
+
+
+@pytest.fixture
+def browser():
+    if (chromium := shutil.which("chromium")) is None:
+        pytest.skip("needs chromium on the PATH; .ci/run installs it")
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path=chromium, args=OFFLINE.split()).new_page()
+        page.set_default_timeout(1000 * PATIENCE)
+        yield page
+
+
+def p2pfl(*words):
+    return subprocess.run([sys.executable, "-m", "p2pfl", *words], capture_output=True, text=True, check=True).stdout
+
+
+def download(page, name, folder):
+    with page.expect_download() as begun:
+        page.get_by_role("link", name=name, exact=True).click()
+    begun.value.save_as(folder / name)
+    return folder / name
+
+
+def test_from_a_proposal_to_its_result(browser, tmp_path):
+    folders, fetched = make_consortium(tmp_path, BANKS[:2]), []
+    browser.on("request", lambda request: fetched.append(request.url))
+    with Living(folders) as banks, serving(folders["bank-a"], "--page") as peer:
+        banks.start("bank-b")
+        banks.until(lambda: banks["bank-a"].peer.linked or peer.poll() is not None)
+        link = Access(folders["bank-a"]).new_link()
+        study = {"kind": "regression", "formula": "debt ~ age", "open_sums": True}
+        job = banks["bank-b"].propose(study, title="<i>Debts</i>", tell=lambda _: None)
+        browser.goto(link)
+        browser.get_by_role("link", name="Review").press("Enter")
+        assert browser.inner_text("h1") == "<i>Debts</i>"
+        browser.get_by_role("button", name="Approve and sign").press("Enter")
+        browser.get_by_text("2 of 2 members signed this result").wait_for()
+        assert f"{banks.finish(job).result()['coefficients']['estimate'][1]:#.4g}" in browser.inner_text("table.data")
+        assert browser.locator("svg circle").count() == 1
+        assert "Intercept" in download(browser, "coefficients.csv", tmp_path).read_text()
+        assert audit(download(browser, f"{job.id[:8]}.passport", tmp_path)).named_by == BANKS[:2]
+        browser.set_viewport_size({"width": 360, "height": 700})
+        browser.get_by_role("link", name="中文").click()
+        browser.get_by_text("该任务会做什么").wait_for()
+        assert browser.evaluate("document.documentElement.scrollWidth") <= 360
+    assert {url.split("/")[2] for url in fetched} == {link.split("/")[2]}
+
+
+@pytest.mark.long
+def test_the_peer_and_the_session_outlive_the_pages_process(browser, tmp_path):
+    folders = make_consortium(tmp_path, BANKS[:2])
+    with Living(folders) as banks:
+        with serving(folders["bank-a"], "--page") as banks.processes["bank-a"]:
+            banks.until(lambda: banks.children("bank-a"))
+            browser.goto(p2pfl("page", folders["bank-a"]).strip())
+            browser.get_by_role("link", name="Ledger").click()
+            os.kill(*banks.children("bank-a"), signal.SIGKILL)
+            assert browser.reload().ok
+        with serving(folders["bank-a"], "--page") as banks.processes["bank-a"]:
+            banks.until(lambda: banks.children("bank-a"))
+            assert browser.reload().ok
+
+
+@pytest.mark.long
+def test_the_demo_shows_what_each_member_contributed_and_an_auditor_checks_it(browser, tmp_path):
+    from p2pfl.report.contribution_audit import check_evidence
+
+    command = [sys.executable, "-m", "p2pfl", "demo", "--page", "--run", tmp_path / "demo"]
+    with ExitStack() as stack:
+        demo = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        stack.callback(demo.terminate)
+        browser.goto(next(line for line in demo.stdout if line.startswith("http")).strip())
+        browser.get_by_role("link", name="A common default model").click()
+        browser.get_by_text("HOW GOOD YOUR DATA IS").wait_for()
+        browser.get_by_role("button", name="Approve and sign").click()
+        browser.get_by_text("4 of 4 members signed this result").wait_for()
+        shown, job = browser.inner_text("main"), browser.url.rpartition("/")[2]
+        download(browser, "model.safetensors.passport", tmp_path)
+        assert not audit(download(browser, "model.safetensors", tmp_path)).findings
+
+    members = json.loads(p2pfl("contributions", tmp_path / "demo/bank-a", job, "--json"))["members"]
+    assert members == {
+        name: vars(part) for name, part in Consortium(tmp_path / "demo/bank-a").job(job).contributions().members.items()
+    }
+    assert min(members, key=lambda name: members[name]["share"]) == "bank-d"
+    assert sum(round(100 * each["payment"]) for each in members.values()) == 0
+    assert re.search(rf"bank-d.*{members['bank-d']['payment']:+,.2f}".replace("+", r"\+"), shown)
+    assert "your gain" in shown
+
+    p2pfl("contributions", tmp_path / "demo/bank-a", job, "--output", evidence := tmp_path / "evidence")
+    assert check_evidence(evidence).value == pytest.approx(members["bank-a"]["value"], abs=1e-4)
+    shutil.copy(tmp_path / "demo/bank-b/jobs" / job / "contributions/alone.safetensors", evidence)
+    with pytest.raises(NotVerified, match="named before the sum"):
+        check_evidence(evidence)
+    (evidence / "basis.json").write_text("{}")
+    with pytest.raises(NotVerified, match="members signed"):
+        check_evidence(evidence)
