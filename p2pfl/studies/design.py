@@ -17,11 +17,11 @@ from p2pfl.studies.algebra import margin, times, two_sided, whiten
 from p2pfl.studies.answer import Table
 from p2pfl.studies.formula import Factor, Formula, parse_formula
 from p2pfl.studies.plots import Plot, Series
-from p2pfl.studies.pooled import add_up, joined, split_like
+from p2pfl.studies.pooled import add_up, few_differ, joined, split_like, without_extremes
 from p2pfl.studies.rows import Rows, count, verify_rows, verify_size
 from p2pfl.studies.study import Needs, Positive, Study
 
-MAX_WIDTH, ROWS_PER_COLUMN, MAX_LEVERAGE = 500, 3, 0.9
+MAX_WIDTH, ROWS_PER_COLUMN, MAX_LEVERAGE, MAX_OFFSET = 500, 3, 0.9, 50
 
 
 class Model(Study):
@@ -45,13 +45,19 @@ class Model(Study):
         return Needs(complete=tuple(each.column for each in factors), categories=categories, outcomes=outcomes)
 
     def expressions(self) -> tuple[str, ...]:
-        """Return those of any study, and the cuts."""
-        cuts = ([each.column, *(f"{cut:.15g}" for cut in each.cuts)] for each in self.parsed().inputs() if each.cuts)
-        return *super().expressions(), *(f"cut({', '.join(each)})" for each in cuts)
+        """Return those of any study, the cuts, and the offset."""
+        formula = self.parsed()
+        cuts = ([each.column, *(f"{cut:.15g}" for cut in each.cuts)] for each in formula.inputs() if each.cuts)
+        offsets = [f"offset({formula.offset})"] * bool(formula.offset)
+        return *super().expressions(), *(f"cut({', '.join(each)})" for each in cuts), *offsets
 
     def check(self, rows: Rows) -> None:
         """Check the functions' arguments, and the size of the model."""
         formula = self.parsed()
+        for each in formula.inputs():  # A model's file has one reading of each column.
+            if rows[each.column].levels and (each.function not in ("", "C") or each == formula.offset):
+                rows[each.column].numbers()
+                raise InvalidConfig(f"{each.column!r} is a category here, and so no number; use it in only one way")
         levels = {each: _levels(each, rows) for each in formula.inputs()}
         largest = {each: np.abs(values_of(each, rows)).max() for each in levels if not levels[each]}
         for term in formula.terms:
@@ -64,6 +70,12 @@ class Model(Study):
             term = max(widths, key=widths.__getitem__)
             widest = ":".join(map(str, term))
             raise InvalidConfig(f"the model has more than {MAX_WIDTH} columns, most from {widest}; leave terms out")
+
+    def check_exponent(self, rows: Rows) -> None:
+        """Check that the offset, if any, can be an exponent."""
+        if offset := self.parsed().offset:
+            what, advice = f"the offset {offset} is beyond {MAX_OFFSET}", "for an exposure, write offset(log(...))"
+            verify_rows(np.abs(values_of(offset, rows)) > MAX_OFFSET, what, advice)
 
 
 def part_of(factor: Factor) -> Part:
@@ -85,7 +97,6 @@ def _levels(factor: Factor, rows: Rows) -> dict[str, Part]:
     """Return the indicator of each level by its name; nothing for a number."""
     name = factor.column
     if factor.function == "cut":
-        rows[name].numbers()
         ends = [-ENDLESS, *(math.nextafter(cut, math.inf) for cut in factor.cuts), ENDLESS]
         texts = [f"{cut:.15g}" for cut in factor.cuts]
         labels = [f"<={texts[0]}", *(f">{low} to {high}" for low, high in itertools.pairwise(texts)), f">{texts[-1]}"]
@@ -111,8 +122,7 @@ def columns_of(seat: Seat, model: Model, rows: Rows) -> Sums[Columns]:
     levels = {each: found for each in formula.inputs() if (found := _levels(each, rows))}
 
     def value(part: Part) -> Array:
-        is_level = any(part.column == each.column and not each.cuts for each in levels) and part.ranges is not None
-        return part.of(rows[part.column].values if is_level else rows[part.column].numbers())
+        return part.of(rows[part.column].values)
 
     own = [np.array([value(part).sum() for part in found.values()], np.int64) for found in levels.values()]
     small = split_like((yield from few(seat, joined(own))), own)
@@ -151,16 +161,29 @@ def center(seat: Seat, names: Sequence[str], x: Sequence[Array]) -> Sums[tuple[i
     if (yield from few(seat, np.array([own]), ROWS_PER_COLUMN * len(x) if seat.min_rows > 1 else 1))[0]:
         raise NoAnswer(f"too few rows for {len(x)} columns: each needs {ROWS_PER_COLUMN} rows of the other members")
 
-    def verify(counts: Sequence[Sequence[Any]]) -> Sums[None]:
-        is_small = np.asarray((yield from few(seat, np.array(counts, np.int64))).any(1))
-        if is_small.any():
-            raise NoAnswer(f"too few rows differ from the others in {', '.join(itertools.compress(names, is_small))}")
-
-    yield from verify([[np.count_nonzero(each != 0), np.count_nonzero(each != 1)] for each in x])
+    _refuse(names, (yield from few_differ(seat, x)))
     (rows,) = (yield Ask("rows", np.array([own]))).tolist()
     means = (yield from add_up("means", [each.sum() for each in x]))[0] / rows
-    yield from verify([[np.count_nonzero(a > m), np.count_nonzero(a < m)] for a, m in zip(x, means, strict=True)])
+    sides = [[np.count_nonzero(a > m), np.count_nonzero(a < m)] for a, m in zip(x, means, strict=True)]
+    _refuse(names, (yield from few(seat, np.array(sides, np.int64))).any(1))
     return rows, means
+
+
+def _refuse(names: Sequence[str], is_small: Any) -> None:
+    if is_small.any():
+        raise NoAnswer(f"too few rows differ from the others in {', '.join(itertools.compress(names, is_small))}")
+
+
+def verify_offset(seat: Seat, name: str, offset: Array, exponents: Array) -> Sums[None]:
+    """Refuse an offset that singles out rows. Newton's method begins with the weights exp(`exponents`).
+
+    If one row had most of the weight, the summed information would be that row.
+    """
+    _refuse([name], (yield from few_differ(seat, [offset])))
+    if seat.min_rows > 1:
+        (usual,) = yield from add_up("weights", np.exp(without_extremes(seat, exponents)).sum())
+        if (yield from has_rows(seat, np.array([(np.exp(exponents) > usual).sum()])))[0]:
+            raise NoAnswer(f"a single row outweighs all others by the offset {name}; for an exposure, take its log")
 
 
 class Design(NamedTuple):
@@ -181,9 +204,13 @@ class Design(NamedTuple):
 def whitened(seat: Seat, names: Sequence[str], x: Array, outcome: tuple[str, Array]) -> Sums[Design]:
     """Center and whiten x [columns, rows], which is overwritten. Then the columns' units cost no digits."""
     rows, means = yield from center(seat, [*names, outcome[0]], [*x, outcome[1]])
-    means = means[:-1]
+    means, squares = means[:-1], (outcome[1] - means[-1]) ** 2
     x -= means[:, None]
-    (gram,) = yield from add_up("gram", x @ x.T / rows)
+    gram, variance = yield from add_up("gram", x @ x.T / rows, squares.sum() / rows)
+    # The first gradient would be that row's columns, times its outcome.
+    is_far = (squares > MAX_LEVERAGE * rows * variance) & (seat.min_rows > 1)
+    if (yield from has_rows(seat, np.array([is_far.sum()])))[0]:
+        raise NoAnswer(f"a single row decides the estimates, by its {outcome[0]}; correct it, or transform the column")
     is_lost = np.diag(gram) <= (1e-14 * means) ** 2
     while True:
         basis, used = whiten(np.where(is_lost[:, None] | is_lost, 0.0, gram))

@@ -38,6 +38,18 @@ def counts_shown(seat: Seat, counts: Array) -> Sums[Array]:
     return np.where(is_hidden, -1, (yield Ask("counts", counts * ~is_hidden)))
 
 
+def few_differ(seat: Seat, samples: Sequence[Array]) -> Sums[Array]:
+    """Return for each sample whether it has few rows, or few that differ from the others. No value enters a sum."""
+
+    def counts(sample: Array) -> list[Any]:
+        # If few differ, the median of the first values is the usual one. A flag's usual value may depend on the member.
+        first, flags = np.sort(sample[: 2 * seat.min_rows]), [np.count_nonzero(sample != each) for each in (0, 1)]
+        is_flag = sum(flags) == len(sample)
+        return [len(sample), *flags, 0 if is_flag else np.count_nonzero(sample != first[len(first) // 2])]
+
+    return np.asarray((yield from few(seat, np.array([*map(counts, samples)], np.int64).reshape(-1, 4))).any(1))
+
+
 def parts_hidden(seat: Seat, wholes: Sequence[Array], closed: Sequence[Array]) -> Sums[list[Array]]:
     """Return which parts of wholes to hide if their totals are known. `closed` parts are hidden, and not tested.
 
@@ -123,13 +135,19 @@ def quantile_cuts(seat: Seat, samples: Sequence[Array], rows: Array, bins: Any) 
 def twice_ranks(seat: Seat, samples: Sequence[Array], rows: Array) -> Sums[list[tuple[Array, Array]]]:
     """Return for each sample twice the pooled rank of each own row, and the pooled sizes of the ties.
 
-    Rows tie if they share a bin of about 2 `min_rows` rows. The histogram of these bins holds no labels.
+    Rows tie if they share a bin of about 2 `min_rows` rows. The histogram of these bins holds no labels. Bins below
+    `min_rows` join a neighbor: a sum of ranks would show the label of the only row with the worst grade.
     """
     cuts = yield from quantile_cuts(seat, samples, rows, np.clip(rows // (2 * seat.min_rows), 2, MAX_RANK_BINS))
     slots = [each.searchsorted(sample, "right") for each, sample in zip(cuts, samples, strict=True)]
     own = [np.bincount(slot, minlength=len(each) + 1) for slot, each in zip(slots, cuts, strict=True)]
-    ties = yield from add_up("ties", *own, kind=np.int64)
-    return [((2 * each.cumsum() - each + 1)[slot], each) for each, slot in zip(ties, slots, strict=True)]
+    found = []
+    for sizes, slot in zip((yield from add_up("ties", *own, kind=np.int64)), slots, strict=True):
+        # Not by `few`: beside a large member, that would tie whole grades, and change the result.
+        group = ((sizes >= seat.min_rows).cumsum() - 1).clip(0)
+        ties = sums_by(group, sizes)
+        found.append(((2 * ties.cumsum() - ties + 1)[group[slot]], ties))
+    return found
 
 
 class Moments(NamedTuple):
@@ -141,8 +159,12 @@ class Moments(NamedTuple):
     quantiles: Array
 
 
-def moments(seat: Seat, samples: Sequence[Array], shares: Sequence[float] = ()) -> Sums[Moments]:
-    """Describe samples without missing values. Quantiles are interpolated as in pandas and R."""
+def moments(seat: Seat, samples: Sequence[Array], shares: Sequence[float] = (), closed: Any = False) -> Sums[Moments]:
+    """Describe samples without missing values. Quantiles are interpolated as in pandas and R.
+
+    The means and variances of `closed` samples are hidden, and not tested.
+    """
+    is_open = ~np.broadcast_to(np.asarray(closed, bool), len(samples))
     counts = yield from counts_shown(seat, np.array([len(each) for each in samples], np.int64))
     samples, rows = [each[: len(each) * (n > 0)] for each, n in zip(samples, counts, strict=True)], counts.clip(1)
     seat.tell("finds quantiles", 0, 0)
@@ -155,7 +177,7 @@ def moments(seat: Seat, samples: Sequence[Array], shares: Sequence[float] = ()) 
     below, above = np.split(found[:, 1:], 2, axis=1)
     # If nearly all rows have one value, the mean would show the few others: the one patient with a rare diagnosis.
     differing = [(each != median).sum() for each, median in zip(samples, found[:, 0], strict=True)]
-    has_mean = ~(yield from few(seat, np.array(differing, np.int64))) & (counts > 0)
+    has_mean = ~(yield from few(seat, np.array(differing, np.int64) * is_open)) & (counts > 0) & is_open
     samples = [each[: len(each) * known] for each, known in zip(samples, has_mean, strict=True)]
     centers = np.where(has_mean, found[:, 0], 0.0)  # From the median, a constant sample has a variance of exactly 0.
     samples = [each - center for each, center in zip(samples, centers, strict=True)]

@@ -14,10 +14,10 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.study import MAX_MEMBERS, NoAnswer, Seat, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
-from p2pfl.crypto.small_cells import few
+from p2pfl.crypto.small_cells import few, has_rows
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.formula import matches, parse_filter
-from p2pfl.studies.pooled import counts_shown, joined, split_like
+from p2pfl.studies.pooled import counts_shown, few_differ, joined, split_like
 from p2pfl.studies.rows import Rows, count, take, verify_size
 
 MAX_COLUMNS, MAX_LEVELS, MAX_GROUPS, MAX_MIN_ROWS = 2000, 254, 50, 100
@@ -217,11 +217,13 @@ class Study(Settings):
     def groups(self, seat: Seat, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:
         """Return the rows of each group of `by` that is large enough, and a note if others are not."""
         column = rows[self.by]
-        sizes = yield from counts_shown(seat, column.counts())
-        found = {level: take(rows, column.values == at) for at, level in enumerate(column.levels) if sizes[at] > 0}
+        # No size is summed: less the open cells of its group, it would be the hidden one.
+        is_small = yield from few(seat, column.counts())
+        is_used = yield from has_rows(seat, column.counts() * ~is_small)
+        found = {level: take(rows, column.values == at) for at, level in enumerate(column.levels) if is_used[at]}
         if not found:
             raise NoAnswer(f"each value of {self.by!r} has too few rows; divide the rows by another column")
-        small = ", ".join(level for level, size in zip(column.levels, sizes, strict=True) if size < 0)
+        small = ", ".join(itertools.compress(column.levels, is_small))
         return found, [f"Left out for too few rows: {self.by} = {small}."] * bool(small)
 
     def run(self, seat: Seat, prepared: Prepared) -> Sums[Answer]:
@@ -248,7 +250,14 @@ class Study(Settings):
         for column, is_small in zip(columns, split_like((yield from few(seat, joined(counts))), counts), strict=True):
             rare += [f"{column.name} = {level}" for level in itertools.compress(column.levels, is_small)]
             is_kept &= column.recoded(is_small.tolist()) != 1
-        groups, notes = yield from self.groups(seat, take(rows, is_kept))
+        rows, needs = {**take(rows, is_kept)}, self.needs()
+        numbers = [name for name in needs.names() if not rows[name].levels and not self.needs_person()]
+        for name in itertools.compress(numbers, (yield from few_differ(seat, [rows[n].present() for n in numbers]))):
+            if name in needs.complete:
+                raise NoAnswer(f"too few rows differ from the others in {name}; leave the column out")
+            rows[name] = replace(rows[name], values=np.full(count(rows), np.nan))
+            rare.append(f"the column {name}")
+        groups, notes = yield from self.groups(seat, rows)
         notes += [f"Left out of all groups for too few rows: {', '.join(rare)}."] * bool(rare)
         answers = {}
         for level, own in groups.items():

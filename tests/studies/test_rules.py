@@ -97,7 +97,7 @@ def test_the_mean_of_a_column_in_which_few_rows_differ_is_hidden(usual):
     ):
         with pytest.raises(NoAnswer, match="too few rows differ from the others in ill"):
             answer_of(study, table)
-        assert usual == 7 or "means" not in dict(totals_of(study, shares(table)))
+        assert "means" not in dict(totals_of(study, shares(table)))
 
 
 @pytest.mark.parametrize(
@@ -211,3 +211,72 @@ def test_the_digest_of_rows_sees_each_cell_but_no_order():
     ]
     assert len(set(digests)) == 3
     assert digests[0] == digests[1]
+
+
+def test_the_size_of_a_group_does_not_give_its_hidden_cell_away():
+    table = people(800).assign(old=lambda each: 1 * (each.age > 50))
+    table.loc[table.index[(table.y == 1) & (table.job == "baker") & (table.old == 1)][2:], "old"] = 0
+    study = studies.Crosstab(columns=["job", "old"], by="y")
+    assert HIDDEN in answer_of(study, table)["counts-2"]["1"]
+    assert not any((total == table.y.sum()).any() for _, total in totals_of(study, shares(table)))
+
+
+@pytest.mark.parametrize(
+    "study",
+    [
+        studies.Describe(columns=["ill", "dose"], by="y"),
+        studies.Compare(columns=["ill", "dose", "fee", "age"], by="y"),
+        studies.InformationValue(target="old", columns=["ill", "fee", "income"], by="y", bins=2),
+        studies.Regression("age ~ ill", by="y"),
+        studies.Correlation(columns=["age", "income", "dose"], by="y"),
+        studies.Survival(time="age", event="ill", by="y"),
+    ],
+    ids=lambda study: study.kind,
+)
+def test_no_verdict_shows_the_group_of_the_few_rows_with_a_rare_number(study):
+    table = JUDGES.assign(ill=1 * (JUDGES.job == "judge"), fee=JUDGES.age.where(JUDGES.job == "judge"))
+    table = table.assign(dose=7 + table.ill, old=1 * (table.age > 50))
+    # The judges' values go to two rows of the other group.
+    order, others = np.arange(400), table.index[table.y == 0][[0, -1]]
+    order[[3, 399, *others]] = [*others, 3, 399]
+    moved = table.assign(**{name: table[name].to_numpy()[order] for name in ("ill", "dose", "fee")})
+    first, second = ([label for label, _ in totals_of(study, shares(each))] for each in (table, moved))
+    assert first == second
+
+
+def test_the_auc_does_not_show_the_label_of_a_row_with_a_rare_score():
+    table = people().assign(grade=np.r_[3, np.arange(399) % 3])
+    one, other = table.index[table.grade == 2][:2]
+    found = []
+    for labels in ([1, 0], [0, 1]):
+        table.loc[[0, one], "y"] = labels
+        found.append(answer_of(studies.Evaluate(score="grade", target="y"), table)["metrics"]["AUC"])
+    assert found[0] == found[1]
+    with pytest.raises(NoAnswer, match="too few rows differ"):
+        answer_of(studies.Evaluate(score="grade", target="y"), table.assign(grade=1 * (table.index == other)))
+
+
+@pytest.mark.parametrize(
+    ("study", "words"),
+    [
+        (studies.Regression("y ~ income + offset(far)", family="poisson"), "single row outweighs .* far"),
+        (studies.Regression("y ~ income + offset(low)", family="logistic"), "single row outweighs .* low"),
+        (studies.Regression("age ~ income + offset(low)", family="gamma"), "single row outweighs .* low"),
+        (studies.Cox("age + y ~ income + offset(far)"), "single row outweighs .* far"),
+        (studies.Regression("age ~ income + offset(ill)"), "too few rows differ from the others in ill"),
+        (studies.Regression("rich ~ age + job"), "single row decides the estimates, by its rich"),
+    ],
+)
+def test_neither_an_offset_nor_an_outcome_singles_out_a_row(study, words):
+    table = people().assign(ill=lambda each: 1.0 * (each.index == 9))
+    table = table.assign(far=table.age / 10 + 30 * table.ill, low=20 + table.age / 10 - 24 * table.ill)
+    table = table.assign(rich=table.income + 5e6 * table.ill)
+    with pytest.raises(NoAnswer, match=words):
+        answer_of(study, table)
+    assert "newton" not in dict(totals_of(study, shares(table)))
+
+
+@pytest.mark.parametrize("terms", ["C(dose) + cut(dose, 15):age", "C(dose) + log(dose):age", "C(dose) + offset(dose)"])
+def test_a_category_is_not_also_a_number_in_a_formula(terms):
+    with pytest.raises(InvalidConfig, match="'dose' is a category"):
+        answer_of(studies.Regression(f"income ~ {terms}"), people().assign(dose=10 + np.arange(400) % 3 * 10))

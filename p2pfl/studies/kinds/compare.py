@@ -10,7 +10,7 @@ from pydantic import Field
 from p2pfl.core.study import Array, NoAnswer, Seat, Sums
 from p2pfl.studies.algebra import margin, special, two_sided
 from p2pfl.studies.answer import HIDDEN, Answer, Table, shown
-from p2pfl.studies.pooled import add_up, moments, twice_ranks
+from p2pfl.studies.pooled import add_up, few_differ, moments, twice_ranks
 from p2pfl.studies.rows import Rows
 from p2pfl.studies.study import Name, Names, Needs, Study, Usable
 
@@ -49,8 +49,13 @@ class Compare(Study):
             raise NoAnswer(f"only one value of {self.by!r} has enough rows; compare by another column")
         keys = [(name, level) for name in self.columns for level in groups]
         samples = [(each := groups[level][name].numbers())[~np.isnan(each)] for name, level in keys]
-        found = yield from moments(seat, samples)
         places = np.arange(len(keys)).reshape(len(self.columns), -1)
+        # What is small among all rows is hidden in each group, untested. "0, hidden" would show these rows' group.
+        wholes = [np.concatenate([samples[at] for at in own]) for own in places]
+        is_rare = (yield from few_differ(seat, wholes)).repeat(len(groups))
+        samples = [each[: len(each) * (not rare)] for each, rare in zip(samples, is_rare, strict=True)]
+        found = yield from moments(seat, samples)
+        found.rows[is_rare] = -1
         tested = {name: own[np.isfinite(found.variance[own])] for name, own in zip(self.columns, places, strict=True)}
         tested = {name: own for name, own in tested.items() if len(own) > 1}
         pooled = [np.concatenate([samples[at] for at in own]) for own in tested.values()]

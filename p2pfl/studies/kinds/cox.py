@@ -13,7 +13,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, Ask, NoAnswer, Seat, Sums
 from p2pfl.studies.algebra import newton, special, times
 from p2pfl.studies.answer import Answer, Table
-from p2pfl.studies.design import Model, coefficients, columns_of, values_of, whitened
+from p2pfl.studies.design import Model, coefficients, columns_of, values_of, verify_offset, whitened
 from p2pfl.studies.pooled import add_up
 from p2pfl.studies.rows import Rows, verify_rows
 from p2pfl.studies.study import Needs
@@ -46,6 +46,7 @@ class Cox(Model):
         time, event = (rows[each.column] for each in self.parsed().outcome)
         verify_rows(time.numbers() < 0, f"the time {time.name!r} is negative", "correct them")
         event.labels(self.positive)
+        self.check_exponent(rows)
 
     def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
@@ -57,7 +58,9 @@ class Cox(Model):
         (events,) = (yield Ask("events", np.array([event.sum()], np.int64))).tolist()
         if not events or not len(made.z):
             raise NoAnswer("no column of the formula varies" if events else f"no row has an event in {outcome.name!r}")
-        z, offset = made.z, values_of(formula.offset, rows) if formula.offset else 0.0
+        z, offset = made.z, values_of(formula.offset, rows) if formula.offset else np.zeros(len(event))
+        if formula.offset:
+            yield from verify_offset(seat, str(formula.offset), offset, offset)
         distinct, slot = np.unique(time.numbers(), return_inverse=True)
 
         def by_time(values: Array) -> Array:

@@ -1,5 +1,6 @@
 """Counts, means and quantiles: the "Table 1" of a paper."""
 
+import itertools
 import math
 from typing import Annotated, Any
 
@@ -9,7 +10,7 @@ from pydantic import Field
 from p2pfl.core.study import Array, Ask, Seat, Sums
 from p2pfl.crypto.small_cells import few
 from p2pfl.studies.answer import HIDDEN, Answer, Table, number_text, shown
-from p2pfl.studies.pooled import add_up, counts_shown, moments, parts_hidden
+from p2pfl.studies.pooled import add_up, counts_shown, few_differ, moments, parts_hidden
 from p2pfl.studies.rows import Rows, count
 from p2pfl.studies.study import Names, Needs, Study
 
@@ -48,12 +49,14 @@ class Describe(Study):
         masks = [np.full(len(each), is_rare[name]) for name, each in wholes.items()]
         rare = dict(zip(wholes, (yield from parts_hidden(seat, [*wholes.values()], masks)), strict=True))
         wanted = {(name, group): groups[group] for group in groups for name in self.columns}
-        found = yield from self._describe(seat, wanted, rare, is_rare)
+        tested = [name for name in self.columns if groups and not rows[name].levels]
+        flat = {*itertools.compress(tested, (yield from few_differ(seat, [rows[name].present() for name in tested])))}
+        found = yield from self._describe(seat, wanted, rare, is_rare, flat)
         # The whole less its open parts would be the hidden ones.
         closed = {name for (name, _), lines in found.items() if any(HIDDEN in line[:3] for line in lines)}
         if not notes:
             wanted = {(name, ALL): rows for name in self.columns if name not in closed}
-            found |= yield from self._describe(seat, wanted, rare, is_rare)
+            found |= yield from self._describe(seat, wanted, rare, is_rare, flat)
             groups[ALL] = rows
         sizes = dict(zip(groups, (yield Ask("rows", np.array([*map(count, groups.values())]))).tolist(), strict=True))
         numbers, levels = [], []
@@ -78,11 +81,16 @@ class Describe(Study):
         return Answer([self._table_one(sizes, numbers, levels), *(each for each in tables if each.rows)], notes)
 
     def _describe(
-        self, seat: Seat, wanted: dict[tuple[str, str], Rows], rare: dict[str, Array], is_rare: dict[str, bool]
+        self,
+        seat: Seat,
+        wanted: dict[tuple[str, str], Rows],
+        rare: dict[str, Array],
+        is_rare: dict[str, bool],
+        flat: set[str],
     ) -> Sums[Found]:
         numbers = {key: rows[key[0]] for key, rows in wanted.items() if not rows[key[0]].levels}
         samples = [np.zeros(0) if is_rare[column.name] else column.present() for column in numbers.values()]
-        each = yield from moments(seat, samples, self.quantiles)
+        each = yield from moments(seat, samples, self.quantiles, [name in flat for name, _ in numbers])
         found: Found = {}
         for key, present, mean, variance, quantiles in zip(numbers, *each, strict=True):
             rows = -1 if is_rare[key[0]] else present

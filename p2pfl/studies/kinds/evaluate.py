@@ -132,6 +132,8 @@ def _of_two_classes(seat: Seat, target: str, label: Array, score: Array) -> Sums
         raise NoAnswer(f"too few rows have one of the two values of {target!r}; choose other rows")
     others, events, rows = int(classes[0]), int(classes[1]), int(classes.sum())
     ((twice, ties),) = yield from twice_ranks(seat, [score], np.array([rows]))
+    if len(ties) == 1:
+        raise NoAnswer("too few rows differ from the others in their score; choose other rows")
     # The ranks of the events are summed as one number, so that no fine bin shows a label.
     (ranks,) = yield from add_up("ranks", twice @ label, kind=np.int64)
     found: dict[str, Any] = {"rows": rows, "events": events}
@@ -145,7 +147,7 @@ def _of_two_classes(seat: Seat, target: str, label: Array, score: Array) -> Sums
     found["KS"] = np.abs(true - false).max()
     roc = Table("roc", "ROC", ["false positive rate", "true positive rate"], [*zip(false, true, strict=True)], False)
     plots = [Plot("roc", "ROC", "lines", roc.columns[0], roc.columns[1], [Series("", [*false], [*true])], True)]
-    notes = [f"The AUC is approximate, from {int((ties > 0).sum())} bins of scores, and KS from {len(bands)} bands."]
+    notes = [f"The AUC is approximate, from {len(ties)} bins of scores, and KS from {len(bands)} bands."]
     if (yield from has_rows(seat, np.array([((score < 0) | (score > 1)).sum()])))[0]:
         return Answer(
             [_metrics(found), roc], [*notes, "The scores are no probabilities, so nothing is calibrated."], plots

@@ -13,7 +13,7 @@ from p2pfl.crypto.small_cells import has_rows
 from p2pfl.studies.additive import Additive, Part, Term
 from p2pfl.studies.algebra import newton, times, whiten
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.design import Model, coefficients, columns_of, part_of, values_of, whitened
+from p2pfl.studies.design import Model, coefficients, columns_of, part_of, values_of, verify_offset, whitened
 from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.pooled import add_up
 from p2pfl.studies.rows import Rows, verify_rows, verify_size
@@ -165,11 +165,8 @@ class Regression(Model):
         if self.family in ("poisson", "gamma"):
             is_wrong, what = (y < 0, "negative") if self.family == "poisson" else (y <= 0, "0 or negative")
             verify_rows(is_wrong, f"the outcome {formula.outcome[0]} is {what}", "choose another --family")
-        if formula.offset and self.family != "linear":
-            is_wrong = np.abs(values_of(formula.offset, rows)) > LARGEST_MARGIN
-            verify_rows(
-                is_wrong, f"the offset {formula.offset} is beyond 50", "for an exposure, write offset(log(...))"
-            )
+        if self.family != "linear":
+            self.check_exponent(rows)
 
     def _outcome(self, rows: Rows) -> Array:
         (factor,) = self.parsed().outcome
@@ -180,6 +177,9 @@ class Regression(Model):
         formula, y = self.parsed(), self._outcome(rows)
         parts, x, unknown, notes = yield from columns_of(seat, self, rows)
         offset, outcome = values_of(formula.offset, rows) if formula.offset else np.zeros(len(y)), formula.outcome[0]
+        if formula.offset:
+            exponents = {"linear": 0 * offset, "logistic": -abs(offset), "poisson": offset, "gamma": -offset}
+            yield from verify_offset(seat, str(formula.offset), offset, exponents[self.family])
         found = yield from fit(seat, [*parts], x, (str(outcome), y), offset, self.family, self.robust)
         each = zip(parts.items(), found.estimates[1:].tolist(), found.means.tolist(), strict=True)
         terms = [Term(name=name, coefficient=value, mean=mean, parts=own) for (name, own), value, mean in each]

@@ -8,6 +8,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.study import Array, NoAnswer, Seat, Sums
+from p2pfl.crypto.small_cells import few
 from p2pfl.studies.algebra import margin, special, times, whiten
 from p2pfl.studies.answer import HIDDEN, Answer, Table, shown
 from p2pfl.studies.plots import Plot, Series
@@ -53,6 +54,10 @@ class Survival(Study):
 
     def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
+        # With few events in all, "0, hidden" would show their group.
+        too_few = NoAnswer(f"too few rows have an event in {self.event!r} for a curve; --every-event needs fewer")
+        if self.by and (yield from few(seat, np.array([rows[self.event].labels(self.positive).sum()], np.int64)))[0]:
+            raise too_few
         groups, notes = (yield from self.groups(seat, rows)) if self.by else ({"all": rows}, [])
         samples = {
             k: (own[self.time].numbers(), own[self.event].labels(self.positive) > 0) for k, own in groups.items()
@@ -67,7 +72,7 @@ class Survival(Study):
         tables = yield from make(seat, [samples[level] for level in drawn], np.array([events[k] for k in drawn], int))
         curves = {level: _curve(*table) for level, table in zip(drawn, tables, strict=True) if len(table[0])}
         if not curves:
-            raise NoAnswer(f"too few rows have an event in {self.event!r} for a curve; --every-event needs fewer")
+            raise too_few
         if lacking := ", ".join(level for level in samples if level not in curves):
             notes.append(f"Too few events for a curve: {self.by} = {lacking}.")
         if not self.every_event:
