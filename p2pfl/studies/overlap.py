@@ -6,12 +6,13 @@ That does not depend on the order of rows or on other columns, and holds no row.
 
 import hashlib
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
 from p2pfl.core.study import Array
-from p2pfl.studies.rows import Column, Rows, bits_of, count, mixed
+from p2pfl.studies.rows import Column, Rows, bits_of, category, count, mixed
+from p2pfl.tables.matching import folded
 
 BUCKETS = 256
 Sketch = Mapping[str, Array]
@@ -29,6 +30,16 @@ def _code(level: str) -> float:
         return float(level)  # Another study may read the same column as numbers.
     except ValueError:
         return zlib.crc32(level.encode())
+
+
+def as_listed(rows: Rows, levels: Mapping[str, Sequence[str]]) -> Rows:
+    """Return the rows as they are with shorter lists of values, such as those of before the others' approvals."""
+    found = dict(rows)
+    for name, listed in levels.items():
+        places = {folded(level): at for at, level in enumerate(listed)}
+        values = rows[name].recoded([places.get(folded(level), len(listed)) for level in rows[name].levels])
+        found[name] = Column(name, values, category(listed))
+    return found
 
 
 def digest_of(rows: Rows) -> str:

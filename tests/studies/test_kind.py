@@ -1,5 +1,6 @@
 """What a member checks before it approves, signs and starts a study. No peer runs."""
 
+import json
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -9,9 +10,10 @@ import pytest
 from p2pfl import studies
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.upload_log import Answered
 from p2pfl.node.consortium.policies import _objection
-from p2pfl.node.jobs.kind import EarlierJob, JobFailed
-from p2pfl.node.jobs.study import KIND, StudyOptions, _machine
+from p2pfl.node.jobs.kind import EarlierJob, JobFailed, Result
+from p2pfl.node.jobs.study import KIND, StudyOptions, _keep_ending, _machine
 from tests.living import BANKS, Living, make_consortium
 
 RUNTIME = SimpleNamespace(progress=lambda *_: None)
@@ -75,6 +77,7 @@ def test_a_data_set_refuses_less_than_its_floor_and_two_members_need_open_sums(b
     [
         (studies.Regression("debt ~ cut(age, 40)", where="age < 60"), ""),
         (studies.Regression("debt ~ cut(age, 69)"), "do not list cut(age, 69)"),
+        (studies.Regression("debt ~ income + offset(log(age))"), "do not list offset(log(age))"),
         (studies.Describe(where="age < 69"), "do not list age < 69"),
         (studies.Describe(by="region"), "do not list region"),
         (studies.InformationValue(target="default", cuts={"age": [69]}), "do not list age=69"),
@@ -165,3 +168,34 @@ def test_no_path_in_a_proposal_is_opened(banks, tmp_path):
     assert KIND.scope(job).needs_person
     elsewhere = job.charter.model_copy(update={"study": job.charter.study.changed(model=str(tmp_path / "nothing"))})
     assert KIND.check(replace(job, charter=elsewhere)) == checked
+
+
+def test_a_value_that_another_approver_adds_is_no_change_of_the_rows(banks):
+    path = banks.folders["bank-a"] / "loans.csv"
+    pd.read_csv(path).assign(region=["east"] * 2 + ["north"] * 198).to_csv(path, index=False)
+    job, _ = proposed(banks, studies.Describe(columns=["region"]))
+    proposed(banks, studies.Describe(columns=["region", "age"]))
+    charter = KIND.charter(job.charter.terms(), "bank-a", {"bank-b": {"levels": {"region": ["east"]}}})
+    for _ in range(2):
+        _machine(replace(job, charter=charter), RUNTIME)
+    assert not proposed(banks, studies.Describe(columns=["region"]))[1].warnings
+
+
+def test_a_member_that_missed_the_end_gets_its_own_answer_by_the_chain(banks):
+    job, _ = proposed(banks, studies.Describe(columns=["income"]))
+    answer = studies.rehearse(job.charter.study, [job.dataset.data["path"]])
+    (job.folder / KIND.shared_result).write_text("ab" * 32)  # What the standing peer fetches.
+    result = Result(KIND.digest_of(job.folder / KIND.shared_result))
+    KIND.fetched(job, result)
+    with pytest.raises(JobFailed, match="copy of the answer is lost"):
+        KIND.result(job)
+    _keep_ending(job.folder, Answered(7, bytes.fromhex("ab" * 32), json.dumps(answer.to_json()).encode()))
+    KIND.fetched(job, result)
+    assert KIND.result(job).tables == answer.tables
+    assert json.loads((job.folder / "answer" / "answer.json").read_text())["chain"] == "ab" * 32
+
+
+def test_a_long_study_shows_its_progress(banks):
+    told, path = [], banks.folders["bank-a"] / "loans.csv"
+    studies.rehearse(studies.Trees(target="default", trees=2), [path], tell=lambda *each: told.append(each))
+    assert told[-3:] == [("grows trees", done, 2) for done in range(3)]

@@ -25,7 +25,7 @@ from p2pfl.studies.answer import ANSWER_FILE, MODEL_FILE, Answer
 from p2pfl.studies.catalog import StudyCharter, study_of
 from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.levels import Schema, extended
-from p2pfl.studies.overlap import digest_of, sketch_of
+from p2pfl.studies.overlap import as_listed, digest_of, sketch_of
 from p2pfl.studies.rows import count
 from p2pfl.studies.study import MAX_MIN_ROWS, Levels, Name, Names, Prepared, Study
 
@@ -144,7 +144,8 @@ class StudyKind(kind.Kind[StudyCharter]):
         ]
         return kind.Summary(
             reads=f"The columns {', '.join(job.charter.columns)}, for: {'; '.join([study.title(), *further])}.",
-            sends=f"Masked sums, and no row. {opened}An approval names frequent values that the proposal lacks.",
+            sends=f"Masked sums, and no row. {opened}"
+            "An approval names values that the proposal lacks: frequent ones, and all of an outcome.",
             others_learn=f"Of all rows together: {study.reveals}. {rules}. {ONLY_IF_HONEST}",
             noise="None: the answer is exact. Several studies together can reveal more than each of them.",
             code="Only p2pfl's own. Formulas, filters and models are read as data, and never run.",
@@ -174,9 +175,9 @@ class StudyKind(kind.Kind[StudyCharter]):
         sketch = sketch_of(prepared.rows, study.by)
         near = near_jobs(job, sketch, study.min_rows)
         if (before := read_own_rows(job.folder)) is None or not before.starts:
-            keep_own_rows(
-                job.folder, OwnRows(dataset=job.dataset.name, digest=digest_of(prepared.rows), near=[*near]), sketch
-            )
+            levels = {name: [*each.levels[:-1]] for name, each in prepared.rows.items() if each.levels}
+            own = OwnRows(dataset=job.dataset.name, digest=digest_of(prepared.rows), near=[*near], levels=levels)
+            keep_own_rows(job.folder, own, sketch)
         warnings = [
             f"approving tells all members that {name} has the values {', '.join(each)} here"
             for name, each in more.items()
@@ -291,8 +292,9 @@ def _next_start(job: OwnJob[StudyCharter], prepared: Prepared) -> int:
         )
     if before.starts >= MAX_STARTS:
         raise JobFailed(f"the study has started {MAX_STARTS} times; propose it anew")
-    if before.digest != digest:
-        sketch = sketch_of(prepared.rows, job.charter.study.by)
+    # A rare value that another approver has listed since is no change of the rows.
+    if not before.starts and before.digest != digest_of(rows := as_listed(prepared.rows, before.levels)):
+        sketch = sketch_of(rows, job.charter.study.by)
         if near := near_jobs(job, sketch, job.charter.study.min_rows).keys() - set(before.near):
             raise JobFailed(f"the rows have changed, and now differ by few from job {min(near)[:8]}; propose it anew")
     keep_own_rows(job.folder, before.model_copy(update={"digest": digest, "starts": before.starts + 1}), sketch)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
@@ -28,12 +29,14 @@ class OwnRows(Settings):
     Attributes:
         digest: of the rows after the filter.
         near: the jobs whose rows differ by few, of which the approver was warned.
+        levels: the values of each category that were listed at the approval.
         starts: how often the study has started with these rows.
     """
 
     dataset: str
     digest: str
     near: list[str]
+    levels: dict[str, list[str]] = Field(default_factory=dict)
     starts: int = 0
 
 
