@@ -13,7 +13,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.upload_log import Answered
 from p2pfl.node.consortium.policies import _objection
 from p2pfl.node.jobs.kind import EarlierJob, JobFailed, Result
-from p2pfl.node.jobs.study import KIND, StudyOptions, _keep_ending, _machine
+from p2pfl.node.jobs.study import KIND, StudyOptions, _machine, keep_ending
 from tests.living import BANKS, Living, make_consortium
 
 RUNTIME = SimpleNamespace(progress=lambda *_: None)
@@ -189,7 +189,7 @@ def test_a_member_that_missed_the_end_gets_its_own_answer_by_the_chain(banks):
     KIND.fetched(job, result)
     with pytest.raises(JobFailed, match="copy of the answer is lost"):
         KIND.result(job)
-    _keep_ending(job.folder, Answered(7, bytes.fromhex("ab" * 32), json.dumps(answer.to_json()).encode()))
+    keep_ending(job.folder, Answered(7, bytes.fromhex("ab" * 32), json.dumps(answer.to_json()).encode()))
     KIND.fetched(job, result)
     assert KIND.result(job).tables == answer.tables
     assert json.loads((job.folder / "answer" / "answer.json").read_text())["chain"] == "ab" * 32
