@@ -5,6 +5,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -174,8 +175,9 @@ def change(
     has one open change: a new one takes the place of its earlier one. To add a member, or to replace a lost key, use
     p2pfl invite.
     """
+    from p2pfl.node.disk.change import is_too_late_to_move
     from p2pfl.node.disk.drafts import Drafts
-    from p2pfl.node.disk.home import change_settings, open_home
+    from p2pfl.node.disk.home import change_settings, open_home, with_multiaddresses
     from p2pfl.node.joining.exchange import awaits_signatures
 
     home = under_present_charter(open_home(folder))
@@ -197,10 +199,11 @@ def change(
         raise InvalidConfig("who leaves has no address and signs nothing; leave out --announce, --listen and --code")
     if not (own or announce or has_terms):
         raise InvalidConfig("nothing to change; name --announce, --leave, --remove, --rounds or --set")
-    if own is not None and not has_terms and (name in own.members or not addresses):
+    moved = replace(home, config=with_multiaddresses(home.config.model_copy(update=addresses), "--announce"))
+    if own and not has_terms and (not addresses or (name in own.members and not is_too_late_to_move(moved, own))):
         desk = own.desk
     else:
-        desk = propose(home, changes or (), rounds, without=gone)
+        desk = propose(moved, changes or (), rounds, without=gone)
     home = change_settings(home, addresses) if addresses else home
     if name not in desk.read().names():
         for line in differences(home, desk.path, desk.read()):
@@ -230,7 +233,7 @@ def fetch(
     from p2pfl.node.disk.port_lock import RUNNING, has_peer, peers_turn
     from p2pfl.node.disk.store import exclusive, privately
     from p2pfl.node.joining.exchange import unwrapped
-    from p2pfl.node.joining.result import offer_result, take_result
+    from p2pfl.node.joining.result import judge_fetched, offer_result, take_result
     from p2pfl.node.joining.switch import save_last_average
     from p2pfl.node.monitoring.status import is_finished
 
@@ -259,6 +262,8 @@ def fetch(
                 say(f"too few members name the same result: {', '.join(names) or 'nobody has answered with one'}")
                 raise typer.Exit(1)
             say(f"{home.run_path}: the model of {', '.join(names)}, after {counted(result.rounds, 'round')}")
+            if warning := judge_fetched(home):
+                say(f"warning: {warning}")
             say(f"next: p2pfl evaluate {quoted(home.path)}")
 
 

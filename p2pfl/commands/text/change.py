@@ -75,6 +75,8 @@ def describe_change(present: BaseCharter, change: Change | BaseCharter) -> Itera
     lines = [*_members(present, draft)]
     settings = [each for each in compare(present, draft).terms if _is_setting(each)]
     lines += CharterDiff(("", ""), tuple(settings), ()).lines()
+    if isinstance(draft, Charter) and draft.rounds and draft.rounds == getattr(present, "rounds", None):
+        lines.append(f"training.rounds: {draft.rounds} more, whatever was trained so far")  # no difference as a number
     yield from (f"differs   {line}" for line in lines or ["nothing but the version"])
     weaker = [WEAKER[one.key][1] for one in settings if one.key in WEAKER and WEAKER[one.key][0](one.first, one.second)]
     count = len({*draft.names(), *draft.awaited()})

@@ -93,6 +93,7 @@ def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_roun
         is_own = drafts.name in change.proposers
         can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.desk.path)
         may_take = is_own or drafts.name in change.members  # only its own draft makes a member leave
+        may_take = may_take and not is_too_late_to_move(home, change)
         if can_be_signed and may_take and _says_the_same(change, draft, drafts.present, any_rounds and is_own):
             found = change
     for change in drafts.open():
@@ -101,6 +102,12 @@ def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_roun
     found = found or drafts.propose(draft, identity)
     drafts.choose(found)
     return found
+
+
+def is_too_late_to_move(home: Home, change: Change) -> bool:
+    """Return whether somebody has signed a draft with other addresses of this member. It then keeps them."""
+    own = change.charter.member(home.config.name)
+    return bool(change.signed) and own is not None and tuple(own.addresses) != tuple(home.config.announce)
 
 
 def _says_the_same(change: Change, draft: BaseCharter, present: BaseCharter, any_rounds: bool) -> bool:

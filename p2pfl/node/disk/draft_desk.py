@@ -67,6 +67,9 @@ class DraftDesk:
                     raise InvalidConfig("this key has lost its name in the draft; join with a new folder")
                 theirs = _without(theirs, freed - {*own.roster()})
             merged = merge_charters({str(self.path): mine, f"the copy of {sender}": theirs}, sender).charter
+            # Attack: a member changes its entry at one member only, and completes the signed copy at all others.
+            if own.continues and merged.hash() != own.hash() and self._has_signed(own):
+                raise InvalidConfig(f"{self.owner} has signed this draft, so its entries stay; propose a new change")
             if merged != own:
                 save_charter(self.path, merged)
         return merged
@@ -125,9 +128,11 @@ class DraftDesk:
         """
         path, draft = self.files().get(name), self.read()
         if path is not None and "rounds" in metadata_in(path):
-            has_signed = self.owner in draft.names() and self.owner not in member_faults(draft)
-            return path if has_signed and peer in draft.roster() else None
+            return path if self._has_signed(draft) and peer in draft.roster() else None
         return path
+
+    def _has_signed(self, draft: BaseCharter) -> bool:
+        return self.owner in draft.signatures and self.owner not in member_faults(draft)
 
     @property
     def invitation(self) -> Invitation | None:

@@ -1,6 +1,7 @@
 """What one member can do to the others with drafts of the next charter, and how several drafts live side by side."""
 
 import os
+from contextlib import suppress
 
 import pytest
 
@@ -187,6 +188,24 @@ def test_a_member_cannot_block_its_own_removal_with_a_false_copy(homes):
         return network.stopped
 
     assert in_memory(main) == {*"abc"}
+
+
+def test_a_member_cannot_void_a_signature_at_one_member_only(homes):
+    a, *_, liar = homes
+    complete = signed_by(draft_change(a), homes)
+    keep_change(a, complete.model_copy(update={"signatures": {"a": complete.signatures["a"]}}))
+    moved = complete.member("d").model_copy(update={"addresses": ("/ip4/127.0.0.1/tcp/4002",)})
+    with suppress(InvalidConfig):
+        Drafts(a).take(join_charter(complete, moved), liar.identity().peer_id)
+    assert Drafts(a).take(complete, homes[1].identity().peer_id).state == "in force", "the others go on under it"
+
+
+def test_a_new_address_after_a_signature_needs_a_new_draft(homes):
+    a, b, *_ = homes
+    complete = signed_by(draft_change(a), homes)
+    keep_change(b, complete.model_copy(update={"signatures": {"a": complete.signatures["a"]}}))
+    assert propose(b).read().version == 2
+    assert propose(change_settings(b, {"announce": ["/ip4/127.0.0.1/tcp/4002"]})).read().version == 3
 
 
 def test_one_member_fills_no_disk_and_displaces_no_draft(homes):
