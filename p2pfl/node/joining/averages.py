@@ -1,13 +1,16 @@
 """Which averages a member hands out beside the rounds, and to whom. No other model ever leaves it on request."""
 
+from functools import cached_property
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import PeerId
+from p2pfl.crypto.charter.succession import kept_keys
+from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, OFFERED_FILE, PROOF_FILE, START_FILE
 from p2pfl.node.disk.run_owner import owner_of
-from p2pfl.node.disk.versions import earlier_runs
+from p2pfl.node.disk.versions import earlier_runs, home_of_run
 
 
 class Averages:
@@ -25,22 +28,48 @@ class Averages:
             peer: who asks. Attack: somebody who only has an invitation asks for the trained model.
         """
         run, path = self._home.run_path, None
-        if peer not in self._charter.roster() or not self._is_neighbor(peer):
+        if peer not in self._charter.roster():
             return None
         if name == AVERAGE_FILE and (run / FINISHED_FILE).exists():
-            path = run / AVERAGE_FILE
+            path = run / AVERAGE_FILE if peer in neighbors(self._charter, self._home.config.name) else None
         elif name == START_FILE:
-            path = run / OFFERED_FILE
+            path = run / OFFERED_FILE if peer in self._heirs else None
         elif name == PROOF_FILE:
             runs = [each for each in earlier_runs(self._home) if owner_of(each) == self._charter.continues]
             path = runs[0] / PROOF_FILE if runs else None
         return path if path is not None and path.exists() else None
 
-    def _is_neighbor(self, peer: PeerId) -> bool:
-        """On a graph each member has an average of its own. Whoever had them all could solve for single updates."""
-        own = self._charter.member(self._home.config.name)
-        if self._charter.averaging.topology == "groups":
-            return True
-        from p2pfl.gossip.overlay.plan import Plan  # noqa: PLC0415 - a standing peer needs no networkx
+    @cached_property
+    def _heirs(self) -> set[PeerId]:
+        """Who gets the average of the earlier charter. Its graph decides, or a change would give a member them all."""
+        name, present, runs = self._home.config.name, self._charter, earlier_runs(self._home)
+        before = home_of_run(self._home, runs[-1]) if runs else None
+        earlier = present if before is None else load_any_charter(before.charter_path)
+        if not isinstance(earlier, Charter):
+            earlier = present
+        new = neighbors(present, name) - {*earlier.roster()}
+        if earlier.averaging.topology != "groups" == present.averaging.topology:
+            new = new if name in kept_keys(present, earlier)[: needed_for_median(present)] else set()
+        return neighbors(earlier, name) | new
 
-        return own is not None and peer in Plan.for_peer(self._charter, PeerId(own.peer_id)).weights
+
+def neighbors(charter: Charter, name: str) -> set[PeerId]:
+    """Return with whom a member shares its averages: in groups, with all.
+
+    On a graph each member has an average of its own. Whoever had them all could solve for single updates.
+    """
+    own = charter.member(name)
+    if own is None or charter.averaging.topology == "groups":
+        return set() if own is None else {*charter.roster()} - {PeerId(own.peer_id)}
+    from p2pfl.gossip.overlay.plan import Plan  # noqa: PLC0415 - a standing peer needs no networkx
+
+    return {*Plan.for_peer(charter, PeerId(own.peer_id)).weights} - {PeerId(own.peer_id)}
+
+
+def needed_for_median(charter: Charter) -> int:
+    """Return from how many averages a member without one takes the median.
+
+    In groups most of them are honest. A member of a ring has only two neighbors, so on a graph one of them is.
+    """
+    colluders = max(1, charter.averaging.colluders)
+    return 2 * colluders + 1 if charter.averaging.topology == "groups" else colluders + 1

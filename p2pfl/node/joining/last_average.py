@@ -3,9 +3,13 @@
 Its `model.safetensors` must not: that can have its own unsent update, and has its personal tensors.
 """
 
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import save
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import Malformed
@@ -90,6 +94,19 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
         raise Malformed("sent an average that is farther from this member's last one than the step limit allows")
     _write(peer, round + 1, average, path)
     return round + 1
+
+
+def write_median(initial: Path, averages: Sequence[Path], path: Path) -> None:
+    """Write the median of each floating-point value in some models. Where it is not finite, the initial value stays."""
+    medians = {}
+    with ExitStack() as files:
+        first, *others = (files.enter_context(safe_open(each, "pt")) for each in (initial, *averages))
+        for name in first.keys():  # noqa: SIM118 - no dict
+            if (own := first.get_tensor(name)).is_floating_point():
+                ordered = torch.stack([each.get_tensor(name) for each in others]).sort(0).values
+                middle = ordered[(len(others) - 1) // 2] / 2 + ordered[len(others) // 2] / 2
+                medians[name] = torch.where(middle.isfinite(), middle, own)
+    replace_durably(path, [save(medians)])
 
 
 def _checkpoints(peer: Peer) -> Iterator[Checkpoint]:

@@ -1,9 +1,11 @@
 """A peer finds the model to begin with under a charter that continues an earlier one.
 
 It keeps its own last average, unless there is a later one that comes with its proof, or that more members name than may
-collude. One member's claim never decides. A new member cannot check a proof, and takes what enough members name.
+collude. One member's claim never decides. A new member cannot check a proof. It takes what enough members name, or else
+the median of their averages. It never brings the initial model to members who have a trained one.
 """
 
+import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
@@ -23,7 +25,7 @@ from p2pfl.node.disk.run_owner import owner_of
 from p2pfl.node.disk.start_file import Start, link, start_in, write_over, write_start
 from p2pfl.node.disk.store import write_quickly
 from p2pfl.node.disk.versions import earlier_runs, home_of_run
-from p2pfl.node.joining.averages import Averages
+from p2pfl.node.joining.averages import Averages, needed_for_median, neighbors
 from p2pfl.node.joining.exchange import DIAL_SECONDS, ignore_lane, ignore_refusal, transport_under, unwrapped
 from p2pfl.node.joining.protocol import PROTOCOL, DraftServer, fetch_file, fetch_start
 from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress
@@ -110,6 +112,7 @@ class _Handover:
         self._own = start_in(self._offered)
         self._starts: dict[PeerId, Start] = {}
         self._tried: set[PeerId] = set()
+        self._neighbors = neighbors(charter, home.config.name)
 
     async def agree(self) -> None:
         failure = None
@@ -143,14 +146,19 @@ class _Handover:
             missing = self._awaited - self._starts.keys() - (self._absent if has_model else set())
             # Members that stopped in different rounds name the same average once they have checked its proof.
             is_open = not has_model and len({*self._starts.values()} - {Start()}) > 1
-            if is_latest and (not (missing or is_open) or (waited > PATIENCE and (has_model or not missing))):
+            is_open = is_open and self._charter.averaging.topology == "groups"  # on a graph all averages differ
+            is_late = waited > self._charter.deadlines.start
+            is_due = is_latest and (not (missing or is_open) or waited > PATIENCE or is_late)
+            if has_model and (is_due or is_late):
                 return
-            if waited > self._charter.deadlines.start:
-                if has_model:
-                    return
+            if is_due and (await self._take_median() or (not missing and self._may_go_on())):
+                return
+            if is_late:
+                only = ", ".join(sorted(self._others[peer].name for peer in self._offers()))
                 raise TransportError(
-                    "too few members with the trained model answer; start the peer when they run, or p2pfl fetch if "
-                    "their training has ended"
+                    f"too few members with the trained model answer{only and f': only {only}'}; start the peer when "
+                    "more of them run, or p2pfl fetch if their training has ended; if no other member has the model, "
+                    "p2pfl charter next passes it on"
                 )
             if missing and not told:
                 told = True
@@ -184,6 +192,45 @@ class _Handover:
             else:
                 self._own = named
                 return True
+        return False
+
+    def _offers(self) -> dict[PeerId, Start]:
+        return {peer: start for peer, start in self._starts.items() if start != Start()}
+
+    def _may_go_on(self) -> bool:
+        """Return whether this peer may begin without an average: with its own trained model, or if nobody has one.
+
+        Beside trained models, the initial one would spoil the first sum, and a table's statistics would be alone in it.
+        A few claims do not count against more members who say that they have none.
+        """
+        if start_in(self._offered.with_name(CARRIED_FILE)).rounds > 0:
+            return True
+        offers, colluders = self._offers(), max(1, self._charter.averaging.colluders)
+        return not offers or len(offers) <= colluders < len(self._starts.keys() & self._neighbors - offers.keys())
+
+    async def _take_median(self) -> bool:
+        """Begin with the median of the members' averages, where no two are equal; return False if too few send one."""
+        needed, largest = needed_for_median(self._charter), self._initial.stat().st_size + PROOF_BYTES
+        if len(self._offers()) < needed:
+            return False
+        with tempfile.TemporaryDirectory(prefix=".received-", dir=self._home.run_path) as folder:
+            received: dict[Path, int] = {}
+            for peer, start in self._offers().items():
+                with suppress(RemoteError, TransportError, InvalidConfig):  # others may have one
+                    path = Path(folder, peer)
+                    async with stream_to(self._transport, self._others[peer]) as stream:
+                        await fetch_file(stream, START_FILE, path, start.sha256, largest)
+                    write_over(self._initial, path, path, {})  # refuses other tensors
+                    received[path] = start.rounds
+                if len(received) == needed:
+                    from p2pfl.node.joining.last_average import write_median  # noqa: PLC0415 - loads torch
+
+                    median = Path(folder, "median")
+                    await trio.to_thread.run_sync(write_median, self._initial, [*received], median)
+                    write_over(self._initial, median, median, {"rounds": str(min(received.values()))})
+                    write_start(self._charter, median, self._home.run_path)
+                    self._tell(f"no two members have the same average; this peer begins with the median of {needed}")
+                    return True
         return False
 
     async def _take_proven(self) -> None:
@@ -221,6 +268,8 @@ class _Handover:
         carried = self._offered.with_name(CARRIED_FILE)
         if self._own != Start():
             write_start(self._charter, self._offered, self._home.run_path)
+        elif carried.with_name(START_FILE).exists():  # a median
+            return
         elif start_in(carried).rounds > 0:  # no average is left, as when release 0.1 had begun this change
             link(carried, carried.with_name(START_FILE))
         elif any(start.rounds > 0 for start in self._starts.values()):

@@ -8,7 +8,7 @@ from safetensors.numpy import load_file, save_file
 
 from p2pfl.commands.agreeing import join_draft
 from p2pfl.commands.inviting import _invitation
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, TransportError
 from p2pfl.core.machine import StopRequested
 from p2pfl.crypto.charter.guest_keys import seat
 from p2pfl.learning.vector import assign, save_model
@@ -28,6 +28,7 @@ from p2pfl.node.disk.run_files import (
 from p2pfl.node.disk.signing import sign_draft
 from p2pfl.node.disk.start_file import Start, link, start_in
 from p2pfl.node.disk.store import create_identity
+from p2pfl.node.jobs.own_best import OwnBest
 from p2pfl.node.joining import result, start_model
 from p2pfl.node.joining.averages import Averages
 from p2pfl.node.joining.last_average import save_average
@@ -97,9 +98,11 @@ def changed(homes, *new, rounds=5):
     return [*map(switch_to_next_charter, homes), *new]
 
 
-def hand_over(monkeypatch, home, others):
+def hand_over(monkeypatch, home, others, *, waits=True):
     """Let a member find its start while `others` answer; return what it was told."""
     charter, told = load_charter(home.charter_path), []
+    if not waits:
+        charter = charter.model_copy(update={"deadlines": charter.deadlines.model_copy(update={"start": 0.0})})
 
     async def main(network):
         monkeypatch.setattr(start_model, "transport_under", network.transport_under)
@@ -163,10 +166,28 @@ def test_one_members_claim_never_decides(homes, tmp_path, monkeypatch):
     forge(homes[3])
     hand_over(monkeypatch, homes[0], [homes[3]])
     assert np.array_equal(tensor(homes[0], START_FILE), before)
-    assert "begins with the initial model" in hand_over(monkeypatch, new, [homes[3]])[-1]
+    # The initial model would spoil the others' first sum.
+    with pytest.RaisesGroup(pytest.RaisesExc(TransportError, match="only m3")):
+        hand_over(monkeypatch, new, [homes[3]], waits=False)
     assert not (new.run_path / START_FILE).exists()
     hand_over(monkeypatch, new, homes[1:])
     assert start_in(new.run_path / START_FILE) == start_in(homes[1].run_path / OFFERED_FILE)
+
+
+def test_a_new_member_takes_the_median_where_no_two_averages_are_equal(homes, tmp_path, monkeypatch):
+    *homes, new = changed(homes, new_home(tmp_path / "new", "m4"))
+    forge(homes[3])
+    monkeypatch.setattr(start_model, "PATIENCE", 0.0)
+    hand_over(monkeypatch, new, [homes[0], homes[1], homes[3]])
+    honest, start = [tensor(home, OFFERED_FILE) for home in homes[:2]], tensor(new, START_FILE)
+    assert ((np.min(honest, 0) <= start) & (start <= np.max(honest, 0))).all()
+
+
+def test_one_claim_holds_up_nobody_where_the_others_have_no_model(homes, monkeypatch):
+    for home in homes[:3]:
+        shutil.rmtree(home.run_path)
+    homes = changed(homes)
+    assert "begins with the initial model" in hand_over(monkeypatch, homes[0], homes[1:], waits=False)[-1]
 
 
 def test_a_killed_member_with_a_new_key_changes_to_the_next_version(homes):
@@ -220,6 +241,21 @@ def test_on_a_graph_only_neighbors_get_a_members_average(tmp_path):
     assert sum(averages.file_for(START_FILE, home.identity().peer_id) is not None for home in homes[1:]) == 2
 
 
+def test_a_change_of_the_graph_gives_nobody_all_averages(tmp_path):
+    homes, new = found(tmp_path, 5, "quadratics", {"averaging": {"topology": "ring"}}), new_home(tmp_path / "new", "m5")
+    present = load_charter(homes[0].charter_path)
+    groups = {"averaging": present.averaging.model_dump() | {"topology": "groups"}}
+    draft = signed_by(draft_change(homes[0], 5, invite=["m5"], terms=groups), [*homes, new])
+    served = []
+    for home in homes:
+        (home.run_path / FINISHED_FILE).write_text(present.hash().hex())
+        shutil.copy(tmp_path / present.model.file, home.run_path / AVERAGE_FILE)
+        keep_change(home, draft)
+        served.append(Averages(switch_to_next_charter(home), draft))
+    for asker, count in ((homes[0], 2), (new, 3)):
+        assert sum(each.file_for(START_FILE, asker.identity().peer_id) is not None for each in served) == count
+
+
 def test_a_late_member_fetches_the_result_that_enough_members_name(homes, monkeypatch):
     late, charter = homes[0], load_charter(homes[0].charter_path)
     shutil.rmtree(late.run_path)
@@ -253,3 +289,4 @@ def test_a_version_without_rounds_keeps_the_trained_model(tmp_path, monkeypatch)
         hand_over(monkeypatch, home, [other for other in homes if other is not home])
     after = Peers(homes).finish()
     assert all(np.allclose(after.model(place), before.model(0), rtol=1e-6, atol=1e-5) for place in range(3))
+    assert OwnBest(after.prepared[0]).choose(after.model(0), None, is_done=True)[1:] == (None, ())
