@@ -51,6 +51,8 @@ class Bounds:
         self._statistics = None if plan.step_limit is None else plan.step_limit.statistics
         self._own = None if self._statistics is None else self._statistics.of(initial)
         """The statistics after this peer's last steps."""
+        if self._own is not None and self._own.any():  # A later version begins with them, and needs no long first step.
+            self._unscaled = None
         self._moved_in = NO_ROUND
         """The last round of which this peer adopted an average, or some chunks of it."""
         self._ages: dict[int, int] = {}

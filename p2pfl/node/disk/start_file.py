@@ -18,7 +18,15 @@ from safetensors import SafetensorError, safe_open
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.training_terms import algorithm_of
-from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, MODEL_FILE, OFFERED_FILE, START_FILE
+from p2pfl.node.disk.run_files import (
+    AVERAGE_FILE,
+    BEST_FILE,
+    CARRIED_FILE,
+    CONTRIBUTORS_FILE,
+    MODEL_FILE,
+    OFFERED_FILE,
+    START_FILE,
+)
 from p2pfl.node.disk.store import make_folder, read_bytes, replace_durably, sha256_of, store_failed
 
 
@@ -42,7 +50,7 @@ def start_in(path: Path | None) -> Start:
 
 
 def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
-    """Bring a peer's last model and its last average along to the run folder of the next charter.
+    """Bring a peer's last model, its best one and its last average along to the run folder of the next charter.
 
     Args:
         previous: the run folder under the earlier charter.
@@ -55,6 +63,11 @@ def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
     make_folder(following)
     if own := next((path for name in (MODEL_FILE, CARRIED_FILE) if (path := previous / name).exists()), None):
         link(own, following / CARRIED_FILE)
+    if (previous / BEST_FILE).exists():
+        link(previous / BEST_FILE, following / BEST_FILE)
+    with suppress(OSError, ValueError):  # Their data is in the model before the first round.
+        names = json.loads((previous / CONTRIBUTORS_FILE).read_bytes())
+        replace_durably(following / CONTRIBUTORS_FILE, [json.dumps(dict.fromkeys(names, -1)).encode()])
     (following / START_FILE).unlink(missing_ok=True)
     # Who has adopted no average under the earlier charter still has the one that it began with.
     last = next((path for name in (AVERAGE_FILE, OFFERED_FILE) if (path := previous / name).exists()), None)

@@ -31,8 +31,8 @@ ALONE_PARAMETERS, ALONE_STEPS, ALONE_SECONDS = 10**6, 1000, 10.0
 """The most that a peer spends on a model of its own data alone. `p2pfl alone` has no such limits."""
 
 REPLACED = (
-    "this member's held-out data clearly rejects the last average, so its model is the average after {rounds} rounds, "
-    "the best that it saw; a member may have lied, or training went on too long: tell the other operators"
+    "this member's held-out data clearly rejects the last average, so its model is the average after {rounds} rounds"
+    "{of}, the best that it saw; a member may have lied, or training went on too long: tell the other operators"
 )
 WORSE_THAN_ALONE = (
     "on this member's held-out data, the model is clearly worse than one trained on its own data alone; a member may "
@@ -55,10 +55,13 @@ class OwnBest:
         self._peer, self._path = peer, peer.home.run_path / BEST_FILE
         self._best: Losses | None = None
         self._rounds = self._next = 0
+        self._is_carried = self._is_stale = False
         self.last_round = peer.plan.rounds - 1
         with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
             about = file.metadata() or {}
-            if about["charter"] == peer.started.charter:
+            if file.get_slice("model").get_shape() == [peer.trainer.size]:
+                # That of the earlier version counts too. Else removing a liar would bring its last average back.
+                self._is_carried = self._is_stale = about["charter"] != peer.started.charter
                 self._rounds = int(about["rounds"])
                 self._best = Losses(file.get_tensor("own"), file.get_tensor("blank"))
 
@@ -71,24 +74,37 @@ class OwnBest:
         if rounds < min(self._next, self.last_round):
             return
         self._next = math.floor(SPACING * rounds) + 1
+        self._judge_again()
         losses = self._losses(model, loss)
         if losses is None or self._rejects(losses) or (self._best is not None and not losses.are_as_low_as(self._best)):
             return
-        self._best, self._rounds = losses, rounds
+        self._best, self._rounds, self._is_carried = losses, rounds, False
         tensors = {"model": model, "own": losses.own.numpy(), "blank": losses.blank.numpy()}
         replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
 
     def choose(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
         """Return what this member ends with, given the last model and its mean held-out loss."""
+        self._judge_again()
         chosen, losses = Chosen(last, None, ()), self._losses(last, loss)
         if losses is not None and self._rejects(losses):
-            with safe_open(self._path, "numpy") as file:
-                chosen = Chosen(file.get_tensor("model"), self._rounds, (REPLACED.format(rounds=self._rounds),))
+            warning = REPLACED.format(rounds=self._rounds, of=" of an earlier version" * self._is_carried)
+            chosen = Chosen(self._stored(), 0 if self._is_carried else self._rounds, (warning,))
             losses = self._best
         alone = self._alone() if is_done and losses is not None else None
         if losses is not None and alone is not None and losses.are_clearly_above(alone, counts_bias=False):
             return chosen._replace(warnings=(*chosen.warnings, WORSE_THAN_ALONE))
         return chosen
+
+    def _stored(self) -> Vector:
+        with safe_open(self._path, "numpy") as file:
+            model: Vector = file.get_tensor("model")
+        return model
+
+    def _judge_again(self) -> None:
+        """Measure the best model of an earlier version on the held-out data of today."""
+        if self._is_stale:
+            model, self._is_stale = self._stored(), False
+            self._best = self._losses(model, self._peer.trainer.evaluate(model).get("loss"))
 
     def _rejects(self, losses: Losses) -> bool:
         return self._best is not None and losses.are_clearly_above(self._best, counts_bias=self._rounds >= SETTLED)
@@ -107,7 +123,8 @@ class OwnBest:
         """
         peer, federation = self._peer, self._peer.federation
         terms, task = federation.charter.training, federation.task.task
-        if peer.trainer.size > ALONE_PARAMETERS or federation.charter.privacy is not None or isinstance(task, LoopTask):
+        is_costly = peer.trainer.size > ALONE_PARAMETERS or isinstance(task, LoopTask)
+        if is_costly or federation.charter.privacy is not None or not terms.rounds:
             return None
         rounds, until = min(terms.rounds, math.ceil(ALONE_STEPS / terms.local_steps)), time.monotonic() + ALONE_SECONDS
         training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.seed)

@@ -11,12 +11,17 @@ from typer.testing import CliRunner
 from p2pfl.cli import app
 from p2pfl.demo.launcher import create_federation
 from p2pfl.learning.own_judgment import losses_of_mean
+from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE
+from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.jobs.own_best import WORSE_THAN_ALONE, OwnBest
 from p2pfl.node.jobs.training import run_peer
+from p2pfl.node.joining.last_average import save_average
+from p2pfl.node.joining.result import judge_fetched
 from p2pfl.node.monitoring.logs import describe
 from p2pfl.node.peer import Peer
 from tests.node.jobs.peers import Peers, found, found_banks
+from tests.node.joining.test_models import changed
 
 LIAR = 2
 
@@ -42,6 +47,19 @@ def test_one_lie_in_the_last_round_leaves_each_member_its_best_average(tmp_path)
         assert trainer.evaluate(pump.model(place))["auc"] < 0.4
         assert trainer.evaluate(model)["auc"] > 0.6
         assert f"after {earlier} rounds" in warning
+
+    # The same average comes back when the liar is removed, and with `fetch`.
+    for peer, node in zip(pump.prepared, pump.nodes.values(), strict=True):
+        save_average(peer, node.machine.last_average)
+        (peer.home.run_path / FINISHED_FILE).write_text(peer.started.charter)
+    home = pump.prepared[1].home
+    write_over(tmp_path / "initial.safetensors", home.run_path / AVERAGE_FILE, home.run_path / MODEL_FILE, {})
+    following = Peer.prepare(changed([peer.home for peer in pump.prepared], rounds=0)[0])
+    model, _, warnings = OwnBest(following).choose(pump.model(0), None, is_done=False)
+    assert following.trainer.evaluate(model)["auc"] > 0.6
+    assert "earlier version" in warnings[0]
+    assert "clearly rejects" in judge_fetched(home)
+    assert "best_rounds" in metadata_in(home.run_path / MODEL_FILE)
 
 
 def test_honest_members_with_unequal_data_keep_the_last_average(tmp_path):

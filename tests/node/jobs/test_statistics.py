@@ -6,6 +6,9 @@ import numpy as np
 import pytest
 
 from p2pfl.core.wire import Chunk, Part, StatementMessage
+from p2pfl.node.disk.run_files import AVERAGE_FILE, START_FILE
+from p2pfl.node.disk.start_file import write_over
+from p2pfl.node.joining.last_average import save_average
 from tests.node.jobs.peers import Peers, found, found_banks
 
 NORMED = """
@@ -99,3 +102,18 @@ def test_a_member_that_missed_the_first_sum_does_not_add_its_moments_to_a_later_
     assert "m0" not in pump.nodes[LIAR].rounds[0].heard
     assert not pump.revealed()
     assert pump.moments.of(pump.nodes[0].model)[0] > 0.5
+
+
+def test_the_first_round_of_a_later_version_has_a_step_limit(tmp_path):
+    def lie(place, round, vector):
+        if place == LIAR:
+            vector[100:] += 2.0
+
+    homes = banks(tmp_path, rounds=1)
+    before = Peers(homes).finish()
+    save_average(before.prepared[0], before.nodes[0].machine.last_average)
+    for home in homes:
+        write_over(tmp_path / "initial.safetensors", homes[0].run_path / AVERAGE_FILE, home.run_path / START_FILE, {})
+    after = Peers(homes, lie).finish()
+    moved = (after.nodes[0].adopted[0] - before.nodes[0].model)[: after.prepared[0].trainer.size]
+    assert np.linalg.norm(moved) < 5, "the sum is 11 away"
