@@ -13,6 +13,7 @@ from p2pfl.commands.common import (
     TOPOLOGIES_HELP,
     ReadingConfig,
     page,
+    refuse_options,
     say,
     show,
 )
@@ -105,6 +106,8 @@ def demo(
 
     if read and not target:
         raise InvalidConfig("--read: is for a table of your own; add --task tabular --data FILE --target COLUMN")
+    if topology != "groups":
+        refuse_options(context, ["group_size"], "applies to --topology groups only")
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
     with interrupted_by_signals():
         if vertical or study or with_page:

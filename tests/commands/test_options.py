@@ -35,6 +35,7 @@ def _elsewhere(tmp_path, monkeypatch):
         ("replay --seed 1 --matrix 4 --no-masks", "--masks"),
         ("replay --seed 1 --save out --round 1", "--round"),
         ("charter new fed --topology ring --regroup never", "--regroup"),
+        ("demo --topology ring --group-size 3", "--group-size"),
         ("invite a --member b --charter fed --target x", "--target"),
         ("privacy fed --config a", "--config"),
         ("init a --announce 0.0.0.0:4001", "--announce"),

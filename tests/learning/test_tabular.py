@@ -165,7 +165,7 @@ def test_after_a_masked_round_0_all_have_the_whole_federations_moments(task: Tas
             np.testing.assert_allclose(vector[:buffers], first[0][:buffers], rtol=0, atol=1e-5)
 
 
-def test_whoever_is_too_late_for_round_0_still_has_and_spreads_sound_moments(task: Task, unequal: list[Data]) -> None:
+def test_whoever_is_too_late_for_round_0_gets_sound_moments_and_keeps_its_own(task: Task, unequal: list[Data]) -> None:
     network = run(task, unequal, rounds=12, slow=3)
     ends = [adopted(network, place) for place in range(PEERS)]
     first = ends[0][0]
@@ -178,7 +178,7 @@ def test_whoever_is_too_late_for_round_0_still_has_and_spreads_sound_moments(tas
     assert (np.min(means, 0) - 1e-5 <= mean.numpy()).all()
     assert (mean.numpy() <= np.max(means, 0) + 1e-5).all()
     assert (deviation.numpy() <= 2 * np.max(deviations, 0) + np.ptp(means, 0)).all()
-    assert not np.allclose(mean.numpy(), standards(three)[0], atol=1e-4)  # the late one's rows count in the end
+    assert np.allclose(mean.numpy(), standards(three)[0], atol=1e-4)  # a later sum would show the late one's moments
 
 
 def test_all_are_in_one_group_before_and_after_training_only(task: Task) -> None:
