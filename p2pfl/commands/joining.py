@@ -233,7 +233,7 @@ def fetch(
     from p2pfl.node.disk.port_lock import RUNNING, has_peer, peers_turn
     from p2pfl.node.disk.store import exclusive, privately
     from p2pfl.node.joining.exchange import unwrapped
-    from p2pfl.node.joining.result import judge_fetched, offer_result, take_result
+    from p2pfl.node.joining.result import offer_result, take_result
     from p2pfl.node.joining.switch import save_last_average
     from p2pfl.node.monitoring.status import is_finished
 
@@ -262,6 +262,8 @@ def fetch(
                 say(f"too few members name the same result: {', '.join(names) or 'nobody has answered with one'}")
                 raise typer.Exit(1)
             say(f"{home.run_path}: the model of {', '.join(names)}, after {counted(result.rounds, 'round')}")
+            from p2pfl.node.jobs.own_best import judge_fetched  # loads torch
+
             if warning := judge_fetched(home):
                 say(f"warning: {warning}")
             say(f"next: p2pfl evaluate {quoted(home.path)}")

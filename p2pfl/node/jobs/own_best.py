@@ -18,8 +18,10 @@ from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
 from p2pfl.learning.task import make_model
-from p2pfl.learning.vector import assign, flatten, load_model
-from p2pfl.node.disk.run_files import BEST_FILE
+from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import replace_durably
 from p2pfl.node.peer import Peer
 
@@ -137,3 +139,20 @@ class OwnBest:
             return self._losses(vector, peer.trainer.evaluate(vector).get("loss"))
         except P2pflError:
             return None
+
+
+def judge_fetched(home: Home) -> str:
+    """Judge a fetched model as a peer judges its last average, and write the verdict into it; return the warning."""
+    path = home.run_path / MODEL_FILE
+    try:
+        peer = Peer.prepare(home, trains=False)
+        load_model(path, peer.trainer.model)
+        fetched = flatten(peer.trainer.model)
+        chosen = OwnBest(peer).choose(fetched, peer.trainer.evaluate(fetched).get("loss"), is_done=True)
+    except P2pflError as error:
+        return f"this member's held-out data has not checked the model: {error}"
+    if warning := "; ".join(chosen.warnings):
+        about = {"warning": warning} | ({} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)})
+        assign(peer.trainer.model, chosen.model)
+        save_model(path, peer.trainer.model, metadata_in(path) | about)
+    return warning

@@ -6,13 +6,13 @@ from contextlib import suppress
 import trio
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError, TransportError
+from p2pfl.core.errors import InvalidConfig, RemoteError, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.trace import Note, PeerFinished
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, FETCHED, FINISHED_FILE, MODEL_FILE
-from p2pfl.node.disk.start_file import Start, metadata_in, write_over
+from p2pfl.node.disk.start_file import Start, write_over
 from p2pfl.node.disk.store import make_folder, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.joining.averages import Averages
@@ -93,24 +93,3 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
         (run / STATUS_FILE).unlink(missing_ok=True)  # of a peer that came too late
         write_atomic(run / FINISHED_FILE, f"{about['charter']}\n".encode())
     return result, names
-
-
-def judge_fetched(home: Home) -> str:
-    """Judge a fetched model as a peer judges its last average, and write the verdict into it; return the warning."""
-    from p2pfl.learning.vector import assign, flatten, load_model, save_model  # noqa: PLC0415 - loads torch
-    from p2pfl.node.jobs.own_best import OwnBest  # noqa: PLC0415
-    from p2pfl.node.peer import Peer  # noqa: PLC0415
-
-    path = home.run_path / MODEL_FILE
-    try:
-        peer = Peer.prepare(home, trains=False)
-        load_model(path, peer.trainer.model)
-        fetched = flatten(peer.trainer.model)
-        chosen = OwnBest(peer).choose(fetched, peer.trainer.evaluate(fetched).get("loss"), is_done=True)
-    except P2pflError as error:
-        return f"this member's held-out data has not checked the model: {error}"
-    if warning := "; ".join(chosen.warnings):
-        about = {"warning": warning} | ({} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)})
-        assign(peer.trainer.model, chosen.model)
-        save_model(path, peer.trainer.model, metadata_in(path) | about)
-    return warning

@@ -14,10 +14,9 @@ from p2pfl.learning.own_judgment import losses_of_mean
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
-from p2pfl.node.jobs.own_best import WORSE_THAN_ALONE, OwnBest
+from p2pfl.node.jobs.own_best import WORSE_THAN_ALONE, OwnBest, judge_fetched
 from p2pfl.node.jobs.training import run_peer
 from p2pfl.node.joining.last_average import save_average
-from p2pfl.node.joining.result import judge_fetched
 from p2pfl.node.monitoring.logs import describe
 from p2pfl.node.peer import Peer
 from tests.node.jobs.peers import Peers, found, found_banks
