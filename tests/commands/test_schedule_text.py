@@ -16,10 +16,10 @@ from p2pfl.gossip.theory.weights import WEIGHTS
 from p2pfl.report.drawing import png
 from tests.commands.test_topology_text import printed
 
-GUIDE = Path(__file__).parents[2] / "docs" / "simulation.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "scenarios.md"
 
 
-OWN = f"{GUIDE.parents[1]}/examples/own/topology.py:ShuffledRing"
+OWN = f"{GUIDE.parents[2]}/examples/own/topology.py:ShuffledRing"
 
 
 @pytest.mark.parametrize("name", [*CHANGING, OWN])

@@ -1,15 +1,17 @@
-"""The commands of the operator's guide, taken from its text, and four organizations that run them on loopback.
+"""The commands of the operator's pages, taken from their text, and four organizations that run them on loopback.
 
 The word after a block's language says who runs it, and how long:
 
-* `sh`: bank-a, once all peers have been stopped.
+* `sh`: bank-a.
+* `sh stopped`: bank-a, once all peers have been stopped.
 * `sh first`: bank-a, which goes on while the next block runs.
-* `sh others`: all others at the same time. They read bank-a's invitation.
+* `sh others`: all others at the same time, each in the place of bank-b.
 * `sh together`: all at the same time.
-* `sh running`: all, until the next block of bank-a alone.
+* `sh running`: all, until the next `sh stopped`.
 * `sh apart`: each in a copy of bank-a's folder `federation`. The copies come back to bank-a as `from-bank-b` and so on.
 
-Whoever is asked a question answers yes. Blocks in other languages are output, or commands that no test can run.
+Whoever is asked a question answers yes. INVITATION is bank-a's, and JOB the job that was proposed last. Blocks in other
+languages are output, or commands that no test can run.
 """
 
 import os
@@ -25,13 +27,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.home import open_home, upcoming
 from p2pfl.node.disk.tracefile import TRACE_FILE
 
 MEMBERS = ("bank-a", "bank-b", "bank-c", "bank-d")
 """The organizations of the guide; its commands are those of the first one."""
 
-WAYS = ("", "first", "others", "together", "running", "apart")
+WAYS = ("", "stopped", "first", "others", "together", "running", "apart")
 """See above."""
 INVITATION = "bank-a/charter-1/invitation"
 
@@ -70,13 +73,13 @@ class Organization:
     folder: Path
     port: int
 
-    def start(self, block: Block) -> subprocess.Popen[str]:
+    def start(self, block: Block, job: str) -> subprocess.Popen[str]:
         """Start a block's commands; the first that fails ends it."""
-        script = block.text.replace(MEMBERS[0], self.name)
+        script = block.text.replace(MEMBERS[block.way == "others"], self.name).replace("JOB", job)
         own = f"/ip4/127.0.0.1/tcp/{self.port}"
-        script = script.replace(f"/dns/peer.{self.name}.example/tcp/4001", f"{own} --listen {own}")
+        script = script.replace(f"peer.{self.name}.example:4001", f"{own} --listen {own}")
         new = f"/ip4/127.0.0.1/tcp/{free_ports(1)[0]}"
-        script = script.replace(f"/dns/new.{self.name}.example/tcp/4001", f"{new} --listen {new}")
+        script = script.replace(f"new.{self.name}.example:4001", f"{new} --listen {new}")
         invitation = self.folder.parent / MEMBERS[0] / INVITATION
         return start_script(script.replace("INVITATION", str(invitation)), self.folder)
 
@@ -108,6 +111,7 @@ class Federation:
             member.folder.mkdir()
         self._first: tuple[Block, Running] | None = None
         self._peers: tuple[Block, Running] | None = None
+        self._job = ""
         self.peers: dict[str, str] = {}
         """What the peers printed."""
 
@@ -118,13 +122,13 @@ class Federation:
             AssertionError: a command failed.
         """
         first, *others = self.members
-        if not block.way:
+        if block.way == "stopped":
             self._stop()
         if block.way == "apart":
             for member in others:
                 _send(first.folder / "federation", member.folder / "federation")
-        chosen = {"": [first], "first": [first], "others": others}.get(block.way, self.members)
-        running = {member: member.start(block) for member in chosen}
+        chosen = {"": [first], "stopped": [first], "first": [first], "others": others}.get(block.way, self.members)
+        running = {member: member.start(block, self._job) for member in chosen}
         match block.way:
             case "first":
                 self._first = block, running
@@ -135,6 +139,8 @@ class Federation:
                 self._wait_for_rounds()
                 return {}
         printed = outputs(block, running)
+        if proposed := re.search(r"^proposed job (\w+)", printed.get(first.name, ""), re.MULTILINE):
+            self._job = proposed[1]
         if block.way == "others" and self._first is not None:
             printed |= outputs(*self._first)
             self._first = None
@@ -142,6 +148,13 @@ class Federation:
             for member in others:
                 _send(member.folder / "federation", first.folder / f"from-{member.name}")
         return printed
+
+    def kill(self) -> None:
+        """End whatever a failed test has left running."""
+        for _, running in filter(None, (self._first, self._peers)):
+            for process in running.values():
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
 
     def _stop(self) -> None:
         """Stop the peers as their operators would, once they train under the charter in force."""
@@ -164,6 +177,8 @@ class Federation:
     def _wait_for_rounds(self) -> None:
         def trains(member: Organization) -> bool:
             home = member.folder / member.name
+            if self._peers and "serve" in self._peers[0].text:
+                return len(Consortium(home).peer.linked) == len(MEMBERS) - 1
             trace = upcoming(open_home(home)).run_path / TRACE_FILE
             return trace.exists() and '"event":"round"' in trace.read_text()
 

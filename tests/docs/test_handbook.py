@@ -1,77 +1,117 @@
-"""The commands of the operator's guide and of the README work, and translations have the same commands."""
+"""The commands of the manual work, and translations have the same commands."""
 
 import re
 from itertools import chain
 from pathlib import Path
 
 import pytest
+import typer
 
+from p2pfl.cli import app
 from p2pfl.demo.credit_tables import write_credits
-from tests.docs.handbook import MEMBERS, WAYS, Federation, blocks_of, free_ports, outline_of, start_script
+from p2pfl.node.consortium.client import Consortium
+from tests.docs.handbook import MEMBERS, WAYS, Federation, blocks_of, outline_of, without_blocks
+from tests.docs.session import lines_not_printed, run_in_one_shell
 
 ROOT = Path(__file__).resolve().parents[2]
-README = ROOT / "README.md"
-HANDBOOK = ROOT / "docs" / "setup.md"
+DOCS = ROOT / "docs"
 NOT_RUN = {
     "console": "installs, or needs systemd, a firewall or other rights",
+    "python": "needs other members that approve",
     "text": "what a command prints",
     "toml": "a part of a file of settings",
 }
 """Languages of blocks that no test runs, and why."""
 
-TRANSLATED = {
-    HANDBOOK: ROOT / "docs" / "setup.zh.md",
-    README: ROOT / "README.zh.md",
-}
+TRANSLATED = (ROOT / "README.md", DOCS / "tutorial.md", DOCS / "operate.md")
 
 
-def tables(federation: Federation) -> None:
-    """Give each organization the table that the guide expects."""
-    for member, table in zip(
-        federation.members,
-        write_credits(federation.members[0].folder.parent / "made", len(MEMBERS), 0.5, 0).banks,
-        strict=True,
-    ):
-        table.rename(member.folder / "credits.csv")
+def follow(folder: Path, *pages: str) -> dict[str, str]:
+    """Let four organizations run the pages' commands, and return what their peers printed."""
+    federation = Federation(folder)
+    tables = write_credits(folder / "made", len(MEMBERS), 100.0, 0).banks
+    for member, table in zip(federation.members, tables, strict=True):
+        table.rename(member.folder / "loans.csv")
+    try:
+        for page in pages:
+            for block in blocks_of((DOCS / page).read_text("utf-8")):
+                if block.language == "sh":
+                    federation.run(block)
+    finally:
+        federation.kill()
+    assert len(federation.peers) == len(MEMBERS)
+    return federation.peers
 
 
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_four_organizations_follow_the_handbook(tmp_path: Path) -> None:
-    federation = Federation(tmp_path)
-    tables(federation)
-    for block in blocks_of(HANDBOOK.read_text("utf-8")):
-        if block.language == "sh":
-            federation.run(block)
-    assert len(federation.peers) == len(MEMBERS)
-    for name, printed in federation.peers.items():
+def test_four_organizations_set_up_a_consortium_and_operate_it(tmp_path: Path) -> None:
+    follow(tmp_path, "setup.md", "operate.md")
+    for name in MEMBERS:
+        assert [view.state for view in Consortium(tmp_path / name / name).views()] == ["done", "done"], name
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_four_organizations_run_a_single_training(tmp_path: Path) -> None:
+    for name, printed in follow(tmp_path, "one-training.md").items():
         assert "version 2 is in force, with bank-a, bank-b, bank-c, bank-d" in printed, name
 
 
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_three_members_follow_the_readme(tmp_path: Path) -> None:
-    (block,) = (block for block in blocks_of(README.read_text("utf-8")) if block.language == "sh")
-    ports = f"ports=(0 {' '.join(map(str, free_ports(3)))})\n"
-    printed = start_script(ports + block.text.replace("400$i", "${ports[$i]}"), tmp_path).communicate()[0]
-    assert "bank-1: done after 21 rounds, models agree" in printed
-    assert "bank-1's model on 360 held-out examples" in printed
+@pytest.mark.parametrize("page", ["tutorial.md", "studies.md"])
+def test_the_page_runs_as_typed_and_prints_what_it_shows(page: str, tmp_path: Path) -> None:
+    blocks = [block for block in blocks_of((DOCS / page).read_text("utf-8")) if block.language in ("sh", "text")]
+    outputs = iter(run_in_one_shell([block.text for block in blocks if block.language == "sh"], tmp_path))
+    printed = ""
+    for block in blocks:
+        if block.language == "sh":
+            printed = next(outputs)
+        else:
+            assert lines_not_printed(block.text, printed) == [], printed
 
 
-def test_each_block_of_the_handbook_is_run_or_says_by_its_language_why_not() -> None:
-    for block in blocks_of(HANDBOOK.read_text("utf-8")):
+def test_a_shown_line_may_differ_only_in_numbers() -> None:
+    printed = "job 0a1b2c3d: AUC  +0.77 on 2,000 rows"
+    assert lines_not_printed("job ffffffff: AUC -1.5 on 9 rows\njob … rows\n…", printed) == []
+    assert lines_not_printed("job ffffffff: KS 0.77 on 2,000 rows", printed) == ["job ffffffff: KS 0.77 on 2,000 rows"]
+
+
+@pytest.mark.parametrize("page", ["setup.md", "operate.md", "one-training.md"])
+def test_each_block_is_run_or_says_by_its_language_why_not(page: str) -> None:
+    for block in blocks_of((DOCS / page).read_text("utf-8")):
         assert block.way in WAYS if block.language == "sh" else block.language in NOT_RUN, f"line {block.line}"
+
+
+def test_commands_and_options_that_the_manual_names_exist() -> None:
+    """Also those in tables and sentences, which no test runs."""
+    root, wrong = typer.main.get_command(app), []
+    for page in [*ROOT.glob("*.md"), *DOCS.rglob("*.md")]:
+        for named in re.findall(r"(?:`|^ *)p2pfl ([a-z][^`\n|;&#]*)(?=`|$|[|;&#])", shown_as_code(page), re.MULTILINE):
+            words, command = named.split(), root
+            while words and hasattr(command, "commands") and words[0].islower():
+                command = command.commands.get(words.pop(0))
+            known = {name for each in getattr(command, "params", ()) for name in (*each.opts, *each.secondary_opts)}
+            options = {word for word in words if re.fullmatch(r"--[a-z-]+", word)} - {"--help", "--debug"}
+            if command is None or (options - known and not hasattr(command, "commands")):
+                wrong.append(f"{page.name}: p2pfl {named}")
+    assert wrong == []
+
+
+def shown_as_code(page: Path) -> str:
+    text = page.read_text("utf-8")
+    fenced = [block.text for block in blocks_of(text) if block.language in ("sh", "console")]
+    return "\n".join([*fenced, *re.findall(r"`[^`\n]+`|^    p2pfl .*", without_blocks(text), re.MULTILINE)])
 
 
 def test_messages_in_the_table_of_faults_are_what_the_program_says() -> None:
     code = "\n".join(path.read_text("utf-8") for path in (ROOT / "p2pfl").rglob("*.py"))
     code = re.sub(r'"\s*\n\s*f?"', "", code)
-    table = HANDBOOK.read_text("utf-8").partition("## Troubleshooting")[2].partition("\n## ")[0]
-    table += (
-        (ROOT / "docs" / "reference/json.md").read_text("utf-8").split("### Common findings")[1].partition("\n## ")[0]
-    )
+    table = (DOCS / "troubleshooting.md").read_text("utf-8").split("## Messages")[1].partition("\n## ")[0]
     for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE):
         for message in re.findall(r"`(.*?)`", row):
             # Compare the parts between names of checks, numbers, paths, members and messages of the operating system.
@@ -83,7 +123,7 @@ def test_messages_in_the_table_of_faults_are_what_the_program_says() -> None:
 
 @pytest.mark.parametrize("page", TRANSLATED, ids=lambda page: page.name)
 def test_a_translation_has_the_same_commands_and_the_same_outline(page: Path) -> None:
-    english, chinese = page.read_text("utf-8"), TRANSLATED[page].read_text("utf-8")
+    english, chinese = page.read_text("utf-8"), page.with_suffix(".zh.md").read_text("utf-8")
     assert outline_of(chinese) == outline_of(english)
     assert commands_of(chinese) == commands_of(english)
 

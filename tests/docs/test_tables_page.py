@@ -1,20 +1,20 @@
-"""A data scientist who follows docs/tables.md from top to bottom: every command in it works."""
+"""A data scientist who follows the pages on tables from top to bottom: every command in them works."""
 
 from pathlib import Path
 
 import pytest
 
-from p2pfl.demo.launcher import free_ports
 from tests.docs.test_models_page import follow
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "tables.md").read_text("utf-8")
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_all_examples_of_the_page_run(tmp_path: Path) -> None:
-    ports = " ".join(map(str, free_ports(3)))
-    follow(PAGE.replace("401$i", f"$(echo {ports} | cut -d' ' -f$((i + 1)))"), tmp_path)
-    assert (tmp_path / "scores.xlsx").exists()
-    assert (tmp_path / "model.onnx").exists()
+@pytest.mark.parametrize(
+    ("page", "results"), [("tables.md", ["federation/charter.toml"]), ("use-a-model.md", ["scores.xlsx", "model.onnx"])]
+)
+def test_all_examples_of_the_page_run(page: str, results: list[str], tmp_path: Path) -> None:
+    follow((DOCS / page).read_text("utf-8"), tmp_path)
+    assert all((tmp_path / name).exists() for name in results)

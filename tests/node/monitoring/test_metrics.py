@@ -150,7 +150,13 @@ def all_names() -> set[str]:
 
 
 def test_the_page_lists_exactly_what_there_is() -> None:
-    listed = set(re.findall(r"^\| `(p2pfl_\w+)", (ROOT / "docs/reference/json.md").read_text("utf-8"), re.MULTILINE))
+    listed = set(
+        re.findall(
+            r"^\| `(p2pfl_\w+)",
+            (ROOT / "docs/reference/monitoring.md").read_text("utf-8").partition("### Metrics of jobs")[0],
+            re.MULTILINE,
+        )
+    )
     summary = {"p2pfl_round_seconds_sum", "p2pfl_round_seconds_count"}
     assert listed == all_names() - summary | {"p2pfl_round_seconds"}
 

@@ -1,0 +1,213 @@
+"""Writes the pages of docs/reference that follow from the code: python -m tests.docs.reference.
+
+Their texts are help texts and docstrings, so correct them there. A page keeps what stands above its line `MARK`.
+"""
+
+import importlib
+import inspect
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from p2pfl.cli import app
+from p2pfl.commands.topology.report import Mode
+from p2pfl.commands.topology.schedule_report import ScheduleReport
+from p2pfl.core.charter import Charter
+from p2pfl.core.config import DatasetLimits, PeerConfig
+from p2pfl.crypto.charter.diff import Difference
+from p2pfl.node.disk.spending import Spending, Spendings
+from p2pfl.node.doctor.findings import Finding
+from p2pfl.node.monitoring.status import CharterStatus, DiskStatus, ModelStatus
+from p2pfl.node.monitoring.status_file import LastRound, Progress
+from p2pfl.report.summary import PeerSummary, Summary
+
+FOLDER = Path(__file__).resolve().parents[2] / "docs" / "reference"
+MARK = "<!-- python -m tests.docs.reference writes the rest of this page. -->\n"
+OBJECTS = {
+    "`terms` and `signatures` of `charter diff`, each": Difference,
+    "`findings` of `doctor`, each": Finding,
+    "`charter` of `status`": CharterStatus,
+    "`peer` of `status`": Progress,
+    "`last` of `peer`": LastRound,
+    "`model` of `status`": ModelStatus,
+    "`disk` of `status`": DiskStatus,
+    "`spent` of `privacy`, `privacy` of `status`": Spendings,
+    "`member` and `example` of `spent`": Spending,
+    "`modes` of `topology`, each": Mode,
+    "`topology`, if only the simulator has it": ScheduleReport,
+    "`summary.json` of a report": Summary,
+    "`peers` of `summary.json`, each": PeerSummary,
+}
+STABLE = {
+    "p2pfl": None,
+    "p2pfl.studies": None,
+    "p2pfl.lab": None,
+    "p2pfl.learning.task": ("make_model", "read_data"),
+    "p2pfl.learning.vector": ("flatten", "load_model"),
+    "p2pfl.learning.baselines": ("Training", "alone"),
+    "p2pfl.learning.table": ("InputLayout",),
+    "p2pfl.learning.credit": ("draw_credits",),
+    "p2pfl.learning.tasks.images": ("Cifar10", "Mnist", "Images"),
+    "p2pfl.node.federation": ("open_federation", "open_home"),
+    "p2pfl.simulation.compare": ("compare", "save_comparison"),
+}
+"""The modules that programs may import, each with its names; None for its `__all__`."""
+RETURNED = {"p2pfl.node.consortium.client": ("JobHandle",)}
+"""Classes that programs get, and do not import."""
+
+
+def line(text: str | None) -> str:
+    """Return a text as one line that is safe in a table."""
+    return " ".join((text or "").split()).replace("|", "\\|")
+
+
+def meanings(*docstrings: str | None) -> dict[str, str]:
+    """Return what docstrings say under `Attributes:`, by name."""
+    found = {}
+    for docstring in docstrings:
+        section = inspect.cleandoc(docstring or "").partition("Attributes:\n")[2].partition("\n\n")[0]
+        for name, text in re.findall(r"^    (\w+): (.*(?:\n {8}.*)*)", section, re.MULTILINE):
+            found[name] = re.sub(r"\bNone(?= for| to|:|,)", "Unset", line(text))
+    return found
+
+
+def meanings_of(kind: type) -> dict[str, str]:
+    return meanings(*(each.__doc__ for each in reversed(kind.__mro__) if each.__module__.startswith("p2pfl")))
+
+
+def commands() -> Iterator[str]:
+    def walk(command: Any, name: str) -> Iterator[str]:
+        if hasattr(command, "commands"):
+            for word, each in command.commands.items():
+                yield from walk(each, f"{name} {word}")
+            return
+        arguments = [each for each in command.params if each.param_type_name == "argument"]
+        usage = " ".join([name, *(each.metavar or each.name.upper() for each in arguments)])
+        yield from (f"## {name}", "", f"    {usage}", "")
+        yield from ("\n\n".join(map(line, (command.help or "").split("\n\n"))), "")
+        rows = [
+            f"| `{' / '.join(each.opts + each.secondary_opts) if each not in arguments else each.metavar or each.name.upper()}` "  # noqa: E501
+            f"| {'required' if each.required else simple(each.default)} | {line(each.help)} |"
+            for each in command.params
+            if not each.hidden
+        ]
+        yield from ("| | default | meaning |", "|---|---|---|", *rows, "") if rows else ()
+
+    def simple(default: Any) -> str:
+        return f"`{default}`" if default is not None and default is not False and str(default) else ""
+
+    return walk(typer.main.get_command(app), "p2pfl")
+
+
+def settings() -> Iterator[str]:
+    yield from _tables_of(Charter, "charter.toml")
+    yield from _tables_of(PeerConfig, "peer.toml")
+    yield from _tables_of(DatasetLimits, "Limits of a data set")
+
+
+def _tables_of(kind: Any, title: str) -> Iterator[str]:
+    schema = kind.model_json_schema()
+
+    def resolved(node: Mapping[str, Any]) -> dict[str, Any]:
+        choices = [resolved(each) for each in node.get("anyOf", ()) if each.get("type") != "null"]
+        if len(choices) == 1:
+            return choices[0] | {key: value for key, value in node.items() if key != "anyOf"}
+        return {**schema["$defs"][node["$ref"].rpartition("/")[2]], **node} if "$ref" in node else dict(node)
+
+    def table(node: Mapping[str, Any], key: str, heading: str, said: Mapping[str, str]) -> Iterator[str]:
+        rows, below = [], []
+        for name, each in node["properties"].items():
+            found, dotted = resolved(each), f"{key}.{name}".lstrip(".")
+            inner = found.get("items") or found.get("additionalProperties")
+            if "properties" in found:
+                below.append((found, dotted, f"### [{dotted}]"))
+            elif isinstance(inner, dict) and "properties" in (inner := resolved(inner)):
+                below.append((inner, dotted, f"### [[{dotted}]]" if "items" in found else f"### [{dotted}.NAME]"))
+            else:
+                default = found.get("default")
+                shown = "" if default is None else f"`{json.dumps(default)}`"
+                shown = "required" if name in node.get("required", ()) else shown
+                rows.append(f"| `{name}` | {shown} | {_values(found)} | {said.get(name, '')} |")
+        about = line(node.get("description", "").partition("\n\n")[0])
+        yield from (heading, "", about, "", "| key | default | values | meaning |", "|---|---|---|---|", *rows, "")
+        for found, dotted, name in below:
+            yield from table(found, dotted, name, meanings(found.get("description")))
+
+    return table(schema, "", f"## {title}", meanings_of(kind))
+
+
+def _values(setting: Mapping[str, Any]) -> str:
+    if choices := setting.get("enum") or ([setting["const"]] if "const" in setting else None):
+        return ", ".join(f"`{json.dumps(each)}`" for each in choices)
+    names = {"string": "text", "array": "list", "object": "table", "boolean": "`true`, `false`"}
+    bounds = {
+        "minimum": "from {:,}", "exclusiveMinimum": "above {:,}", "maximum": "up to {:,}",
+        "exclusiveMaximum": "below {:,}", "maxItems": "of up to {:,}",
+    }  # fmt: skip
+    limits = [text.format(setting[key]) for key, text in bounds.items() if key in setting]
+    return " ".join([names.get(setting.get("type", ""), setting.get("type", "")), *limits]).strip()
+
+
+def objects() -> Iterator[str]:
+    for title, kind in OBJECTS.items():
+        said = meanings_of(kind)
+        yield from (f"### {title}", "", "| key | meaning |", "|---|---|")
+        for name in kind.model_fields if hasattr(kind, "model_fields") else [each.name for each in fields(kind)]:
+            yield f"| `{name}` | {said.get(name, '').replace('None', 'null').replace('Unset', 'Null')} |"
+        yield ""
+
+
+def python() -> Iterator[str]:
+    for title, modules in (("", STABLE), ("What `Consortium` returns", RETURNED)):
+        for name, listed in modules.items():
+            module = importlib.import_module(name)
+            yield from (f"## {title or name}", "", "| | |", "|---|---|")
+            for each in listed or module.__all__:
+                found = getattr(module, each)
+                if inspect.isclass(found) or inspect.isfunction(found):
+                    yield _entry(each, found)
+                    yield from _members(each, found) if inspect.isclass(found) else ()
+            yield ""
+
+
+def _members(name: str, kind: type) -> Iterator[str]:
+    if kind.__module__.startswith("p2pfl.studies.kinds"):  # their methods are not for users
+        return
+    for each, member in vars(kind).items():
+        if not each.startswith("_") and (inspect.isfunction(member) or isinstance(member, property)) and member.__doc__:
+            yield _entry(f"{name}.{each}", member)
+
+
+def _entry(name: str, found: Any) -> str:
+    """Return a row with a signature, without types, whose spelling differs between versions of Python."""
+    parts = []
+    if hasattr(found, "model_fields"):
+        parts = list(found.model_fields)
+    elif not isinstance(found, property) and not (inspect.isclass(found) and issubclass(found, Exception)):
+        for each in inspect.signature(found).parameters.values():
+            is_plain = each.default is None or type(each.default) in (bool, int, float, str)
+            default = "" if each.default is each.empty else f"={each.default!r}" if is_plain else "=…"
+            stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
+            parts += [f"{stars}{each.name}{default}"] if each.name != "self" else []
+    call = "" if isinstance(found, property) else f"({', '.join(parts)})"
+    summary = (found.__doc__ or "").strip().partition("\n\n")[0]
+    return f"| `{name}{call}` | {line(summary)} |"
+
+
+PAGES = {"commands.md": commands, "settings.md": settings, "json.md": objects, "python.md": python}
+
+
+def page(name: str) -> str:
+    """Return a page as it should be."""
+    above = (FOLDER / name).read_text("utf-8").partition(MARK)[0]
+    return above + MARK + "\n" + "\n".join(PAGES[name]()).rstrip() + "\n"
+
+
+if __name__ == "__main__":
+    for each in PAGES:
+        (FOLDER / each).write_text(page(each), "utf-8")

@@ -1,0 +1,55 @@
+"""Runs the blocks of a page in one shell, as a reader who types them one after the other."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from tests.docs.handbook import free_ports
+
+ROOT = Path(__file__).resolve().parents[2]
+MARK = "--- next block ---"
+
+
+def run_in_one_shell(blocks: Sequence[str], folder: Path) -> list[str]:
+    """Return what each block printed. The ports 4001 to 4009 stand for free ones.
+
+    Raises:
+        AssertionError: a command failed.
+    """
+    (folder / "examples").symlink_to(ROOT / "examples")
+    ports = free_ports(10)
+    script = re.sub(
+        r"(?<=127\.0\.0\.1:)400(\d)", lambda found: str(ports[int(found[1])]), f"echo {MARK}\n".join(blocks)
+    )
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    log = folder / "printed.txt"  # not a pipe: peers in the background would keep that open after a failure
+    with log.open("w") as output:
+        shell = subprocess.Popen(
+            ["/bin/bash", "-ec", script], cwd=folder, env=os.environ | {"PATH": path, "COLUMNS": "120"},
+            stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
+        )  # fmt: skip
+    try:
+        assert shell.wait() == 0, log.read_text()
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+    printed = log.read_text()
+    for number, port in enumerate(ports):
+        printed = re.sub(rf"(?<=[:/]){port}\b", f"400{number}", printed)
+    return printed.split(f"{MARK}\n")
+
+
+def lines_not_printed(shown: str, printed: str) -> list[str]:
+    """Return the lines of a page's output that no printed line is like. Numbers and ids may differ; `…` is anything."""
+
+    def plain(text: str) -> str:
+        return " ".join(re.sub(r"\b[0-9a-f]{8,}\b|[-+]?\d[\d.,]*(e[-+]\d+)?", "0", text).split())
+
+    found = [plain(line) for line in printed.splitlines()]
+    patterns = {line: ".*".join(map(re.escape, plain(line).split("…"))) for line in shown.splitlines() if line.strip()}
+    return [line for line, pattern in patterns.items() if not any(re.fullmatch(pattern, each) for each in found)]
