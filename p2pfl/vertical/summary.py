@@ -26,8 +26,10 @@ def lines(terms: VerticalTerms, members: int) -> tuple[str, str, str, str, str]:
     ]
     if members > 2:
         learn.append(
-            f"Nobody learns the overlap of two members, unless partners side with {holder}; "
-            "one such partner turns a count into ids."
+            f"{holder} can find its overlap with each partner by scoring its people later."
+            if action == "train" and terms.lookups
+            else f"Nobody learns the overlap of two members, unless partners side with {holder}"
+            f"{'; one such partner turns a count into ids' * (action == 'count')}."
         )
     if terms.has_model:
         scheme = "ring-LWE (our construction, not audited)" if terms.scheme == "ring-lwe" else "Paillier's scheme"
@@ -43,19 +45,20 @@ def _of_models(terms: VerticalTerms) -> list[str]:
     limits = (
         f"{holder} has WAIVED the limits on such sums, so partners may compute its labels."
         if terms.waive_label_limits
-        else "Their number is limited, but they help to guess labels."
+        else "Their number is limited, but they help to guess labels, and the limit may show how rare a label is."
     )
     if terms.action == "transfer":
         return [
             f"{holder} learns nothing more but how many columns and sums a partner has.",
-            f"A partner learns a sum of targets for each input, and so its model. {limits}",
+            f"A partner learns a sum of targets for each input, and so its model. {limits} "
+            "It is told the target's classes, or its mean and deviation.",
         ]
     if terms.has_trees:
         learn = [
             f"{holder} learns NEARLY THE WHOLE ORDER OF EACH PARTNER'S COLUMN: assume everybody's bin among 64, and so "
             "missing values and yes/no columns; but no names, values or thresholds.",
             f"A partner learns which of its cuts are used (at most {MAX_QUESTIONS} a column) and when, and how many "
-            "nodes a level has; no gradients, and no node's people.",
+            "trees and nodes there are; no gradients, and no node's people.",
         ]
     else:
         learn = [

@@ -6,6 +6,7 @@ import json
 import shutil
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,15 +15,20 @@ from scipy.special import expit
 
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.crypto.suite import suite
 from p2pfl.node.consortium.client import JobEnded
 from p2pfl.node.consortium.job_folder import JobFolder, own_job
+from p2pfl.node.jobs import machine_job
 from p2pfl.node.jobs.kind import EarlierJob
 from p2pfl.node.jobs.vertical.job import STEPS, _count_steps
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files
 from p2pfl.vertical.ids import lots
+from p2pfl.vertical.protocol import script
+from p2pfl.vertical.rehearsal import run_scripts, sides_of
 from p2pfl.vertical.report import measured
+from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium
-from tests.vertical.members import write_csv
+from tests.vertical.members import made_up, terms_of, write_csv
 
 PARTNERS = ("shop", "telco")
 
@@ -113,6 +119,39 @@ def test_a_partner_counts_scores_over_all_jobs(unlinked):
             check(second)
     assert not (second.folder / STEPS).exists()
     _count_steps(replace(second, options=type(second.options)(id="card", consent="more-steps")))
+    # The first job begins again after a crash. Its scores are out already, so it may go on, and they still count.
+    later = replace(earlier, id=second.id, folder=second.folder)
+    _count_steps(replace(first, earlier=lambda: (later,)))
+    assert (first.folder / STEPS).exists()
+
+
+def test_a_second_attempt_takes_no_other_rows(unlinked, tmp_path, monkeypatch):
+    job, shop = as_partner(unlinked, model="regression")
+    terms = shop.charter.vertical
+    bank = replace(made_up(200)["bank"], ids=sorted(b"%d" % number for number in range(1, 201)))
+    side = replace(sides_of(terms, ["shop"], suite("aes"))["bank"], salt=shop.charter.hash())
+
+    def in_memory(_job, _runtime, machine, **_):
+        run_scripts({"shop": machine._new_script(), "bank": script(side, bank)})
+
+    def attempt(rows):
+        (tmp_path / "shop.csv").write_text("\n".join([header, *rows]))
+        return job.implementation.run(shop, SimpleNamespace(progress=None))
+
+    monkeypatch.setattr(machine_job, "run_machine", in_memory)
+    header, *rows = (tmp_path / "shop.csv").read_text().splitlines()
+    assert attempt(rows) != attempt(rows[::-1])
+    for other in (rows[1:], ["200,0.5,0.5", *rows[1:]]):
+        with pytest.raises(InvalidConfig, match="has changed since the job began"):
+            attempt(other)
+    assert (shop.folder / "model.json").exists()
+
+
+def test_the_proposal_promises_no_secret_overlap_if_scoring_shows_it():
+    assert "Nobody learns the overlap" in lines(terms_of("match"), 3)[2]
+    assert "Nobody learns the overlap" not in lines(terms_of("train"), 3)[2]
+    assert "its overlap with each partner" in lines(terms_of("train"), 3)[2]
+    assert "its overlap with each partner" not in lines(terms_of("train", lookups=0), 3)[2]
 
 
 class Pipe:

@@ -1,5 +1,6 @@
 """What a member keeps of a vertical job, in the job's folder. Only its owner can read the files."""
 
+import hashlib
 import json
 from pathlib import Path
 from typing import Annotated, TypeVar
@@ -16,7 +17,28 @@ from p2pfl.vertical.protocol import Outcome
 from p2pfl.vertical.report import Report
 
 REPORT, MODEL, COMMON, RUN = "report.json", "model.json", "common.csv", "run.json"
+ROWS = "rows.json"
 T = TypeVar("T")
+
+
+def pin_rows(folder: Path, people: People) -> None:
+    """Note a hash of the rows that a job begins with, or check that they are still those. Their order does not count.
+
+    Members have approved one count, or so many scores and sums. Each attempt with other rows would give them anew.
+
+    Raises:
+        InvalidConfig: an earlier attempt had other rows.
+    """
+    digest, order = hashlib.sha256(b"\n".join(people.ids)), np.argsort(people.person, kind="stable")
+    for values in (*people.x, *([] if people.y is None else [people.person, people.y])):
+        digest.update(values[order].tobytes())
+    if not (folder / ROWS).exists():
+        replace_durably(folder / ROWS, [json.dumps(digest.hexdigest()).encode()])
+    elif loaded(folder / ROWS, TypeAdapter(str)) != digest.hexdigest():
+        raise InvalidConfig(
+            "the table has changed since the job began, and a second attempt would reveal more than was approved; "
+            "propose the job again"
+        )
 
 
 def keep(folder: Path, people: People, outcome: Outcome | None) -> None:

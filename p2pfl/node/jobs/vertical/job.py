@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 STEPS = "steps.json"
 """In a partner's folder of a job from the moment at which it may give scores: to whom, and how many for a person."""
+STEPS_ALLOWED = "steps-allowed"
+"""Beside it once an attempt has passed the check against other jobs, so that scores may have left."""
 Own = OwnJob[VerticalCharter]
 
 
@@ -102,7 +104,7 @@ class VerticalKind(Kind[VerticalCharter]):
         from p2pfl.gossip.vertical.script import Script, computed
         from p2pfl.node.jobs.machine_job import run_machine
         from p2pfl.node.jobs.vertical import files
-        from p2pfl.vertical.protocol import script
+        from p2pfl.vertical.protocol import Outcome, script
         from p2pfl.vertical.side import Side
 
         charter, terms = job.charter, job.charter.vertical
@@ -111,9 +113,14 @@ class VerticalKind(Kind[VerticalCharter]):
         side = replace(side, before_scores=partial(_count_steps, job))
         read = cache(partial(_people, job.dataset, terms, job.options, is_holder=side.is_holder))
 
+        def keep(outcome: Outcome | None) -> None:
+            if outcome is None:  # An attempt begins, and only sizes have left so far.
+                files.pin_rows(job.folder, read())
+            files.keep(job.folder, read(), outcome)
+
         def attempt() -> Script[object]:
             people = yield from computed(read, text="reading the table")
-            return (yield from script(side, people, partial(files.keep, job.folder, people)))
+            return (yield from script(side, people, keep))
 
         others = {PeerId(each.peer_id): each.name for each in charter.members if each.name != job.member}
         machine = ScriptMachine(
@@ -249,12 +256,15 @@ def _verify_consent(job: Own) -> None:
 def _count_steps(job: Own) -> None:
     """Note this job's scores before the first leaves, and then check. So two jobs at once cannot both pass."""
     terms = job.charter.vertical
+    if (job.folder / STEPS_ALLOWED).exists():  # With the same rows, a second attempt repeats the first one's scores.
+        return
     replace_durably(job.folder / STEPS, [json.dumps({terms.holder: terms.steps}).encode()])
     try:
         _verify_consent(job)
     except InvalidConfig:
         (job.folder / STEPS).unlink()
         raise
+    replace_durably(job.folder / STEPS_ALLOWED, [])
 
 
 KIND = VerticalKind()
