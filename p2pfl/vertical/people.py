@@ -9,6 +9,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.draws import Array
+from p2pfl.studies.boosting.bins import MAX_BINS
 from p2pfl.tables.draft import draft_terms
 from p2pfl.tables.matching import folded
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
@@ -105,6 +106,11 @@ def read_people(
             notes.append(f"{target}: has more than two values, so the model predicts it as a number")
         if len(classes) > 2:
             raise InvalidConfig(f"{path}: the target {target!r} has {len(classes)} classes; it needs two, or numbers")
+    for name, levels in zip(columns, levels_of(columns), strict=True):
+        if terms.has_trees and levels > MAX_BINS:
+            raise InvalidConfig(
+                f"{path}: column {name!r} has {levels:,} levels, and trees take {MAX_BINS}; merge some, or leave it out"
+            )
     is_single = terms.has_model and not is_holder
     return by_person(path, table, columns, terms.keep, y, classes, notes, is_single=is_single)
 

@@ -31,6 +31,9 @@ from p2pfl.vertical.products import ANSWERERS, ASKERS, scale_for
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.side import Side, got, put, tell
 
+MAX_SCORE = 1e6
+"""In a step. A direction has length 1, and 2,000 standardized inputs of a million people stay below 45,000."""
+
 
 @dataclass(frozen=True)
 class Joint:
@@ -92,7 +95,7 @@ def lead(side: Side, sample: Sample) -> Script[Joint]:
         scale = scale_for(people, float(np.linalg.norm(vector)))
         yield from asker.give(vector * scale, partners, f"step {step + 1} of {side.terms.steps}")
         for partner in partners:
-            scores = np.vstack([scores, (yield from got(partner, "<f8", people))[person]])
+            scores = np.vstack([scores, (yield from got(partner, "<f8", people, most=MAX_SCORE))[person]])
             owners.append(partner)
         w, residuals = yield from computed(lambda s, w: fit(with_ones(own[1:], s), y, is_logistic, w), scores, w)
 

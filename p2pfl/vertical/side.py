@@ -71,13 +71,13 @@ def put(member: str, values: Array, dtype: DTypeLike) -> Write:
     return Write(member, np.asarray(values, dtype).tobytes())
 
 
-def got(member: str, dtype: DTypeLike, *shape: int) -> Script[Array]:
+def got(member: str, dtype: DTypeLike, *shape: int, most: float = 1e100) -> Script[Array]:
     """Wait for an array, which is read-only.
 
     Raises:
-        Malformed: a number is not finite, or absurdly large.
+        Malformed: a number with a fraction is not finite, or not within `most` of 0.
     """
     values = np.frombuffer((yield Read(member, math.prod(shape) * np.dtype(dtype).itemsize)), dtype).reshape(shape)
-    if values.dtype.kind == "f" and not (np.abs(values) < 1e100).all():
-        raise Malformed("a number is not finite")
+    if values.dtype.kind == "f" and not (np.abs(values) < most).all():
+        raise Malformed("a number is not finite, or too large")
     return values

@@ -11,7 +11,7 @@ import numpy as np
 from pydantic import Field
 from scipy.special import expit
 
-from p2pfl.core.errors import Malformed
+from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.core.settings import Settings
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, Work, computed
@@ -80,9 +80,17 @@ def _taught(everybody: Sample, sample: Sample, fold: int) -> Array:
 
 def follow(side: Side, everybody: Sample, sample: Sample) -> Script[tuple[Linear, Target, int]]:
     """Learn as a partner. Return its model, what that predicts, and its number of sums."""
-    inputs = yield from computed(inputs_of, everybody.x, sample.levels, label_limits.bin_people(side), None)
+    least = label_limits.bin_people(side)
+    inputs = yield from computed(inputs_of, everybody.x, sample.levels, least, None)
     within_limit(inputs, everybody.people)
     sums = yield from label_limits.allowed(side, 2 * bool(inputs), len(inputs) + 1)
+    if sums > len(inputs):  # Each level gets a sum of its own, so it must hold enough of the common people.
+        large = yield from computed(inputs_of, sample.x, sample.levels, least, None)
+        wanted = {(each.column, each.kind, each.at) for each in large}
+        inputs = tuple(each for each in inputs if (each.column, each.kind, each.at) in wanted)
+        sums = len(inputs) + 1
+        if not inputs:
+            raise RoundFailed(f"no column varies, or has levels of {least} people, among the common people")
     yield tell(side.terms.holder, Count(sums=sums))
     target = yield from told(side.terms.holder, Target)
 

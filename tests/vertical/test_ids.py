@@ -94,3 +94,9 @@ def test_wrong_choices_get_one_line(tmp_path, keys, message):
 def test_no_term_is_ignored(keys):
     with pytest.raises(ValueError, match=r"applies only to|would take hours"):
         terms_of(**keys)
+
+
+def test_too_many_levels_for_trees_are_refused_before_the_job(tmp_path):
+    path = write_csv(tmp_path / "shop.csv", {"id": range(3000), "town": [f"town {n % 260}" for n in range(3000)]})
+    with pytest.raises(InvalidConfig, match="column 'town' has 261 levels, and trees take 255"):
+        read_people(path, terms_of(model="trees"), Choices(id="id"), is_holder=False)

@@ -148,11 +148,12 @@ def test_the_sums_single_out_nobody():
         label_limits.whitened(np.eye(40, dtype=np.float32), side)
 
 
-def test_a_score_that_is_no_number_is_refused():
+@pytest.mark.parametrize("score", [np.nan, 1e50])
+def test_a_score_that_no_inputs_give_is_refused(score):
     members = made_up(200)
     size = 8 * matched(terms_of(), members)["shop"][1].training_people
-    with pytest.raises(Malformed, match="not finite"):
-        train(members, lambda _, data: b"\xff" * size if len(data) == size else data)
+    with pytest.raises(Malformed, match="not finite, or too large"):
+        train(members, lambda _, data: np.full(size // 8, score).tobytes() if len(data) == size else data)
 
 
 @pytest.mark.parametrize("is_number", [False, True])
@@ -176,6 +177,19 @@ def test_with_few_people_transfer_keeps_to_the_limit_by_principal_components():
     found = run(terms_of("transfer"), made_up(100, (1, 12)))
     assert found["bank"].report.sums == {"shop": 5}
     assert "4 principal components of its 12 inputs" in found["shop"].report.notes[-1]
+
+
+def test_transfer_gives_no_sum_over_a_level_of_few_common_people():
+    level = np.r_[[0] * 6, [1] * 97, [2] * 97, [0] * 300]  # The first 200 people are common.
+    (side, bank), (other, common) = matched(terms_of("transfer"), made_up(200, (1, 1))).values()
+    everybody = replace(matched(terms_of("transfer"), made_up(500, (1, 1)))["shop"][1], x=level[None] * 1.0, levels=[3])
+    common = replace(common, x=everybody.x[:, :200], levels=[3])
+    found = play(
+        {"bank": transfer.lead(side, bank, bank, ("0", "1")), "shop": transfer.follow(other, everybody, common)}
+    )
+    bins = matrix_of(found["shop"][0].inputs, common.x)
+    assert np.unique(bins, axis=1, return_counts=True)[1].min() >= 50
+    assert found["bank"] == {"shop": 2}
 
 
 def test_with_many_people_transfer_is_nearly_the_regression_on_labels():
