@@ -203,13 +203,12 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
         if seen.state is State.REFUSED:
             return Duty.LEAVE
         return Duty.GIVE_UP if is_old and not has_begun else Duty.RUN
-    if not seen.state.is_open:
-        # Others that have signed wait for this member, unless it tells them that it never will.
-        return Duty.LAPSE if has_signed or lineup is not None else None
+    if not seen.state.is_open or (lineup is None and seen.lineup is not None):
+        # Others that have signed wait for this member, unless it tells them that it never will. And an approval that
+        # the start has left out must end, or a second start could run a job that the member takes to be over.
+        return Duty.LAPSE if has_signed or seen.lineup is not None else None
     if lineup is not None:
         return Duty.LAPSE if is_old else None if has_signed else Duty.SIGN
-    if seen.lineup is not None:
-        return None  # the approval came too late, and is not in the job
     if is_old:
         return Duty.LAPSE
     have_all_answered = me == job.proposer and seen.waits_for == (me,)

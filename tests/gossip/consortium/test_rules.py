@@ -122,8 +122,18 @@ def test_a_signature_with_another_salt_or_of_another_charter_brings_nothing_into
 def test_a_late_approval_is_not_in_the_job(table):
     job = table.in_force()
     table.d.write(table.d.approval(job))
-    assert table.duties(job)[3] is None
+    assert table.duties(job)[3] is Duty.LAPSE
     assert rules.open_jobs(table.ledger, "d") == []
+
+
+def test_a_second_start_cannot_use_an_approval_that_the_first_left_out(table):
+    job = table.propose("abcd", min_members=2)
+    table.start(job, "ab")
+    assert table.duties(job)[2:] == [Duty.LAPSE] * 2
+    table.c.end(job, "lapsed")
+    assert table.states(job)[:2] == [State.SIGNING] * 2
+    table.start(job, "acd")
+    assert table.duties(job)[2] is None
 
 
 def test_only_the_proposer_withdraws_and_only_until_the_job_is_in_force(table):
