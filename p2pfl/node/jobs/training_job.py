@@ -1,8 +1,11 @@
 """A training as a job. It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder."""
 
+import codecs
 import os
 import time
+import tokenize
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,6 +13,7 @@ from typing import Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
+from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import quoted
 from p2pfl.core.trace import Event, Note, PeerFinished, PeerStarted, RoundEnded, Waiting
 from p2pfl.learning.loading.built_in import BUILT_IN
@@ -57,6 +61,8 @@ class Training(Kind[Charter]):
         """Return the columns of a built-in task's table, or the hash of another task's file, which can read all."""
         task, table = job.charter.task, job.charter.task.table
         unmasked = "it sends this member's model without masks" if job.charter.averaging.masks == "off" else ""
+        if not unmasked and not job.charter.averaging.colluders:
+            unmasked = "with colluders = 0, its masks promise nothing against one dishonest member"
         if job.charter.contributions is not None:
             return Scope(needs_person="it tells all members how good this member's data is")
         if task.source == SCRIPT:
@@ -98,7 +104,7 @@ class Training(Kind[Charter]):
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)
         examples, notes = _examples(job)
-        return Checked(notes, (*_full_batches(charter, examples), *_unknown_start(job)))
+        return Checked(notes, (*_full_batches(charter, examples), *_small_weights(charter), *_unknown_start(job)))
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
         """Check that the sum for contributions has the members of earlier ones."""
@@ -208,6 +214,18 @@ def _verify_files(job: Job[Charter]) -> None:
     for name, sha256 in hashes.items():
         if sha256_of(job.files / name, "a file of the proposal") != sha256:
             raise InvalidConfig(f"the proposal's file {name} is not the one that its terms name; refuse it")
+    if task.source not in BUILT_IN and not _is_utf8(job.files / (name := task.source.rpartition(":")[0])):
+        raise InvalidConfig(
+            f"{name}: Python would not read it as UTF-8, so it may run other code than people see; its proposer must "
+            "save it as UTF-8, without a line that names another coding"
+        )
+
+
+def _is_utf8(path: Path) -> bool:
+    """Under `# coding: utf-7`, a comment can hold a line break and code."""
+    with suppress(SyntaxError), path.open("rb") as opened:
+        return codecs.lookup(tokenize.detect_encoding(opened.readline)[0]).name in ("utf-8", "utf-8-sig", "ascii")
+    return False
 
 
 def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
@@ -260,6 +278,16 @@ def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
         f"a batch has all {examples} training examples of this member, so its update has no randomness: two such "
         "trainings from one model, with and without this member, reveal its first update; a lower training.batch_size "
         "prevents that",
+    )
+
+
+def _small_weights(charter: Charter) -> tuple[str, ...]:
+    averaging = charter.averaging
+    if averaging.weights != "samples" or averaging.alpha_min >= AveragingTerms().alpha_min:
+        return ()
+    return (
+        f"other members' weights may be as small as {averaging.alpha_min:g}, so a masked sum may nearly equal this "
+        "member's update; a higher averaging.alpha_min prevents that",
     )
 
 

@@ -80,3 +80,21 @@ def test_a_large_delta_buys_no_smaller_cost(banks):
     usual = propose(banks, target="default", **NOISE).terms().charter
     loose = usual.model_copy(update={"privacy": usual.privacy.model_copy(update={"delta": 0.01})})
     assert 1 < KIND.cost(usual)["member"] == KIND.cost(loose)["member"] < 4
+
+
+def test_no_policy_approves_masks_that_one_member_could_see_through(banks):
+    assert not KIND.scope(propose(banks, target="default").terms()).needs_person
+    assert KIND.scope(propose(banks, target="default", averaging={"colluders": 0}).terms()).needs_person
+    with pytest.warns(UserWarning, match="nearly equal"):
+        propose(
+            banks, target="default", averaging={"weights": "samples", "samples_max": 200, "alpha_min": 0.01}
+        ).approve()
+
+
+def test_a_task_cannot_hide_code_in_a_comment(banks, tmp_path):
+    (tmp_path / "own.py").write_text(
+        "# coding: utf-7\n# a remark+AAo-hidden = 1\n"
+        + TASK.format(inputs=3).replace("Größe", "Own").encode("utf-7").decode()
+    )
+    with pytest.raises(InvalidConfig, match="save it as UTF-8"):
+        propose(banks, task=f"{tmp_path / 'own.py'}:Own", training={"rounds": 2, "batch_size": 2})
