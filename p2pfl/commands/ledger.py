@@ -79,7 +79,7 @@ def verify(
     file: Annotated[Path, typer.Argument(help="A file of p2pfl ledger --output, or of p2pfl export --passport.")],
     model: Annotated[Path | None, typer.Option(help="The passport's model. Default: the file beside it.")] = None,
     code: Annotated[
-        str | None, typer.Option(help="The charter's code, as a member gave it; fails if it differs.")
+        list[str] | None, typer.Option(help="The charter's code, as a member gave it; fails if it differs. Repeatable.")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -90,7 +90,7 @@ def verify(
     from p2pfl.commands.text.ledger import audit_lines
     from p2pfl.node.consortium.audit import audit
 
-    found = audit(file, model, code)
+    found = audit(file, model, code or ())
     if as_json:
         summary = None if found.summary is None else found.summary._asdict()
         emit({"verified": not found.findings, **vars(found), "summary": summary})

@@ -6,7 +6,7 @@ must get from a member. And only a second member's copy shows that the newest en
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -69,13 +69,14 @@ class Audit:
     files: dict[str, str] = field(default_factory=dict)
 
 
-def audit(path: Path, model: Path | None = None, code: str | None = None) -> Audit:
+def audit(path: Path, model: Path | None = None, codes: Sequence[str] = ()) -> Audit:
     """Check a ledger, a passport, or a model with its passport beside it.
 
     Args:
         path: the file.
         model: the model that a passport is for; None for the files beside it that it names.
-        code: the code of the present version, as a member gave it; None to leave the comparison to the caller.
+        codes: as a member gave them, the code of the present version, and of each that no later one continues. Without
+            any, the comparison is left to the caller.
 
     Raises:
         InvalidConfig: a file cannot be read.
@@ -101,11 +102,17 @@ def audit(path: Path, model: Path | None = None, code: str | None = None) -> Aud
             _check_files(found, file.passport, result, path.parent, model)
     except (RemoteError, InvalidConfig) as error:
         raise NotVerified(f"{path}: {error}") from error
-    if code is not None:
-        present = file.versions[-1]
-        if not is_code(code, present):
-            raise NotVerified(f"{path}: version {present.version} in it has another code, so it is of other members")
-        found.codes.pop(present.version, None)
+    if codes:
+        given = {each.version for each in file.versions if any(is_code(code, each) for code in codes)}
+        if (present := file.versions[-1].version) not in given:
+            raise NotVerified(f"{path}: version {present} in it has another code, so it is of other members")
+        found.codes = {number: code for number, code in found.codes.items() if number not in given}
+        # The member that seals could have made up such a version, with keys of its own under the others' names.
+        found.findings += [
+            f"no code that you gave vouches for version {number}; get its code from another member than "
+            f"{file.sealed_by}, and add it with --code"
+            for number in found.codes
+        ]
     return found
 
 

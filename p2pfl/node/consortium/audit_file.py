@@ -12,7 +12,7 @@ It is text. Each line is a word, a space, and a value:
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,11 +20,12 @@ from pydantic import ValidationError
 
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError
-from p2pfl.core.ledger import TERMS_FILE, Entry, read_entry
+from p2pfl.core.ledger import TERMS_FILE, Approve, End, Entry, Sign, Start, read_entry
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import Sha256
 from p2pfl.crypto.keyring import Signer, verify_statement
 from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import standing
 from p2pfl.node.consortium.decisions import finished_job
 from p2pfl.node.consortium.ledger_file import LedgerFile, read_version
 from p2pfl.node.disk.store import read_bytes
@@ -89,7 +90,24 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
         id=job.id, terms=terms, files={each.name: sha256_in(each) for each in exported}, tensors=tensors
     )
     versions = _versions(file, file.ledger.versions[job.version].charter.version)
-    return _sealed(file, signer, versions, passport, job.entries)
+    return _sealed(file, signer, versions, passport, _proof(file, job))
+
+
+def _proof(file: LedgerFile, job: JobEntries) -> Iterator[Entry]:
+    """Yield the entries that show how a job ran. Else any member could void its passport by breaking a rule later."""
+    lineup = standing(file.ledger, job, file.me).lineup
+    if lineup is None:
+        return
+    for entry in job.entries:
+        content = entry.body.content
+        if isinstance(content, Start | Sign):
+            counts = entry.id == lineup.start or content == lineup.signs.get(entry.author)
+        elif isinstance(content, Approve | End):
+            counts = entry.author in lineup.members
+        else:
+            counts = True
+        if counts:
+            yield entry
 
 
 def sha256_in(path: Path) -> str:
