@@ -27,7 +27,7 @@ PROTOCOL = "/p2pfl/job-files/1"
 RESULT = ""
 """Stands for a job's shared result in place of a file's name."""
 AT_ONCE = 4
-"""The most files that are fetched at the same time, and sent to one member."""
+"""The most files that are fetched from one member at the same time, and sent to one."""
 PIECE_BYTES, PIECE_SECONDS = 256 * 1024, 60.0
 """A piece of a file, and the time for it: 35 kbit/s."""
 FREE_BYTES = 256 << 20

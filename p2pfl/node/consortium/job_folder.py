@@ -148,7 +148,8 @@ class JobFolder:
         """Write the problem, or remove it with an empty text; return whether that is news."""
         if text == self.problem:
             return False
-        self.create()
+        make_folder(self.path.parent)
+        make_folder(self.path)
         if text:
             write_quickly(self.path / "problem.txt", text.encode(errors="replace"))
         else:
@@ -172,7 +173,7 @@ def terms_in(content: bytes) -> dict[str, Any]:
         InvalidConfig: it has none.
     """
     try:
-        return dict(json.loads(content)["terms"])
+        return dict(json.loads(content.decode())["terms"])
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise InvalidConfig(f"{TERMS_FILE} of the proposal is not a table of terms; refuse the job") from error
 

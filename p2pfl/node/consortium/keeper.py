@@ -2,6 +2,7 @@
 
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -16,7 +17,7 @@ from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import Duty, Standing, State, proposal_of
 from p2pfl.node.consortium import decisions
-from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
+from p2pfl.node.consortium.job_folder import JobFolder, job_in_force
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.neighbors import Neighbors
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state, write_peer_state
@@ -46,6 +47,8 @@ class Keeper:
         self._file, self._signer, self._neighbors, self._board, self._tell = file, signer, neighbors, board, tell
         self._open: dict[str, State | None] = {}
         """The jobs that may need something, each with the state that was last told."""
+        self._put_off: defaultdict[str, list[str]] = defaultdict(list)
+        """By proposer, its proposals beyond the limits. A review looks at one of them, however many there are."""
         self._read, self._has_news, self._is_stopping = 0, True, False
         self._busy: dict[str, trio.CancelScope] = {}
         self._not_before: dict[str, float] = {}
@@ -101,6 +104,8 @@ class Keeper:
             self._tell(
                 "this folder seems restored: no job is signed or run until `p2pfl ledger --confirm`", logging.WARNING
             )
+        for waiting in filter(None, self._put_off.values()):
+            self._open.setdefault(waiting.pop(0), State.WAITING)
         proposals: dict[str, list[JobEntries]] = {}
         for job in [self._file.ledger.job(each) for each in self._open]:
             if job is not None and not self._is_stopping:
@@ -127,7 +132,8 @@ class Keeper:
             yield
         except Exception as error:  # noqa: BLE001 - a proposer chooses the terms, and must not end this peer by them
             text = str(error) if isinstance(error, P2pflError) else f"{type(error).__name__}: {error}"
-            self._not_before[job.id] = trio.current_time() + RETRY
+            if job.id in self._open:  # one that is put off waits for its turn instead
+                self._not_before[job.id] = trio.current_time() + RETRY
             try:
                 is_news = JobFolder.of(self._file.home, job.id).note_problem(text)
             except (P2pflError, OSError):  # the disk is full
@@ -166,7 +172,7 @@ class Keeper:
             if not self._held and self._neighbors.compared and trio.current_time() >= self._not_before.get(job.id, 0.0):
                 self._do(duty, job, seen)
         elif seen.state is State.WAITING and me in seen.waits_for and job.first(Approve, me) is None:
-            if file.home.config.approve and not self._held and policy_for(file, open_job(file, job)) is not None:
+            if not self._held and policy_for(file, job, reads_terms=False) is not None:
                 self._begin(job, partial(self._apply_policy, job))
         elif not seen.state.is_open or not is_in:
             self._settle(job, seen, has_signed)
@@ -201,15 +207,18 @@ class Keeper:
         self._nursery.start_soon(run, self._busy[job.id])
 
     def _fetch(self, job: JobEntries, proposals: dict[str, list[JobEntries]]) -> None:
-        if job.proposer not in proposals:
-            proposals[job.proposer] = rules.open_proposals(self._file.ledger, job.proposer)
-        waiting, folder = proposals[job.proposer], JobFolder.of(self._file.home, job.id)
-        if job.first(Approve, self._file.me) is None:
-            # Only a proposer that runs another program has more. Its files would fill the disk.
-            before = [
-                each for each in waiting if each is not job and JobFolder.of(self._file.home, each.id).files.exists()
-            ]
-            rules.verify_room(before[: rules.MAX_OPEN_PROPOSALS], proposal_of(job), job.proposer)
+        """Fetch a job's files. `proposals` has, for this review, each member's open ones that take room on the disk."""
+        folder = JobFolder.of(self._file.home, job.id)
+        if job.first(Approve, self._file.me) is None and not folder.files.exists():
+            if job.proposer not in proposals:
+                proposals[job.proposer] = [*self._stored(job.proposer)]
+            try:
+                rules.verify_room(proposals[job.proposer], proposal_of(job), job.proposer)
+            except InvalidConfig:  # only a proposer that runs another program has more; its files would fill the disk
+                del self._open[job.id]
+                self._put_off[job.proposer].append(job.id)
+                raise
+            proposals[job.proposer].append(job)
 
         async def fetch() -> None:
             await self._neighbors.fetch_files(job)
@@ -221,6 +230,13 @@ class Keeper:
         if self._neighbors.linked:
             folder.create()
             self._begin(job, fetch)
+
+    def _stored(self, proposer: str) -> Iterator[JobEntries]:
+        ledger, home = self._file.ledger, self._file.home
+        for job in filter(None, map(ledger.job, self._open)):
+            is_stored = job.proposer == proposer and JobFolder.of(home, job.id).files.exists()
+            if is_stored and rules.standing(ledger, job, self._file.me).state in (State.WAITING, State.SIGNING):
+                yield job
 
     async def _apply_policy(self, job: JobEntries) -> None:
         """Let a process check the data and approve: that loads the table, and maybe torch."""
@@ -270,7 +286,7 @@ class Keeper:
                 self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
                 await trio.sleep(RETRY)
 
-        if job.id not in self._busy and not self._is_stopping:
+        if job.id not in self._busy and not self._is_stopping and not self._held:
             self._begin(job, answer)
 
     def _write_state(self) -> None:

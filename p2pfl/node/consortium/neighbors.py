@@ -1,6 +1,7 @@
 """A standing peer's dealings with the other standing peers: the exchange of entries, and the files of jobs."""
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -53,7 +54,8 @@ class Neighbors:
     def __init__(self, file: LedgerFile, on_refused: Callable[[str, str], None]) -> None:
         self._file, self._on_refused = file, on_refused
         self._now: tuple[Libp2pTransport, LedgerLanes, Exchange, Driver] | None = None
-        self._fetching = trio.CapacityLimiter(files.AT_ONCE)
+        # For each member, so that one that sends slowly holds up no other member's proposals.
+        self._fetching = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(files.AT_ONCE))
         self._compared: set[str] = set()
 
     async def keep(
@@ -160,7 +162,7 @@ class Neighbors:
             if self._now is None or member is None or holder not in self.linked:
                 continue
             try:
-                async with self._fetching:
+                async with self._fetching[holder]:
                     if self._now is None:
                         return False
                     stream = await self._now[0].open_stream(PeerId(member.peer_id), files.PROTOCOL)

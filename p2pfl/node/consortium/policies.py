@@ -1,15 +1,17 @@
 """Which job a policy in `peer.toml` approves."""
 
 import time
-from typing import Any
+from collections.abc import Collection, Mapping
 
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve
-from p2pfl.gossip.consortium.rules import DAY
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import DAY, proposal_of
+from p2pfl.node.consortium.job_folder import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.kind import Job
+from p2pfl.node.jobs.kind import Scope
 from p2pfl.node.jobs.kinds import KINDS, kind_named
 
 
@@ -27,16 +29,20 @@ def verify_policies(home: Home) -> None:
         )
 
 
-def policy_for(file: LedgerFile, job: Job[Any]) -> int | None:
+def policy_for(file: LedgerFile, job: JobEntries, *, reads_terms: bool = True) -> int | None:
     """Return the number of the first policy that approves a job, from 1; None if no policy is for its kind.
+
+    Without `reads_terms`, the first that might. The standing peer asks so: any member's terms could take its memory.
 
     Raises:
         InvalidConfig: policies are for its kind, and none approves it. The message says why the first does not.
     """
     reasons = []
     for number, policy in enumerate(file.home.config.approve, 1):
-        if job.kind in policy.kinds:
-            reason = _objection(policy, job, file.me) or _too_many(file, policy, number)
+        if (kind := proposal_of(job).kind) in policy.kinds:
+            reason = _against_proposal(policy, job, file.me) or _too_many(file, policy, number)
+            if reads_terms and not reason:
+                reason = _against_terms(policy, kind_named(kind).scope(open_job(file, job)))
             if not reason:
                 return number
             reasons.append(f"policy {number} does not approve it: {reason}")
@@ -45,24 +51,27 @@ def policy_for(file: LedgerFile, job: Job[Any]) -> int | None:
     return None
 
 
-def _objection(policy: Policy, job: Job[Any], me: str) -> str:
-    scope = kind_named(job.kind).scope(job)
+def _against_proposal(policy: Policy, job: JobEntries, me: str) -> str:
+    proposal = proposal_of(job)
+    if proposal.continues is not None:
+        return "it begins with the model of another job"
+    # All who are invited count, because the proposer picks among the approvals.
+    reason = _unlisted(policy, {"proposers": [job.proposer], "members": {*proposal.invited} - {me}})
+    if not reason and proposal.min_members < policy.min_members:
+        return f"it could run with {proposal.min_members} members, and min_members is {policy.min_members}"
+    return reason
+
+
+def _against_terms(policy: Policy, scope: Scope) -> str:
     columns = () if policy.columns is None else ("any column",) if scope.columns is None else scope.columns
-    wanted = {
-        "proposers": {job.proposer} - {*policy.proposers},
-        # All who are invited count, because the proposer picks among the approvals.
-        "members": {*job.charter.names()} - {me, *policy.members},
-        "columns": {*columns} - {*(policy.columns or ())},
-        "tasks": {*scope.tasks} - {*policy.tasks},
-        "expressions": {*scope.expressions} - {*policy.expressions},
-    }
-    if scope.needs_person or job.continues is not None:
-        return scope.needs_person or "it begins with the model of another job"
-    for key, unlisted in wanted.items():
-        if unlisted:
+    wanted = {"columns": columns, "tasks": scope.tasks, "expressions": scope.expressions}
+    return scope.needs_person or _unlisted(policy, wanted)
+
+
+def _unlisted(policy: Policy, wanted: Mapping[str, Collection[str]]) -> str:
+    for key, values in wanted.items():
+        if unlisted := {*values} - {*(getattr(policy, key) or ())}:
             return f"its {key} do not list {min(unlisted)}"
-    if job.min_members < policy.min_members:
-        return f"it could run with {job.min_members} members, and min_members is {policy.min_members}"
     return ""
 
 

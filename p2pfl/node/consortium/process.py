@@ -26,7 +26,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyring import Signer
 from p2pfl.crypto.sm2.signature import Sm2SigningKey
 from p2pfl.node.consortium import decisions
-from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
+from p2pfl.node.consortium.job_folder import JobFolder, job_in_force
 from p2pfl.node.consortium.job_transport import ASK, JobTransport
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policies import policy_for
@@ -61,7 +61,8 @@ async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: tr
     After `stop` is set it gets SIGTERM, after `patience` seconds a second one, and then it is killed. Cancelling kills
     it at once.
     """
-    command = [sys.executable, "-m", "p2pfl.node.consortium.process", work.value, str(home.path / home.file), job]
+    # With -P, no file in the working directory, such as one that came with a charter, stands in for a library.
+    command = [sys.executable, "-P", "-m", "p2pfl.node.consortium.process", work.value, str(home.path / home.file), job]
     # In a session of its own, Ctrl-C reaches only the standing peer, which keeps the links while its jobs stop.
     process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, start_new_session=True)
 
@@ -161,7 +162,7 @@ def _train(home: Home, signer: Signer) -> None:
 
 def _approve(file: LedgerFile, job: str, signer: Signer) -> None:
     entries = file.find(job)
-    number = policy_for(file, open_job(file, entries))
+    number = policy_for(file, entries)
 
     def confirm(_: OwnJob[Any], checked: Checked) -> None:
         for warning in checked.warnings:
