@@ -15,6 +15,7 @@ from p2pfl.demo.consortium import serving
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.audit_file import NotVerified
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.store import is_held
 from p2pfl.web.access import Access
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 
@@ -75,13 +76,13 @@ def test_the_peer_and_the_session_outlive_the_pages_process(browser, tmp_path):
     folders = make_consortium(tmp_path, BANKS[:2])
     with Living(folders) as banks:
         with serving(folders["bank-a"], "--page") as banks.processes["bank-a"]:
-            banks.until(lambda: banks.children("bank-a"))
+            banks.until(lambda: is_held(folders["bank-a"] / "page"))
             browser.goto(p2pfl("page", folders["bank-a"]).strip())
             browser.get_by_role("link", name="Ledger").click()
             os.kill(*banks.children("bank-a"), signal.SIGKILL)
             assert browser.reload().ok
         with serving(folders["bank-a"], "--page") as banks.processes["bank-a"]:
-            banks.until(lambda: banks.children("bank-a"))
+            banks.until(lambda: is_held(folders["bank-a"] / "page"))
             assert browser.reload().ok
 
 
