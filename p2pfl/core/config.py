@@ -92,7 +92,7 @@ class Policy(Settings):
         per_day: the most jobs that this policy approves in 24 hours. It also limits how often a proposer can have the
             groups drawn again.
         tasks: the SHA-256 of each task file that may run. Built-in tasks need none.
-        expressions: the filters, groupings and cuts that a study may use, word for word.
+        expressions: the filters, groupings, cuts and offsets that a study may use, word for word.
     """
 
     kinds: Annotated[Names, Field(min_length=1)]
