@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, NoReturn
 
 import typer
-from typer.core import TyperOption
+from typer.core import TyperGroup, TyperOption
 
 from p2pfl import __version__
 from p2pfl.commands.charter import charter_app
@@ -32,25 +32,23 @@ from p2pfl.commands.vertical import vertical_app
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.extras import missing_extra
 
-HELP = """Train one model together with other organizations: without a server, and without sharing data.
+HELP = """Train models and compute statistics with other organizations: without a server, and without pooling data.
 
 Try it on this machine: p2pfl demo
 
-To take part as a member, use these commands in this order: p2pfl join, p2pfl sign, p2pfl doctor, p2pfl peer,
-p2pfl evaluate. One member runs p2pfl invite instead of p2pfl join. Members who are never online at the same time use
-p2pfl init, p2pfl charter join, p2pfl charter sign and p2pfl charter merge.
-
-To meet once and then run job after job, all members keep p2pfl serve up, and use p2pfl propose, p2pfl jobs and p2pfl
-approve.
+On a first day, one member invites, and the others join. All sign, and keep p2pfl serve up. Then any member proposes a
+training or a study, and the others approve it.
 
 Every command has --help. Add --debug to see the traceback of an error.
 """
+FIRST_DAY = ("demo", "invite", "join", "sign", "doctor", "serve", "propose", "study", "jobs", "approve", "evaluate")
+"""The commands at the top of the help, in the order in which a new member needs them."""
 MEMBER, JOBS, MODEL, LAB, SOFTWARE = (
-    "Take part as a member",
-    "Propose, approve and run jobs",
-    "Use the trained model",
-    "Plan and simulate a federation",
-    "Try and check the software",
+    "More for members",
+    "More about jobs",
+    "Use a model",
+    "Plan and simulate",
+    "Check the software",
 )
 GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (joining_app, None, MEMBER),
@@ -89,9 +87,18 @@ def _value_in_help(option: TyperOption, ctx: Any) -> str | None:
     return option.metavar or re.sub(r"list\[(.*)]", r"\1", option.display_type(ctx))
 
 
+class _FirstDayFirst(TyperGroup):
+    """The root command. Its help begins with `FIRST_DAY`; typer orders headings by their first command."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        for name in FIRST_DAY:
+            self.commands[name].rich_help_panel = "A first day"  # type: ignore[attr-defined]
+        return [*FIRST_DAY, *(name for name in super().list_commands(ctx) if name not in FIRST_DAY)]
+
+
 # typer has no setting for this, and makes the option --help itself. Older versions never call the method.
 TyperOption.display_type_rich = _value_in_help  # type: ignore[method-assign, assignment]
-app = typer.Typer(help=_unwrapped(HELP), no_args_is_help=True, pretty_exceptions_enable=False)
+app = typer.Typer(cls=_FirstDayFirst, help=_unwrapped(HELP), no_args_is_help=True, pretty_exceptions_enable=False)
 for _group, _name, _heading in GROUPS:
     for _each in _group.registered_commands:
         _each.help = _unwrapped(_each.callback.__doc__ if _each.callback else None)

@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -164,8 +165,9 @@ def test_every_command_explains_itself_and_says_what_comes_next(p2pfl: Commands,
     assert f"Usage: p2pfl {' '.join(command)}".rstrip() in text
     match command:
         case []:
-            for word in ("p2pfl demo", "p2pfl join, p2pfl sign", "--debug"):
-                assert word in text
+            assert "--debug" in text
+            first = text.partition("A first day")[2].partition("More for members")[0]
+            assert re.findall(r"│ ([a-z]+) [A-Z]", first)[: len(cli.FIRST_DAY)] == list(cli.FIRST_DAY)
         case ["charter"]:
             assert "the settings and members that all members agree on" in text
         case ["scenario"]:
