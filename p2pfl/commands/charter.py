@@ -52,7 +52,7 @@ charter_app.registered_commands.extend(members_app.registered_commands)
 @charter_app.command("new", epilog="Next: every member runs p2pfl charter join.")
 def charter_new(
     folder: Annotated[Path, typer.Argument(help="The folder for charter.toml and initial.safetensors.")],
-    name: Annotated[str, typer.Option(help="The federation's name.")] = "federation",
+    name: Annotated[str, typer.Option(help="The consortium's name.")] = "federation",
     task: Annotated[
         str, typer.Option(help="A built-in task, file.py:ClassName in that folder, or script for p2pfl.join.")
     ] = "digits",

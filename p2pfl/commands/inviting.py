@@ -61,7 +61,7 @@ def invite(
         str | None,
         typer.Option(help="The column of --data to predict. Without it and --charter, members only run jobs."),
     ] = None,
-    name: Annotated[str | None, typer.Option(help="The federation's name. Default: federation.")] = None,
+    name: Annotated[str | None, typer.Option(help="The consortium's name. Default: federation.")] = None,
     changes: Changes = None,
     free: Annotated[
         str | None, typer.Option(metavar="NAME", help="Free a name under which somebody has joined by mistake.")

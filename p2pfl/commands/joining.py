@@ -67,7 +67,7 @@ def join(
     code: Code = None,
     wait: Wait = DAY,
 ) -> None:
-    """Join the federation that invited you: create the key and the folder, check the table, and ask to join.
+    """Join the consortium that invited you: create the key and the folder, check the table, and ask to join.
 
     On a terminal it asks for what no option gives. Run it again after an interruption; it goes on where it was.
     """
@@ -114,7 +114,7 @@ def join(
     agree(home, desk, code, wait)
 
 
-@joining_app.command(epilog="Next, when all have signed: p2pfl doctor, and p2pfl peer.")
+@joining_app.command(epilog="Next, when all have signed: p2pfl doctor, and p2pfl serve.")
 def sign(
     folder: MemberFolder = Path(),
     code: Code = None,
@@ -157,7 +157,7 @@ def change(
     folder: MemberFolder = Path(),
     announce: Announce = None,
     listen: Listen = None,
-    leave: Annotated[bool, typer.Option("--leave", help="This member leaves the federation.")] = False,
+    leave: Annotated[bool, typer.Option("--leave", help="This member leaves the consortium.")] = False,
     remove: Annotated[list[str] | None, typer.Option(help="Remove this member. Repeatable.")] = None,
     rounds: Annotated[int | None, typer.Option(help="Rounds of training from now on. Default: those left.")] = None,
     changes: Changes = None,

@@ -22,7 +22,7 @@ NOT_FOR_PEERS: Mapping[str, str] = MappingProxyType({
     "push-sum": "push-sum is for links that work in one direction, but a charter's work in both; use local-sgd",
     "choco-sgd": "choco-sgd needs a copy of each neighbor's state, which peers do not keep; use local-sgd",
     "d2": "d2 needs the same mixing matrix in every round, and an absent peer changes it; use k-gt with one local step",
-    "ad-psgd": "ad-psgd has no rounds, and runs only in the convergence lab; use local-sgd",
+    "ad-psgd": "ad-psgd has no rounds, and runs only in the simulator; use local-sgd",
 })  # fmt: skip
 """The algorithms that only scenarios can use, with the reason."""
 Edge = Annotated[tuple[str, str], Field(strict=False)]
@@ -299,7 +299,7 @@ class AveragingTerms(Settings):
                 raise ValueError(f"defense = norm-check needs {key} = {value}; set it, or remove defense")
         if self.colluders > 1:
             raise ValueError(
-                "defense = norm-check needs colluders = 1, because it finds a single liar; set it, or remove defense"
+                "defense = norm-check needs colluders = 1, because it finds one attacker; set it, or remove defense"
             )
 
     @property

@@ -95,7 +95,7 @@ def compute(
             raise InvalidConfig(f"device {device}: the engine simnet runs on the CPU; take cpu, or the engine dense")
         return _simulate_network(scenario, unfinished, watch, observe, stopped)
     if device.startswith("mps"):
-        raise InvalidConfig(f"device {device}: the lab computes means in float64, which it lacks; take cpu or cuda")
+        raise InvalidConfig(f"device {device}: it lacks float64, which the simulator needs; take cpu or cuda")
     place, state = usable(device), unfinished.read()
     # Another number of threads could change the last bits.
     with nullcontext() if state is None else torch_threads(state["threads"]):

@@ -16,7 +16,7 @@ from p2pfl.report.write import report
 
 PEERS = 8
 FULL, LATE, VOID = "full", "late", "void"
-GONE, SLOW = "enroll: no advert; unreachable", "upload: nothing came; here"
+GONE, SLOW = "enroll: not announced; unreachable", "upload: nothing came; here"
 
 
 def record(number: int, outcome: str, heard: tuple[str, ...], absent: dict[str, str]) -> RoundEnded:

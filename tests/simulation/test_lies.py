@@ -58,7 +58,7 @@ FOUND = {
     "keys": (Refused, "key"),
     "share": (MemberConvicted, "dealt wrong shares"),
     "shares": (MemberConvicted, "dealt shares that give no secret"),
-    "slander": (MemberConvicted, "complained about a right deal"),
+    "slander": (MemberConvicted, "complained about correct shares"),
     "header": (MemberConvicted, "uploaded an impossible header"),
     "falsify": (MemberConvicted, "signed a false sum"),
     "hoard": (MemberConvicted, "signed a false sum"),

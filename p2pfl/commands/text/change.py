@@ -29,7 +29,7 @@ def _other(before: Any, after: Any) -> bool:
 WEAKER: dict[str, tuple[Callable[[Any, Any], bool], str]] = {
     "averaging.masks": (lambda _, after: after == "off", "without masks, others see this member's updates"),
     "averaging.colluders": (_lower, "fewer members together can learn an update, or forge an average"),
-    "averaging.protection": (_lower, "fewer lies are found by proof"),
+    "averaging.protection": (_lower, "fewer attacks are found by proof"),
     "averaging.audit": (lambda _, after: after == "off", "sums are not checked"),
     "averaging.defense": (lambda before, _: before is not None, "the present defense against false updates ends"),
     "averaging.group_size": (_lower, "a sum has fewer members"),

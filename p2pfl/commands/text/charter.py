@@ -41,8 +41,8 @@ def describe_charter(charter: BaseCharter) -> Iterator[str]:
     yield f"suite     {charter.security.suite} (p2pfl suites explains it){sm2}"
     for relay in charter.relays or ():
         yield f"relay     {relay}"
-    for place, line in enumerate(describe_one_liar(charter)):
-        yield f"{'' if place else 'one liar':10}{line}"
+    yield "risk      one dishonest member"
+    yield from (f"{'':10}{line}" for line in describe_one_liar(charter))
     for member in sorted(charter.members, key=lambda member: member.name):
         signed = "signed" if member.name in charter.signatures else "not signed"
         yield f"member    {member.name}  {member.peer_id}  {', '.join(member.addresses)}  {signed}"
@@ -78,7 +78,7 @@ def _describe_training(charter: Charter) -> Iterator[str]:
     else:
         yield f"masks     off: {UNMASKED}"
     level = "that of the first release" if averaging.protection is None else f"{averaging.protection} of 4"
-    yield f"lies      protection: {level}; averages are checked against {counted(averaging.colluders, 'colluder')}"
+    yield f"attacks   protection: {level}; averages are checked against {counted(averaging.colluders, 'colluder')}"
     yield from describe_noise(charter)
     yield from (f"weights   {line}" for line in describe_weights(charter))
     yield f"topology  {averaging.topology}{_facts(charter)}"
@@ -227,12 +227,13 @@ def describe_defense(charter: Charter) -> Iterator[str]:
         if vectors_of(charter.training, averaging) > 1:
             yield "one false update stays in the corrections of this training.algorithm, and can spoil the model"
         elif not charter.training.clip_norm:
-            yield "a liar can spoil the model within the step limit; see training.clip_norm and averaging.defense"
+            yield "an attacker can spoil the model within the norm bound; see training.clip_norm and averaging.defense"
         return
     if averaging.defense == "norm-check":
         norm, told = charter.training.clip_norm, told_by_lengths(charter)
         yield (
-            f"norm check: a liar moves an average by about {2 * SLACK * norm / members:.3g} at most, and an honest "
+            f"norm check: an attacker moves an average by about {2 * SLACK * norm / members:.3g} at most, and an "
+            "honest "
             f"member by {norm / members:.3g}; whoever hides a longer update is found within {members} lost rounds"
         )
         yield (
@@ -243,7 +244,8 @@ def describe_defense(charter: Charter) -> Iterator[str]:
     groups = group_count(members, averaging)
     received = (groups - 1) * 4 * charter.model.parameters
     yield (
-        f"median over {groups} groups: liars in up to {tolerated(groups)} of them cannot lead it away from the others' "
+        f"median over {groups} groups: attackers in up to {tolerated(groups)} of them cannot lead it away from the "
+        "others' "
         f"averages; it needs {enough(groups)} groups"
     )
     yield (

@@ -12,7 +12,7 @@ SHOWN = 3
 
 def finding_lines(lie: str, finding: Finding) -> Iterator[str]:
     """Yield lines on one run: the lie, what the honest members found, and what they reached."""
-    yield f"{lie:<12}" + ("nobody lies" if lie == HONEST else f"one peer {LIES[lie].does}")
+    yield f"{lie:<12}" + ("nobody attacks" if lie == HONEST else f"one peer {LIES[lie].does}")
     for text, members in finding.found[:SHOWN]:
         yield f"  {'found':<10}{text} ({members} of the others say so)"
     if not finding.found and lie != HONEST:

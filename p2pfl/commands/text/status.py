@@ -10,9 +10,9 @@ from p2pfl.node.monitoring.status import Status
 from p2pfl.node.monitoring.status_file import LastRound, Progress
 
 PROTECTIONS = {
-    1: "a member that lies in a round is not found; the next charter can have averaging.protection = 4",
-    2: "a member would be excluded for a proven lie (averaging.protection = 2); with 4, also for false sums",
-    3: "a member would be excluded for a proven lie (averaging.protection = 3); with 4, all kinds of sums are checked",
+    1: "a member that cheats in a round is not found; the next charter can have averaging.protection = 4",
+    2: "a member is excluded for a proven attack (averaging.protection = 2); with 4, also for false sums",
+    3: "a member is excluded for a proven attack (averaging.protection = 3); with 4, all kinds of sums are checked",
 }
 """What is missing below the highest `averaging.protection`."""
 

@@ -38,7 +38,7 @@ def render_schedule(report: ScheduleReport) -> Group:
         overlay = report.options.get("overlay", "exponential")
         leakage = f"see the row stars of p2pfl topology {overlay}, the graph on which these stars are drawn"
     else:
-        leakage = "not computed: only the convergence lab has this topology, and no charter can choose it"
+        leakage = "not computed: only the simulator has this topology, and no charter can choose it"
     return Group(
         _two_columns(_schedule_facts(report)),
         Text(),

@@ -69,7 +69,7 @@ def refutations(plan: GroupPlan, session: Session) -> list[Note]:
         Verdict.SETTLED: "; the others checked and adopted it",
     }
     for chunk, refuted, verdict in session.refutations:
-        liar = "" if refuted.is_unchecked else ", so a member signed wrong products"
+        liar = "" if refuted.is_unchecked else ", so a member signed wrong checksums"
         same = confirmed[verdict] + liar if verdict in confirmed else ""
         found = "could not be checked" if refuted.is_unchecked else "was refuted"
         what = f"the sum of chunk {chunk} that {plan.names[refuted.signer]} signed {found}"
@@ -86,7 +86,7 @@ def why(conviction: Conviction) -> str:
 def paused(round: Round, name: str, sums: int) -> Note:
     """Return a note that this peer leaves a member out of some sums."""
     return Note(
-        f"round {round}: again a sum was lost that depended on {name}, so this peer leaves its updates out of the next "
+        f"round {round}: again a sum was lost that depended on {name}, so this peer suspends it for the next "
         f"{sums} sums; if this goes on, ask its operator to run p2pfl doctor"
     )
 
@@ -131,7 +131,7 @@ def given_up(waiting: Waiting) -> RoundFailed:
 def stands_aside(round: Round, name: str, rounds: int) -> Note:
     """Return a note that a member stays out of the next sessions, because that ended a standstill."""
     return Note(
-        f"round {round}: after several failed rounds there was a sum without {name}, so it stands aside for {rounds} "
+        f"round {round}: after several failed rounds there was a sum without {name}, so it is suspended for {rounds} "
         "more; that may be chance, but if it happens again, check that member's links and program"
     )
 
@@ -140,7 +140,7 @@ def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
     """Return a note that a member is left out of the next sessions, because it kept several from beginning."""
     whom = f"the star of {name}" if is_star else name
     return Note(
-        f"round {round}: {whom} did not get ready for several sessions, so this peer goes on without it the next "
+        f"round {round}: {whom} did not get ready for several sessions, so this peer suspends it the next "
         f"{rounds} times; that may be chance, but if it happens again, check the links and the program there"
     )
 
@@ -148,7 +148,7 @@ def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
 def moved_back(round: Round) -> Note:
     """Return a note that a round's average was out of bounds."""
     return Note(
-        f"round {round}: the average was farther away than the step limit allows, and was moved back; a member "
+        f"round {round}: the average was farther away than the norm bound allows, and was moved back; a member "
         "contributed a false update, or the members' models are far apart"
     )
 
@@ -163,10 +163,10 @@ def unmeasured(round: Round) -> Note:
 
 def common_cause(round: Round, names: Sequence[str], sums: int) -> Note:
     """Return a note that this peer leaves out the member that was in all spoiled sums, or one of two."""
-    were, whose = ("was", "its updates") if len(names) == 1 else ("were", "the update of one of them")
+    were, whose = ("was", "it") if len(names) == 1 else ("were", "one of them")
     return Note(
-        f"round {round}: only {' and '.join(names)} {were} in all sums with a far average or wrong products, so this "
-        f"peer leaves {whose} out of the next {sums} sums; if this goes on, tell the other operators"
+        f"round {round}: only {' and '.join(names)} {were} in all sums with an outlier or wrong checksums, so this "
+        f"peer suspends {whose} for the next {sums} sums; if this goes on, tell the other operators"
     )
 
 

@@ -93,7 +93,7 @@ class Refuted:
         if self.is_unchecked:
             return "nobody else has the signer's own part of it"
         if self.rival is None:
-            return "the survivors' products contradict it"
+            return "the survivors' checksums contradict it"
         return "it signed another, too" if self.is_proven else "the other that may sign it signed another"
 
 

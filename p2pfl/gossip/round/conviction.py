@@ -89,7 +89,7 @@ class Lie(StrEnum):
     """What a member is convicted of; the value completes "was found to have ..."."""
 
     DEAL = "dealt wrong shares"
-    COMPLAINT = "complained about a right deal"
+    COMPLAINT = "complained about correct shares"
     SHARES = "dealt shares that give no secret"
     HEADER = "uploaded an impossible header"
     LENGTH = "contributed an update that is longer than the charter allows"

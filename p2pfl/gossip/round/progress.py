@@ -184,7 +184,9 @@ class Progress:
         statements, enrolled = self._context.statements, self._enroll.enrolled
         if self._shared is not None:
             held = self._shared.holders
-            return {who: "enroll: no advert of the common base" for who in self.terms.group if who not in held}
+            return {
+                who: "enroll: did not announce the last common model" for who in self.terms.group if who not in held
+            }
         return absent(statements, self.terms.group, self.attempt, enrolled, self.survivors or ())
 
     @property

@@ -104,7 +104,7 @@ def absent(
         if who in survivors:
             continue
         if who not in statements.signed(Advert, attempt):
-            reasons[who] = "enroll: no advert"
+            reasons[who] = "enroll: not announced"
         elif enrolled is not None and who not in enrolled.members:
             reasons[who] = "enroll: not proposed"
         elif who not in statements.signed(Ready, session):

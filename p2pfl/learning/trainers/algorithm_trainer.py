@@ -28,7 +28,7 @@ have to be in the same round for all members, or it leaves a new error in the co
 ALARM = 2.0**-10
 """The last value of a member's vector once its corrections fade: small beside a step, large beside a sum's rounding."""
 FADES = (
-    "an average was beyond a member's step limit, so from now on the algorithm's corrections fade; a false update "
+    "an average was beyond a member's norm bound, so from now on the algorithm's corrections fade; a false update "
     "would stay in them for ever"
 )
 

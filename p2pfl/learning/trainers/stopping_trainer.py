@@ -45,7 +45,7 @@ OUTDATED = LARGEST_LOSS / 2
 OBJECTS = "this member objects to the end of training: the members' mean loss contradicts what it has seen itself"
 VETOED = (
     "a member has vetoed the end of training: all rounds train, and in the last each member contributes the average "
-    "that was best on its own held-out examples; either a member lies, or the members' data differ widely"
+    "that was best on its own held-out examples; either a member cheats, or the members' data differ widely"
 )
 
 

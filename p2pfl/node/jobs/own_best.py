@@ -34,11 +34,11 @@ ALONE_PARAMETERS, ALONE_STEPS, ALONE_SECONDS = 10**6, 1000, 10.0
 
 REPLACED = (
     "this member's held-out data clearly rejects the last average, so its model is the average after {rounds} rounds"
-    "{of}, the best that it saw; a member may have lied, or training went on too long: tell the other operators"
+    "{of}, the best that it saw; a member may have cheated, or training went on too long: tell the others"
 )
 WORSE_THAN_ALONE = (
     "on this member's held-out data, the model is clearly worse than one trained on its own data alone; a member may "
-    "have lied, or the members' data differ widely: compare them with p2pfl alone and p2pfl evaluate"
+    "have cheated, or the members' data differ widely: compare them with p2pfl alone and p2pfl evaluate"
 )
 
 

@@ -91,7 +91,7 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
         bounds.steps.resume(initial, own)
     # A liar can prove the far average that it has caused, and that all others have moved back.
     if bounds.step(average, round, Carried(initial) if own is None else Carried.from_checkpoint(own))[1] > 1:
-        raise Malformed("sent an average that is farther from this member's last one than the step limit allows")
+        raise Malformed("sent an average that is farther from this member's last one than the norm bound allows")
     _write(peer, round + 1, average, path)
     return round + 1
 

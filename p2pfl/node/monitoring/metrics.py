@@ -183,14 +183,14 @@ class Metrics(Collector):
         yield reachable
         excluded = GaugeMetricFamily(
             "p2pfl_member_excluded",
-            "1 for members excluded for a proven lie.",
+            "1 for members excluded for a proven attack.",
             labels=["member"],
         )
         lies = facts.progress().excluded
         for name in facts.others:
             excluded.add_metric([name], float(name in lies))
         yield excluded
-        proven = GaugeMetricFamily("p2pfl_member_lie", "1 for each proven lie.", labels=["member", "lie"])
+        proven = GaugeMetricFamily("p2pfl_member_lie", "1 for each proven attack.", labels=["member", "lie"])
         for name, lie in lies.items():
             proven.add_metric([name, lie], 1.0)
         yield proven

@@ -113,7 +113,7 @@ def test_a_member_that_never_starts_costs_the_others_no_round() -> None:
     for place in (0, 1, 3):
         records = pump.nodes[place].rounds
         assert [record.outcome for record in records[:2]] == [Outcome.FULL] * 2
-        assert records[0].absent == {"m2": "enroll: no advert; unreachable"}
+        assert records[0].absent == {"m2": "enroll: not announced; unreachable"}
         np.testing.assert_allclose(pump.nodes[place].adopted[Round(0)], mean(pump, (0, 1, 3), pump.initial), rtol=1e-4)
 
 

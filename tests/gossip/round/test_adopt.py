@@ -68,7 +68,7 @@ def test_who_is_told_other_products_adopts_what_the_others_do(
     assert victim.rounds[0].audit == "refuted, settled"
     notes = pump.notes(pump.victim)
     assert notes
-    assert all(note.endswith(", so a member signed wrong products") for note in notes)
+    assert all(note.endswith(", so a member signed wrong checksums") for note in notes)
     for round in (1, 2):
         assert len({base.tobytes() for node in honest for base in bases(node, Round(round))}) == 1
     assert pump.errors_of(pump.liar) == {None}

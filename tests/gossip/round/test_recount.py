@@ -65,7 +65,7 @@ def test_false_products_cost_no_chunk() -> None:
     for place, node in pump.nodes.items():
         assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.FULL, "refuted, agreed")
         assert pump.holds(node, 0, 1, 2, 3)
-        assert all(note.endswith("so a member signed wrong products") for note in pump.notes(place))
+        assert all(note.endswith("so a member signed wrong checksums") for note in pump.notes(place))
 
 
 def test_two_missing_uploads_of_living_members_excuse_no_unchecked_sum() -> None:

@@ -94,7 +94,7 @@ def test_the_log_does_not_call_a_false_sum_adopted_when_the_right_one_is_settled
     pump.start()
     pump.run_rounds(1, LIAR)
     assert pump.nodes[0].rounds[0].audit == "refuted, settled"
-    assert [note.partition("refuted: ")[2] for note in pump.notes(0)] == ["the survivors' products contradict it"]
+    assert [note.partition("refuted: ")[2] for note in pump.notes(0)] == ["the survivors' checksums contradict it"]
 
 
 def test_a_confirmation_for_one_member_alone_convicts_its_signer() -> None:

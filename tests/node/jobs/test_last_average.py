@@ -60,7 +60,7 @@ def test_a_liar_cannot_hand_over_the_far_average_that_it_has_caused(tmp_path):
     pump.run(until=lambda: pump.round_of(2) == 3)
     keep_checkpoint(pump.prepared[0], pump.nodes[0].checkpoints[1])
     proof = b"".join(bytes(each) for each in pump.nodes[2].machine.last_average.proof)
-    with pytest.raises(RemoteError, match="step limit"):
+    with pytest.raises(RemoteError, match="norm bound"):
         write_proven(Peer.prepare(homes[0]), proof, tmp_path / "taken")
 
 
