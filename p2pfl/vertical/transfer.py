@@ -13,6 +13,7 @@ from scipy.special import expit
 
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.core.settings import Settings
+from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, Work, computed
 from p2pfl.vertical import label_limits
@@ -48,7 +49,7 @@ def lead(side: Side, everybody: Sample, sample: Sample, classes: tuple[str, ...]
     taught = sum((yield Work(tasks, "training the teacher"))) if sample.levels else sample.y
     targets = np.bincount(sample.person, sample.y + share * (taught - sample.y)) / np.bincount(sample.person)
     target = (
-        Target(classes=(classes[0], classes[1]))
+        Target(classes=(printable(classes[0]), printable(classes[1])))
         if classes
         else Target(mean=float(targets.mean()), deviation=float(targets.std()))
     )

@@ -197,3 +197,10 @@ def test_with_many_people_transfer_is_nearly_the_regression_on_labels():
     found = play({"bank": transfer.lead(side, bank, bank, ("0", "1")), "shop": transfer.follow(other, shop, shop)})
     expected = LogisticRegression(C=0.1).fit(shop.x.T, bank.y).decision_function(shop.x.T)
     assert np.abs(found["shop"][0].of(shop.x) - expected).mean() < 0.1 * expected.std()
+
+
+def test_transfer_takes_classes_with_invisible_characters():
+    (side, bank), (other, shop) = matched(terms_of("transfer"), made_up(100, (1, 1))).values()
+    classes = ("paid", "not\N{ZERO WIDTH NON-JOINER}paid")  # Persian words have this character.
+    found = play({"bank": transfer.lead(side, bank, bank, classes), "shop": transfer.follow(other, shop, shop)})
+    assert found["shop"][1].classes == ("paid", "not\N{REPLACEMENT CHARACTER}paid")
