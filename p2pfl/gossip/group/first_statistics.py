@@ -3,9 +3,6 @@
 They are the same in every round. So two sums that differ by one member give its exact means, and so does one sum in
 which all others contribute statistics that are known. A liar can bring about both, by spoiling the first sum.
 
-So exact statistics enter round 0 only. Later ones have fresh noise (`p2pfl.learning.trainers.blur`), and since noise
-averages out, a member sends statistics twice at most, unless it restarts in between.
-
 A member measures only while its base is the initial model, bit for bit; see `p2pfl.learning.trainers.ranges`. Once it
 must not measure again, it changes one value of that base a little. Its adverts then name another base, so that members
 who still measure do not count on it to hide them. If no average with statistics comes, it trains without scaling.
@@ -18,7 +15,6 @@ from p2pfl.gossip.group.model_state import read_only
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.rules import Terms
 
-ATTEMPTS = 2
 MARK = 2.0**-20
 """Too small to matter to a model, and large enough to change a float32."""
 
@@ -27,11 +23,11 @@ class FirstStatistics:
     """Decides whether a peer may still contribute its statistics.
 
     Attributes:
-        is_spent: whether anything has left this peer since the last call of `base_for`.
+        is_spent: whether anything has left this peer.
     """
 
     def __init__(self, plan: GroupPlan, initial: Vector, *, is_masked: bool) -> None:
-        self._plan, self.is_spent, self._attempts = plan, False, 0
+        self._plan, self.is_spent = plan, False
         self._initial = initial if is_masked and plan.all_member_rounds else None
 
     def are_due(self, base: Vector) -> bool:
@@ -41,11 +37,10 @@ class FirstStatistics:
     def base_for(self, terms: Terms, base: Vector) -> Vector:
         """Return the base for a round: the same object, or a marked one if this peer must not measure in it."""
         plan = self._plan
-        self._attempts, self.is_spent = self._attempts + self.is_spent, False
         # Later, others may have an average. Only `AnonymitySets` make sure then that enough members measure.
         is_hidden = terms.round < plan.all_member_rounds or (terms.may_stop and terms.guards.ends_together)
-        may_repeat = len(plan.roster) <= plan.min_survivors or self._attempts < ATTEMPTS  # or there is one set only
-        if terms.round >= plan.rounds or not self.are_due(base) or (is_hidden and may_repeat):
+        is_one_set = len(plan.roster) <= plan.min_survivors
+        if terms.round >= plan.rounds or not self.are_due(base) or (is_hidden and (is_one_set or not self.is_spent)):
             return base
         marked = base.copy()
         marked[0] -= np.float32(MARK) * max(1.0, abs(marked[0]))

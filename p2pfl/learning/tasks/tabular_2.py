@@ -66,7 +66,7 @@ class TargetScaling(nn.Module):
 
     def standards(self) -> tuple[Tensor | float, Tensor | float]:
         """Return the target's mean and deviation in its own unit."""
-        if not self._is_measured or self.moments[0] <= 0:  # also if the first sums were lost
+        if not self._is_measured or self.moments[0] <= 0:  # also if the first sum was lost
             return self._mean * self._half + self._middle, self._deviation * self._half
         mean, square = self.moments[1:] / self.moments[0].clamp(min=1e-9)
         return mean * self._half + self._middle, (square - mean**2).clamp(min=MIN_DEVIATION**2).sqrt() * self._half

@@ -23,7 +23,6 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.crypto.masking.scales import FIRST, ranges_for
 from p2pfl.learning.constants import float_buffers
-from p2pfl.learning.trainers.blur import blur_moments
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.vector import Vector, layout
 
@@ -186,7 +185,6 @@ class MaskedTrainer:
         """
         if self._initial is not None:
             self._trainer.may_measure = np.array_equal(vector[: len(self._initial)], self._initial)
-            self._trainer.after_measuring = blur_moments if round else None
         trained = self._trainer.train(self._received(vector), round, seconds, mixed)
         sent = trained.vector if self._ranges is None else self._ranges.sent(trained.vector)
         note = self._beyond(vector, sent, round)

@@ -102,7 +102,6 @@ class Trainer:
             vars(self._model)[EVALUATION_BATCH] = batch_size
         self._layout = layout(self._model)
         self.may_measure = True
-        self.after_measuring: Callable[[nn.Module], None] | None = None
         """Whether `Task.measure` is called before a round's steps."""
         self._kept = HeldTensors(task, self._model)
         self._constants: dict[str, int] | None = None
@@ -258,8 +257,6 @@ class Trainer:
             share_the_rest(self._model, model)
         with blame(self._task, "measure", RoundFailed, f"round {number}: "), torch.no_grad():
             has_written = self._task.measure(model, self._data.train)
-            if has_written and self.after_measuring is not None:
-                self.after_measuring(model)
         if model is not self._model:
             assign(self._model, flatten(model))
             share_the_rest(model, self._model)

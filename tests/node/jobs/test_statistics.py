@@ -72,34 +72,13 @@ def test_far_sums_do_not_make_members_send_their_moments_again(tmp_path, spoils_
     def lie(place, round, vector):
         if place == LIAR:
             vector[0 if spoils_moments else 100 : 400] = 60.0
-        if (place, round) == (0, 1):
-            again.append(vector[:16].copy())
 
-    again = []
     pump = Watched(banks(tmp_path), lie).finish()
     assert not pump.revealed()
-    assert not np.allclose(again[0], pump.own[0], atol=1e-4), "a second attempt is blurred"
-    assert pump.steps(0)[:3] == [0, int(not spoils_moments), 1]
+    assert pump.steps(0)[:2] == [0, 1]
     kept = pump.moments.of(pump.nodes[0].adopted[1])
     assert np.allclose(kept, 0 if spoils_moments else pump.sums[0] / 4, atol=1e-4)
     assert any("without scaling" in note for note in pump.notes(0)) == spoils_moments
-
-
-@pytest.mark.long
-def test_after_a_lost_first_sum_blurred_moments_scale_the_table(tmp_path):
-    def watch(place, round, vector):
-        if round == 1:
-            sent[place] = vector[:16].copy()
-
-    sent = {}
-    pump = Watched(banks(tmp_path, rounds=3), watch)
-    pump.drop = lambda sender, receiver, message: isinstance(message, Chunk) and message.round == 0
-    pump.finish()
-    assert pump.steps(0)[:3] == [0, 0, 1]
-    assert not any(np.allclose(sent[who][6:], pump.own[who][6:], atol=1e-4) for who in range(4))
-    exact, kept = np.mean([*map(pump.own.get, range(LIAR))], 0), pump.moments.of(pump.nodes[0].model)
-    assert np.allclose(kept[:6], 1, atol=1e-4)
-    assert np.abs(kept[6:11] - exact[6:11]).max() < 0.7
 
 
 def test_a_target_without_moments_has_a_usable_scale():
