@@ -2,7 +2,7 @@
 
 It keeps its own last average, unless there is a later one that comes with its proof, or that more members name than may
 collude. One member's claim never decides. A new member cannot check a proof. It takes what enough members name, or else
-the median of their averages. It never brings the initial model to members who have a trained one.
+the median of their averages. In groups it waits rather than bring the initial model to trained members.
 """
 
 import tempfile
@@ -25,7 +25,7 @@ from p2pfl.node.disk.run_owner import owner_of
 from p2pfl.node.disk.start_file import Start, link, start_in, write_over, write_start
 from p2pfl.node.disk.store import write_quickly
 from p2pfl.node.disk.versions import earlier_runs, home_of_run
-from p2pfl.node.joining.averages import Averages, needed_for_median, neighbors
+from p2pfl.node.joining.averages import Averages, needed_for_median
 from p2pfl.node.joining.exchange import DIAL_SECONDS, ignore_lane, ignore_refusal, transport_under, unwrapped
 from p2pfl.node.joining.protocol import PROTOCOL, DraftServer, fetch_file, fetch_start
 from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress
@@ -112,7 +112,6 @@ class _Handover:
         self._own = start_in(self._offered)
         self._starts: dict[PeerId, Start] = {}
         self._tried: set[PeerId] = set()
-        self._neighbors = neighbors(charter, home.config.name)
 
     async def agree(self) -> None:
         failure = None
@@ -201,12 +200,15 @@ class _Handover:
         """Return whether this peer may begin without an average: with its own trained model, or if nobody has one.
 
         Beside trained models, the initial one would spoil the first sum, and a table's statistics would be alone in it.
-        A few claims do not count against more members who say that they have none.
+        A few claims do not count against more members who say that they have none. On a graph only neighbors
+        offer one, so waiting brings no more; and no statistics are summed there.
         """
         if start_in(self._offered.with_name(CARRIED_FILE)).rounds > 0:
             return True
         offers, colluders = self._offers(), max(1, self._charter.averaging.colluders)
-        return not offers or len(offers) <= colluders < len(self._starts.keys() & self._neighbors - offers.keys())
+        if self._charter.averaging.topology != "groups":
+            return len(offers) <= colluders
+        return not offers or len(offers) <= colluders < len(self._starts) - len(offers)
 
     async def _take_median(self) -> bool:
         """Begin with the median of the members' averages, where no two are equal; return False if too few send one."""

@@ -30,7 +30,7 @@ from p2pfl.node.disk.start_file import Start, link, start_in
 from p2pfl.node.disk.store import create_identity
 from p2pfl.node.jobs.own_best import OwnBest
 from p2pfl.node.joining import result, start_model
-from p2pfl.node.joining.averages import Averages
+from p2pfl.node.joining.averages import Averages, neighbors
 from p2pfl.node.joining.last_average import save_average
 from p2pfl.node.joining.protocol import PROTOCOL, NoSuchFile, fetch_file, fetch_result, fetch_start
 from p2pfl.node.joining.switch import switch_to_next_charter
@@ -239,6 +239,17 @@ def test_on_a_graph_only_neighbors_get_a_members_average(tmp_path):
     (homes[0].run_path / OFFERED_FILE).write_bytes(b"")
     averages = Averages(homes[0], load_charter(homes[0].charter_path))
     assert sum(averages.file_for(START_FILE, home.identity().peer_id) is not None for home in homes[1:]) == 2
+
+
+def test_on_a_graph_a_new_member_begins_if_too_few_of_its_neighbors_have_a_model(tmp_path, monkeypatch):
+    homes = found(tmp_path, 4, "quadratics", {"averaging": {"topology": "ring"}})
+    *homes, new = changed(homes, new_home(tmp_path / "new", "m4"))
+    charter = load_charter(new.charter_path)
+    neighbor = next(home for home in homes if home.identity().peer_id in neighbors(charter, "m4"))
+    neighbor.run_path.mkdir(exist_ok=True)
+    save_file(load_file(tmp_path / charter.model.file), neighbor.run_path / OFFERED_FILE, {"rounds": "3"})
+    monkeypatch.setattr(start_model, "LINGER", 0.0)
+    assert "begins with the initial model" in hand_over(monkeypatch, new, homes, waits=False)[-1]
 
 
 def test_a_change_of_the_graph_gives_nobody_all_averages(tmp_path):
