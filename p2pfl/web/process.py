@@ -46,7 +46,8 @@ async def keep_page(port: int | None, tell: Callable[[str], None], home: Home, s
         access.keep_port(listener.getsockname()[1])
         with exclusive(access.folder, "its page is up already"):
             tell(f"the page listens at {ADDRESS}:{access.port}; for a link to it, run: p2pfl page {quoted(home.path)}")
-            command = [sys.executable, "-m", __name__, str(home.path / home.file), str(listener.fileno())]
+            # With -P, no file of a charter in the working directory can pass for a module.
+            command = [sys.executable, "-P", "-m", __name__, str(home.path / home.file), str(listener.fileno())]
             while True:
                 process = await trio.lowlevel.open_process(
                     command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
