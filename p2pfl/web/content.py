@@ -32,7 +32,15 @@ from p2pfl.studies.plots import Plot, Series
 
 MAX_CODE_BYTES = 256 * 1024
 """A longer task's file is only offered as a download."""
-METRICS = {"auc": "AUC", "accuracy": "accuracy", "r2": "R²", "ks": "KS", "rmse": "RMSE", "loss": "loss"}
+METRICS = {
+    "auc": "AUC",
+    "accuracy": "accuracy",
+    "r2": "R²",
+    "ks": "KS",
+    "rmse": "RMSE",
+    "loss": "loss",
+    "log_loss": "loss",
+}
 """Their names for people, the most telling one first."""
 
 

@@ -12,6 +12,8 @@ import pytest
 import trio
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import End
+from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.store import exclusive
 from p2pfl.studies.plots import Plot, Series
@@ -145,6 +147,19 @@ def test_what_other_members_wrote_stays_text_on_every_screen(page):
             assert "&lt;b&gt;{x}&lt;/b&gt;\N{REPLACEMENT CHARACTER}" in reply.text
             assert "<b>{x}" not in reply.text
             assert "default-src 'none'" in reply.headers["content-security-policy"]
+
+
+def test_a_failure_at_another_member_is_named_without_its_cause(page):
+    job, other = (
+        page.gets(DESCRIBE, members=["bank-a"], open_sums=True),
+        Consortium(page.access.folder.parents[1] / "bank-b"),
+    )
+    job.approve(tell=lambda _: None)
+    other.file.keep([job.consortium.file.ledger.entries[-1].line])
+    other.job(job.id).start()
+    decisions.end(other.file, other.signer, other.file.find(job.id), End(job=job.id, outcome="failed"))
+    page.bank.file.keep([entry.line for entry in other.file.ledger.entries[-2:]])
+    assert "It has failed at bank-b" in page.ask(f"en/jobs/{job.id}").text
 
 
 def test_only_offered_files_are_given_and_none_as_a_page(page):
