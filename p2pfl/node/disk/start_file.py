@@ -10,6 +10,7 @@ import os
 import shutil
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,8 @@ from p2pfl.node.disk.run_files import (
     OFFERED_FILE,
     START_FILE,
 )
-from p2pfl.node.disk.store import make_folder, read_bytes, replace_durably, sha256_of, store_failed
+from p2pfl.node.disk.store import make_folder, replace_durably, sha256_of, store_failed
+from p2pfl.node.disk.tensor_file import open_tensors, pieces_of, tensors_in
 
 
 @dataclass(frozen=True, order=True)
@@ -91,8 +93,8 @@ def write_start(charter: Charter, common: Path, run: Path) -> None:
 def never_averaged(charter: Charter, model: Path) -> set[str]:
     """Return the names of a model's personal tensors, and of those that hold no floating-point numbers."""
     stays = getattr(algorithm_of(charter.training, charter.averaging), "stays", lambda _: False)
-    tensors = _parts(model)[0].items()
-    return {name for name, tensor in tensors if stays(name) or not tensor["dtype"].startswith(("F", "BF"))}
+    tensors = tensors_in(model).items()
+    return {name for name, tensor in tensors if stays(name) or not tensor.dtype.startswith(("F", "BF"))}
 
 
 def write_over(
@@ -103,38 +105,25 @@ def write_over(
     Raises:
         P2pflError: a file cannot be read or written, or the average has other tensors than the model.
     """
-    (header, values), (theirs, given) = _parts(model), _parts(average)
-    pieces = {
-        name: values[slice(*header[name]["data_offsets"])]
-        for name in sorted(header, key=lambda name: header[name]["data_offsets"])
-    }
     # such as the tokenizer; see `p2pfl.learning.starting_point`
     metadata = {key: value for key, value in metadata_in(model).items() if key.startswith("carried.")} | metadata
-    for name in theirs.keys() if only is None else theirs.keys() & only:
-        tensor, own = theirs[name], header.get(name, {})
-        # The tensors of `only` are personal, and a member's head may have a size of its own.
-        if own.get("dtype") != tensor["dtype"] or (only is None and own["shape"] != tensor["shape"]):
-            raise InvalidConfig(f"{average}: has other tensors than {model}")
-        own["shape"], pieces[name] = tensor["shape"], given[slice(*tensor["data_offsets"])]
-    end = 0
-    for name, piece in pieces.items():
-        header[name]["data_offsets"] = [end, end := end + len(piece)]
-    text = json.dumps(header | {"__metadata__": metadata}, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
-    padded = text.encode() + b" " * (-len(text.encode()) % 8)
-    replace_durably(target, [len(padded).to_bytes(8, "little"), padded, *pieces.values()])
-
-
-def _parts(path: Path) -> tuple[dict[str, Any], memoryview]:
-    """Return the tensors' entries and their bytes. A safetensors file has the length of a JSON header in 8 bytes."""
-    try:
-        with safe_open(path, "numpy"):  # checks all lengths
-            content = read_bytes(path, "a model")
-    except (OSError, SafetensorError) as error:
-        raise InvalidConfig(f"{path}: is missing, or no model; restore it from your backup") from error
-    end = 8 + int.from_bytes(content[:8], "little")
-    header = json.loads(content[8:end])
-    header.pop("__metadata__", None)
-    return header, memoryview(content)[end:]
+    with open_tensors(model) as (below, own), open_tensors(average) as (above, theirs):
+        sources = {name: (below, own[name]) for name in sorted(own, key=lambda name: own[name][2:])}
+        for name in theirs.keys() if only is None else theirs.keys() & only:
+            tensor = theirs[name]
+            # The tensors of `only` are personal, and a member's head may have a size of its own.
+            if name not in own or own[name].dtype != tensor.dtype or (only is None and own[name].shape != tensor.shape):
+                raise InvalidConfig(f"{average}: has other tensors than {model}")
+            sources[name] = above, tensor
+        header: dict[str, Any] = {"__metadata__": metadata}
+        end = 0
+        for name, (_, tensor) in sources.items():
+            place = [end, end := end + tensor.end - tensor.start]
+            header[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": place}
+        text = json.dumps(header, ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode()
+        padded = text + b" " * (-len(text) % 8)
+        values = (piece for source in sources.values() for piece in pieces_of(*source))  # a standing peer stays small
+        replace_durably(target, chain([len(padded).to_bytes(8, "little"), padded], values))
 
 
 def link(source: Path, target: Path) -> None:

@@ -2,9 +2,8 @@
 
 import hashlib
 import json
-import os
-import shutil
 from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -25,23 +24,35 @@ class Stored(NamedTuple):
     end: int
 
 
-def tensors_in(path: Path) -> dict[str, Stored]:
-    """Return a file's tensors by name.
+@contextmanager
+def open_tensors(path: Path) -> Iterator[tuple[BinaryIO, dict[str, Stored]]]:
+    """Give the open file, and its tensors by name. They stay together, even if the file is replaced meanwhile.
 
     Raises:
         InvalidConfig: it is no safetensors file.
     """
-    try:
-        with safe_open(path, "numpy"), path.open("rb") as file:  # the library checks the header, but hides the places
+    with ExitStack() as stack:
+        try:
+            with safe_open(path, "numpy"):  # the library checks the header, but hides the places
+                file = stack.enter_context(path.open("rb"))
             header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-            first = file.tell()
-    except (OSError, SafetensorError, ValueError) as error:
-        raise InvalidConfig(f"{path}: not a readable safetensors file; get it again") from error
-    header.pop("__metadata__", None)
-    return {
-        name: Stored(each["dtype"], each["shape"], first + each["data_offsets"][0], first + each["data_offsets"][1])
-        for name, each in header.items()
-    }
+        except (OSError, SafetensorError, ValueError) as error:
+            raise InvalidConfig(f"{path}: is missing, or no model; get it again, or restore your backup") from error
+        header.pop("__metadata__", None)
+        first = file.tell()
+        yield (
+            file,
+            {
+                name: Stored(each["dtype"], each["shape"], *(first + at for at in each["data_offsets"]))
+                for name, each in header.items()
+            },
+        )
+
+
+def tensors_in(path: Path) -> dict[str, Stored]:
+    """Return a file's tensors by name; see `open_tensors`."""
+    with open_tensors(path) as (_, stored):
+        return stored
 
 
 def tensors_digest(path: Path, names: Collection[str] | None = None) -> str:
@@ -50,40 +61,20 @@ def tensors_digest(path: Path, names: Collection[str] | None = None) -> str:
     Raises:
         InvalidConfig: it is no safetensors file, or lacks one of them.
     """
-    stored, digest = tensors_in(path), hashlib.sha256(b"p2pfl/tensors/1")
-    with path.open("rb") as file:
+    digest = hashlib.sha256(b"p2pfl/tensors/1")
+    with open_tensors(path) as (file, stored):
         for name in sorted(stored if names is None else names):
             if name not in stored:
                 raise InvalidConfig(f"{path}: has no tensor {name}")
             tensor = stored[name]
             digest.update(canonical([name, tensor.dtype, tensor.shape, tensor.end - tensor.start]))
-            for piece in _pieces(file, tensor):
+            for piece in pieces_of(file, tensor):
                 digest.update(piece)
     return digest.hexdigest()
 
 
-def overlay(base: Path, top: Path, target: Path) -> None:
-    """Write a copy of `base` in which each tensor of `top` replaces the one with its name.
-
-    Raises:
-        InvalidConfig: `top` has a tensor that does not fit into `base`.
-    """
-    below, above = tensors_in(base), tensors_in(top)
-    for name, tensor in above.items():
-        if name not in below or below[name][:2] != tensor[:2]:
-            raise InvalidConfig(f"{top}: its tensor {name} does not fit the job's model")
-    part = target.with_name(f".{target.name}.part")
-    shutil.copyfile(base, part)
-    with top.open("rb") as source, part.open("r+b") as file:
-        for name, tensor in above.items():
-            file.seek(below[name].start)
-            file.writelines(_pieces(source, tensor))
-        file.flush()
-        os.fsync(file.fileno())
-    part.replace(target)
-
-
-def _pieces(file: BinaryIO, tensor: Stored) -> Iterator[bytes]:
+def pieces_of(file: BinaryIO, tensor: Stored) -> Iterator[bytes]:
+    """Yield a tensor's bytes."""
     file.seek(tensor.start)
     for at in range(tensor.start, tensor.end, PIECE_BYTES):
         yield file.read(min(PIECE_BYTES, tensor.end - at))

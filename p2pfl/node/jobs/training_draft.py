@@ -17,8 +17,8 @@ from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.draft_desk import files_of
 from p2pfl.node.disk.run_files import AVERAGE_FILE
+from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
-from p2pfl.node.disk.tensor_file import overlay
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.tables.draft import BATCH, draft_table
 from p2pfl.tables.read_options import options_of
@@ -181,7 +181,7 @@ def _continued(request: Request, earlier: Job[Charter], given: _JobFile) -> Char
     for name in files_of(before):
         shutil.copyfile(earlier.files / name, request.files / name)
     path = request.files / before.model.file
-    overlay(earlier.files / before.model.file, earlier.folder / "run" / AVERAGE_FILE, path)
+    write_over(path, earlier.folder / "run" / AVERAGE_FILE, path, metadata_in(path))
     values = before.model_dump(exclude={"members", "signatures", "salts", "contributions"}, exclude_none=True)
     sections = given.model_dump(include=set(SECTIONS), exclude_none=True)
     values = merged(values, {**sections, "model": {"sha256": sha256_of(path, "the initial model")}})

@@ -21,8 +21,9 @@ from p2pfl.node.disk.charter_file import render_charter
 from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
 from p2pfl.node.disk.run_owner import has_finished
+from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
-from p2pfl.node.disk.tensor_file import overlay, tensors_digest, tensors_in
+from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.contributions import terms as contributions
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
@@ -152,7 +153,8 @@ class Training(Kind[Charter]):
         """Write the model, and end the trace, so that the commands for a run's model work."""
         home = home_of(job)
         model = home.run_path / MODEL_FILE  # from a stop, it has this member's personal tensors
-        overlay(model if model.exists() else job.files / job.charter.model.file, home.run_path / AVERAGE_FILE, model)
+        base = model if model.exists() else job.files / job.charter.model.file
+        write_over(base, home.run_path / AVERAGE_FILE, model, metadata_in(base))
         trace = TraceWriter(home.run_path / TRACE_FILE, lambda: (0, 0))
         trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
         trace.write(PeerFinished("done", result.rounds, agreed=True))

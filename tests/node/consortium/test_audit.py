@@ -10,7 +10,8 @@ from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.node.consortium import audit_file
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.audit_file import NotVerified, read_audit_file
-from p2pfl.node.disk.tensor_file import overlay, tensors_digest
+from p2pfl.node.disk.start_file import write_over
+from p2pfl.node.disk.tensor_file import tensors_digest
 
 
 @pytest.fixture
@@ -92,8 +93,8 @@ def test_a_result_is_named_by_its_tensors_and_not_by_metadata(tmp_path):
     assert tensors_digest(one, ["w"]) == tensors_digest(two, ["w"]) != tensors_digest(one)
     save_file({"w": np.arange(6.0).reshape(3, 2)}, top)
     assert tensors_digest(top) != tensors_digest(one, ["w"])
-    with pytest.raises(InvalidConfig, match="does not fit"):
-        overlay(one, top, two)
+    with pytest.raises(InvalidConfig, match="has other tensors"):
+        write_over(one, top, two, {})
     save_file({"own": np.full(1, 7.0)}, top)
-    overlay(one, top, two)
+    write_over(one, top, two, {})
     assert (load_file(two)["own"].tolist(), load_file(two)["w"].sum()) == ([7.0], 15.0)
