@@ -1,6 +1,6 @@
 """The invariant that no adopted average is farther from the honest members' mean than the charter promises.
 
-The bounds are those of docs/secure-averaging.md, computed a second time, independently of
+The bounds are those of docs/design/secure-averaging.md, computed a second time, independently of
 `p2pfl.gossip.limits.total_limit`:
 
 | setting | an average is |
@@ -67,7 +67,7 @@ class Promise:
     means: frozenset[int] = frozenset()
 
     def radius(self, round: Round) -> float:
-        """Return R of docs/secure-averaging.md, how far honest members can lead an average of this round."""
+        """Return R of docs/design/secure-averaging.md, how far honest members can lead an average of this round."""
         if not self.clip_norm:
             return math.inf
         times = min(round + 1, self.rounds)

@@ -9,9 +9,10 @@ from tests.docs.handbook import without_blocks
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+OTHERS = [ROOT / "tests/README.md", ROOT / "examples/four-banks/README.md"]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES + OTHERS, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_resolve(page: Path) -> None:
     text = without_blocks(page.read_text("utf-8"))
     for target in re.findall(r"\]\(([^)\s]+)\)", text):
@@ -40,3 +41,13 @@ def anchors_of(text: str) -> set[str]:
     """Return the anchors that GitHub gives to a page's headings: lower case, no punctuation, hyphens for spaces."""
     headings = re.findall(r"^#+ (.+)$", without_blocks(text), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
+
+
+def test_pages_that_the_source_names_exist() -> None:
+    named = {
+        (path.name, name)
+        for path in (ROOT / "p2pfl").rglob("*.py")
+        for name in re.findall(r"(?:\bdocs/|\bpage\(['\"])([\w/.-]+\.md)", path.read_text("utf-8"))
+    }
+    assert named
+    assert {(source, name) for source, name in named if not (ROOT / "docs" / name).exists()} == set()
