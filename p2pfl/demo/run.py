@@ -24,7 +24,7 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.example_privacy import ExampleBudget
 from p2pfl.core.privacy import epsilon_of, noise_for, rho_of
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.terms import MAX_EPSILON, AveragingTerms
+from p2pfl.core.terms import LARGE, MAX_EPSILON, AveragingTerms
 from p2pfl.core.trace import Entry
 from p2pfl.demo.chaos import Chaos, LocalActions, draw_faults, gated_addresses, gates_of, max_at_once, verify_chaos
 from p2pfl.demo.credit_tables import write_credits
@@ -221,7 +221,7 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
         },
         "averaging": _averaging(settings),
         "security": {"suite": settings.suite},
-        "deadlines": CHAOS_DEADLINES if settings.chaos else DEADLINES,
+        "deadlines": CHAOS_DEADLINES if settings.chaos else _deadlines(settings.peers),
     }
     table, data, notes = _table_and_data(path, settings)
     terms |= _privacy(settings, partial(_fewest_examples, source, path, data))
@@ -236,6 +236,12 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     chosen = {name: value for name, value in asdict(settings).items() if value is not None}
     write_atomic(path / "settings.toml", tomlkit.dumps({"p2pfl": __version__, **chosen}).encode())
     return replace(federation, notes=notes)
+
+
+def _deadlines(peers: int) -> dict[str, float]:
+    """Return `DEADLINES`, longer for many peers: they share this machine's cores."""
+    usual = DEADLINES | {"heartbeat": 5.0, "silence": 20.0}
+    return DEADLINES if peers < LARGE else {key: seconds * peers / 8 for key, seconds in usual.items()}
 
 
 def _table_and_data(

@@ -18,6 +18,7 @@ import trio
 
 from p2pfl.core.errors import StreamReset, TransportError
 from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.core.terms import LARGE
 from p2pfl.core.wire import SPOKEN, Hello, Versions
 from p2pfl.node.network.budget import send_seconds
 from p2pfl.node.network.discovery import Directory
@@ -66,6 +67,7 @@ class Links:
         self._leaving = False
         self._nursery: trio.Nursery | None = None
         self._links = {peer: Link(peer, peer in sought, versions.lowest, events) for peer in directory.members}
+        self._dials = trio.Semaphore(max(2, len(self._links) // LARGE))
         # Only to spread attempts in time; the protocol does not depend on it.
         self._jitter = random.Random(transport.identity)  # noqa: S311
         self.writer = LinkWriter(self._links, transport)
@@ -166,7 +168,7 @@ class Links:
             if not link.sought:
                 return
             await self._await_dial(link)
-            await self._transport.connect(link.peer, self._directory.addresses(link.peer), DIAL_TIMEOUT)
+            await (self._dial if len(self._links) < LARGE - 1 else self._dial_in_turn)(link)
         lanes: dict[LaneKind, OutgoingLane] = {}
         taken_down = True
         try:
@@ -212,12 +214,37 @@ class Links:
             if writing.cancelled_caught:
                 raise StreamReset(f"{link.peer} reads nothing")
 
+    async def _dial(self, link: Link) -> None:
+        await self._transport.connect(link.peer, self._directory.addresses(link.peer), DIAL_TIMEOUT)
+
+    async def _dial_in_turn(self, link: Link) -> None:
+        """Dial a few members at a time. On a busy machine, handshakes that all begin at once all time out."""
+        has_turn = False
+
+        async def end_if_dialed(scope: trio.CancelScope) -> None:
+            await self._await_connection(link)
+            scope.cancel()
+
+        try:
+            async with trio.open_nursery() as waits:
+                waits.start_soon(end_if_dialed, waits.cancel_scope)
+                await self._dials.acquire()
+                has_turn = True
+                waits.cancel_scope.cancel()
+            if has_turn:
+                await self._dial(link)
+        finally:
+            if has_turn:
+                self._dials.release()
+
     async def _await_dial(self, link: Link) -> None:
-        if self._transport.identity < link.peer:
-            return
-        with trio.move_on_after(PATIENCE):
-            while not self._transport.is_connected(link.peer):
-                await link.changed.wait()
+        if self._transport.identity >= link.peer:
+            with trio.move_on_after(PATIENCE):
+                await self._await_connection(link)
+
+    async def _await_connection(self, link: Link) -> None:
+        while not self._transport.is_connected(link.peer):
+            await link.changed.wait()
 
     def _mark_up(self, link: Link) -> None:
         if link.outgoing is not None and not link.outgoing.cancel_called:
