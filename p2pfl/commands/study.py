@@ -204,7 +204,7 @@ def _rehearsed(study: "Study", files: list[Path], config: Path | None, read: lis
         nonlocal told
         if time.monotonic() - told >= PAUSE:
             told = time.monotonic()
-            _aside(f"{text}: {done} of {total}" if total else text)
+            _aside(f"still running: {text}" + f", {done} of {total}" * bool(total))
 
     return rehearse(study, files, reading=answers_of(config, read).model_dump(exclude_defaults=True), tell=tell)
 

@@ -31,6 +31,12 @@ FUNCTIONS: dict[str, Callable[[Array], Array]] = {
     "^3": lambda values: values * values * values,
 }
 _CALLS = ("log", "log1p", "sqrt", "C", "cut")
+_INSTEAD = {
+    "Surv": "write time + event ~ ... in a Cox model",
+    **dict.fromkeys(("factor", "as.factor"), "write C(column)"),
+    **dict.fromkeys(("I", "poly"), "write a power as x^2, or add the column to the tables"),
+}
+"""What to write for the functions that users of R bring along."""
 _COMPARISONS = {
     "==": operator.eq, "=": operator.eq, "!=": operator.ne,
     "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
@@ -85,7 +91,8 @@ class _Reader:
     def column(self) -> str:
         name = self.expect(_NAME, "a column (put unusual names between `backticks`)").strip("`")
         if self.take("("):
-            raise InvalidConfig(f"{self._what} cannot use {name[:40]}(); formulas know {', '.join(_CALLS)} and offset")
+            advice = _INSTEAD.get(name, f"formulas know {', '.join(_CALLS)} and offset")
+            raise InvalidConfig(f"{self._what} cannot use {name[:40]}(); {advice}")
         return name
 
     def number(self) -> float:

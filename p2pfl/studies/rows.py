@@ -87,7 +87,10 @@ class Column:
         if len(found) != 1 or is_coded or (len(levels) > 2 and not positive):
             wanted = f"has no value {positive!r}" if positive else "is not 0 or 1, or no or yes"
             listed = f"{', '.join(levels[:5])}{', ...' * (len(levels) > 5)}"
-            raise InvalidConfig(f"outcome {self.name!r} {wanted}: it has {listed}; name the event with --positive")
+            advice = "name the event with --positive"
+            if len(levels) > 2:  # 0/1 at one member and 1/2 at another: any --positive would give a wrong answer.
+                advice = f"check that all members code it alike, then {advice}"
+            raise InvalidConfig(f"outcome {self.name!r} {wanted}: the members' tables have {listed}; {advice}")
         return found[0]
 
     def labels(self, positive: str) -> Array:

@@ -15,6 +15,8 @@ from tests.studies.test_rules import people
     [
         ("y ~ __import__('os').getcwd()", "cannot use __import__"),
         ("y ~ I(age > 97)", "cannot use I"),
+        ("y ~ factor(job)", r"write C\(column\)"),
+        ("Surv(days, y) ~ age", r"write time \+ event ~"),
         ("y ~ age - 1", "needs '\\+' where it has '-'"),
         ("y ~ age^4", "the power 2 or 3"),
         ("y ~ cut(age)", "a cut"),
@@ -69,6 +71,27 @@ def test_a_members_own_rows_are_checked_before_any_sum(study, words):
     with pytest.raises(InvalidConfig, match=f"bank-0: .*{words}") as raised:
         answer_of(study, table)
     assert not isinstance(raised.value, NoAnswer)
+
+
+def test_tables_that_code_the_outcome_differently_are_named():
+    table = people()[["y", "age"]]
+    tables = [table.assign(y=table.y + 1), table, table]
+    with pytest.raises(InvalidConfig, match="tables have 0, 1, 2; check that all members code it alike"):
+        studies.rehearse(studies.Regression("y ~ age", family="logistic"), tables)
+    study = studies.Regression("y ~ age", family="logistic", positive="1")
+    assert (
+        "table 1 has no row with y = 0; check that all tables code it alike." in studies.rehearse(study, tables).notes
+    )
+    assert not [note for note in studies.rehearse(study, [table] * 3).notes if "alike" in note]
+
+
+def test_a_curve_says_why_it_has_no_median_and_what_its_groups_are():
+    table = people().assign(died=lambda each: (np.arange(len(each)) % 4 == 0).astype(int), days=1000.0)
+    table.loc[table.died == 1, "days"] = table.age
+    answer = answer_of(studies.Survival(time="days", event="died", by="y", every_event=True), table)
+    assert answer["groups"]["median time"] == [None, None]
+    assert "A curve that ends above 0.5 has no median." in answer.notes
+    assert answer.plots[0].title.endswith(", by y")
 
 
 @pytest.mark.parametrize("copy", ["2 * age + income", "0 * age + 7", "(age + income / 1e9) - age * 0.999"])

@@ -24,7 +24,7 @@ LifeTable = tuple[Array, Array, Array]
 
 
 class Survival(Study):
-    """Estimate how many rows are still without the event over time. With --by, also test the groups against another."""
+    """Estimate how many rows are still without the event over time. With --by, also test whether the groups differ."""
 
     kind = "survival"
     reveals = "the events and the rows at risk in each interval of time. An interval ends at some row's own time"
@@ -81,6 +81,8 @@ class Survival(Study):
                 notes.append(f"Points are few, because each needs {seat.min_rows} events of others; see --every-event.")
         by = self.by or "group"
         medians = {level: _median(curve[0], curve[3], self.every_event) for level, curve in curves.items()}
+        if None in medians.values():
+            notes.append("A curve that ends above 0.5 has no median.")
         summary = [
             [level, shown(size), shown(events[level]), medians.get(level, HIDDEN if events[level] else None)]
             for level, size in zip(samples, sizes, strict=True)
@@ -94,11 +96,14 @@ class Survival(Study):
         if len(tested := [sample for level, sample in samples.items() if events[level] >= 0]) > 1:
             line = yield from _log_rank(tested)
             found.append(Table("test", "Do the groups differ?", ["test", "statistic", "df", "p"], [line]))
-            notes.append("The test compares groups within each member, and leaves out those with hidden events.")
+            notes.append("The test is stratified by member, so it differs from a test of the pooled rows.")
+            if len(tested) < len(samples):
+                notes.append("The test leaves out groups whose events are hidden.")
         series = [Series(k, [0, *c[0]], [1, *c[3]], [1, *c[5]], [1, *c[6]]) for k, c in curves.items()]
         notes.append(f"The event is {self.event} = {rows[self.event].event(self.positive)}.")
         kind: Literal["steps", "lines"] = "steps" if self.every_event else "lines"
-        plot = Plot("survival", "Survival with 95 % intervals", kind, self.time, "share without the event", series)
+        title = "Survival with 95 % intervals" + f", by {self.by}" * bool(self.by)
+        plot = Plot("survival", title, kind, self.time, "share without the event", series)
         return Answer(found, notes, [plot])
 
 
