@@ -2,12 +2,16 @@
 
 import shutil
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import urllib.request
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+import trio
 
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.config import PeerConfig
@@ -16,6 +20,7 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.living import BANKS, Living, free_ports, make_consortium
+from tests.node.libp2p.test_websocket import ConnectProxy
 from tests.released.test_released import RELEASES, each_release, stopped  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -23,8 +28,45 @@ pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
 STUDY = {"kind": "describe", "columns": ["age"]}
 
 
+def metrics_at(port):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://127.0.0.1:{port}/metrics") as answer:
+        return answer.read().decode()
+
+
+class LastingProxy(ConnectProxy):
+    async def serve(self, client):
+        with suppress(OSError, trio.BrokenResourceError):  # a member's peer is not up yet, or is gone
+            await super().serve(client)
+
+
+@contextmanager
+def proxy_to(ports):
+    """Run an HTTP proxy in a thread."""
+    proxy, is_up, is_over = (
+        LastingProxy(ports),
+        threading.Event(),
+        threading.Event(),
+    )
+
+    async def run():
+        async with proxy.run():
+            is_up.set()
+            await trio.to_thread.run_sync(is_over.wait)
+
+    thread = threading.Thread(target=trio.run, args=(run,), daemon=True)
+    thread.start()
+    is_up.wait()
+    try:
+        yield proxy
+    finally:
+        is_over.set()
+        thread.join()
+
+
 def test_a_member_that_was_away_fetches_the_result_and_a_restored_one_waits(tmp_path, p2pfl):
-    with Living(make_consortium(tmp_path)) as living:
+    (port,) = free_ports(1)
+    with Living(make_consortium(tmp_path, settings={"bank-a": {"metrics": {"port": port}}})) as living:
         living.start()
         folder = living.folders["bank-d"]
         shutil.copytree(folder / "ledger", tmp_path / "backup", ignore=shutil.ignore_patterns("*.sock"))
@@ -33,6 +75,9 @@ def test_a_member_that_was_away_fetches_the_result_and_a_restored_one_waits(tmp_
         child = living.until(lambda: living.children("bank-d"))[0]
         living.kill("bank-d")
         living.until(lambda: not Path(f"/proc/{child}/cwd").exists(), "the job's process has ended with its peer")
+        labelled = f'p2pfl_round{{job="{job.id[:8]}"}}'
+        living.until(lambda: labelled in metrics_at(port) or not job.state.is_open)
+        assert job.state.is_open, "the training's metrics are served while it waits for bank-d"
         assert living.finish(job).state == "done"
 
         shutil.rmtree(folder / "ledger")
@@ -71,13 +116,33 @@ def test_policies_run_jobs_through_a_relay_and_a_websocket_under_the_chinese_sui
             other = living["bank-a"].propose({**STUDY, "columns": ["income"]})
             assert "columns do not list income" in living.until(lambda: living.job("bank-b", other).problem)
             assert living["bank-b"].job(other.id).waits_for_you
-            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-            with opener.open(f"http://127.0.0.1:{metrics_port}/metrics") as answer:
-                text = answer.read().decode()
+            text = metrics_at(metrics_port)
             assert 'p2pfl_jobs{state="done"} 1.0' in text
             assert 'p2pfl_member_serving{member="bank-c"} 1.0' in text
         finally:
             relaying.kill()
+
+
+def test_a_job_runs_among_members_that_only_a_proxy_reaches(tmp_path, monkeypatch):
+    # Nothing listens at the announced ports. The rule that no proxy serves a loopback address is switched off.
+    (tmp_path / "sitecustomize.py").write_text(
+        "from p2pfl.node.network.proxies import Proxy\nProxy.serves = lambda *_: True\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    with ExitStack() as stack:
+        settings, routes = {}, {}
+        for name, port in zip(BANKS[:3], free_ports(3), strict=True):
+            (closed := stack.enter_context(socket.socket())).bind(("127.0.0.1", 0))
+            routes[f"127.0.0.1:{closed.getsockname()[1]}"] = port
+            listen, announce = (f"/ip4/127.0.0.1/tcp/{each}" for each in (port, closed.getsockname()[1]))
+            settings[name] = {"listen": (listen,), "announce": (announce,)}
+        proxy = stack.enter_context(proxy_to(routes))
+        living = stack.enter_context(Living(make_consortium(tmp_path, BANKS[:3], settings=settings)))
+        for name in settings:
+            living.configure(name, lambda values: values.update(proxy=f"http://127.0.0.1:{proxy.port}"))
+        living.start()
+        assert living.finish(living.approve(living["bank-a"].propose(STUDY))).state == "done"
+        assert len(proxy.asked) >= 3
 
 
 @pytest.mark.alone
