@@ -87,8 +87,9 @@ def follow(side: Side, everybody: Sample, sample: Sample) -> Script[tuple[Linear
     sums = yield from label_limits.allowed(side, 2 * bool(inputs), len(inputs) + 1)
     if sums > len(inputs):  # Each level gets a sum of its own, so it must hold enough of the common people.
         large = yield from computed(inputs_of, sample.x, sample.levels, least, None)
-        wanted = {(each.column, each.kind, each.at) for each in large}
-        inputs = tuple(each for each in inputs if (each.column, each.kind, each.at) in wanted)
+        # Everybody gives the better centers and scales, but may have another level as the reference.
+        known = {(each.column, each.kind, each.at): each for each in inputs}
+        inputs = tuple(known.get((each.column, each.kind, each.at), each) for each in large[: len(inputs)])
         sums = len(inputs) + 1
         if not inputs:
             raise RoundFailed(f"no column varies, or has levels of {least} people, among the common people")

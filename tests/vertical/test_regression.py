@@ -204,3 +204,14 @@ def test_transfer_takes_classes_with_invisible_characters():
     classes = ("paid", "not\N{ZERO WIDTH NON-JOINER}paid")  # Persian words have this character.
     found = play({"bank": transfer.lead(side, bank, bank, classes), "shop": transfer.follow(other, shop, shop)})
     assert found["shop"][1].classes == ("paid", "not\N{REPLACEMENT CHARACTER}paid")
+
+
+def test_transfer_keeps_a_category_whose_larger_level_is_the_smaller_among_common_people():
+    level = np.r_[[0] * 90, [1] * 110, [0] * 300]  # The first 200 people are common.
+    (side, bank), (other, common) = matched(terms_of("transfer"), made_up(200, (1, 1))).values()
+    everybody = replace(matched(terms_of("transfer"), made_up(500, (1, 1)))["shop"][1], x=level[None] * 1.0, levels=[2])
+    common = replace(common, x=everybody.x[:, :200], levels=[2])
+    found = play(
+        {"bank": transfer.lead(side, bank, bank, ("0", "1")), "shop": transfer.follow(other, everybody, common)}
+    )
+    assert len(np.unique(found["shop"][0].of(common.x))) == 2
