@@ -174,12 +174,17 @@ def _refuse(names: Sequence[str], is_small: Any) -> None:
         raise NoAnswer(f"too few rows differ from the others in {', '.join(itertools.compress(names, is_small))}")
 
 
+def verify_many_differ(seat: Seat, name: str, values: Array) -> Sums[None]:
+    """Refuse a column in which few rows differ from the others."""
+    _refuse([name], (yield from few_differ(seat, [values])))
+
+
 def verify_offset(seat: Seat, name: str, offset: Array, exponents: Array) -> Sums[None]:
     """Refuse an offset that singles out rows. Newton's method begins with the weights exp(`exponents`).
 
     If one row had most of the weight, the summed information would be that row.
     """
-    _refuse([name], (yield from few_differ(seat, [offset])))
+    yield from verify_many_differ(seat, name, offset)
     if seat.min_rows > 1:
         (usual,) = yield from add_up("weights", np.exp(without_extremes(seat, exponents)).sum())
         if (yield from has_rows(seat, np.array([(np.exp(exponents) > usual).sum()])))[0]:
@@ -210,7 +215,8 @@ def whitened(seat: Seat, names: Sequence[str], x: Array, outcome: tuple[str, Arr
     # The first gradient would be that row's columns, times its outcome.
     is_far = (squares > MAX_LEVERAGE * rows * variance) & (seat.min_rows > 1)
     if (yield from has_rows(seat, np.array([is_far.sum()])))[0]:
-        raise NoAnswer(f"a single row decides the estimates, by its {outcome[0]}; correct it, or transform the column")
+        advice = "take the outcome's log in a linear regression, or leave extreme rows out by --where"
+        raise NoAnswer(f"a single row decides the estimates, by its {outcome[0]}; {advice}")
     is_lost = np.diag(gram) <= (1e-14 * means) ** 2
     while True:
         basis, used = whiten(np.where(is_lost[:, None] | is_lost, 0.0, gram))

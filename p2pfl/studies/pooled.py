@@ -44,8 +44,9 @@ def few_differ(seat: Seat, samples: Sequence[Array]) -> Sums[Array]:
     def counts(sample: Array) -> list[Any]:
         # If few differ, the median of the first values is the usual one. A flag's usual value may depend on the member.
         first, flags = np.sort(sample[: 2 * seat.min_rows]), [np.count_nonzero(sample != each) for each in (0, 1)]
-        is_flag = sum(flags) == len(sample)
-        return [len(sample), *flags, 0 if is_flag else np.count_nonzero(sample != first[len(first) // 2])]
+        if sum(flags) == len(sample):  # Its rows still count if they are many: the column may be no flag elsewhere.
+            return [len(sample), *flags, min(flags) * (min(flags) >= seat.min_rows)]
+        return [len(sample), *flags, np.count_nonzero(sample != first[len(first) // 2])]
 
     return np.asarray((yield from few(seat, np.array([*map(counts, samples)], np.int64).reshape(-1, 4))).any(1))
 

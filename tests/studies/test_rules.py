@@ -261,7 +261,12 @@ def test_the_auc_does_not_show_the_label_of_a_row_with_a_rare_score():
     [
         (studies.Regression("y ~ income + offset(far)", family="poisson"), "single row outweighs .* far"),
         (studies.Regression("y ~ income + offset(low)", family="logistic"), "single row outweighs .* low"),
-        (studies.Regression("age ~ income + offset(low)", family="gamma"), "single row outweighs .* low"),
+        (
+            studies.Regression("age ~ income + offset(low)", family="gamma"),
+            "too few rows differ from the others in age",
+        ),
+        (studies.Regression("age ~ y + offset(rich)"), "single row decides .* its age"),
+        (studies.Regression("ill ~ y + offset(age)"), "too few rows differ from the others in ill"),
         (studies.Cox("age + y ~ income + offset(far)"), "single row outweighs .* far"),
         (studies.Regression("age ~ income + offset(ill)"), "too few rows differ from the others in ill"),
         (studies.Regression("rich ~ age + job"), "single row decides the estimates, by its rich"),
@@ -280,3 +285,17 @@ def test_neither_an_offset_nor_an_outcome_singles_out_a_row(study, words):
 def test_a_category_is_not_also_a_number_in_a_formula(terms):
     with pytest.raises(InvalidConfig, match="'dose' is a category"):
         answer_of(studies.Regression(f"income ~ {terms}"), people().assign(dose=10 + np.arange(400) % 3 * 10))
+
+
+def test_a_tiny_exposure_with_a_tiny_amount_stops_no_gamma_regression():
+    table = people().assign(years=np.r_[1e-4, np.linspace(0.5, 2, 399)])
+    study = studies.Regression("paid ~ age + offset(log(years))", family="gamma")
+    found = answer_of(study, table.assign(paid=table.income * table.years))["coefficients"]["estimate"]
+    expected = answer_of(studies.Regression("income ~ age", family="gamma"), table)["coefficients"]["estimate"]
+    assert found == pytest.approx(expected, rel=1e-6)
+
+
+def test_a_count_that_is_only_0_or_1_at_some_members_is_not_taken_for_rare():
+    parts = [each.assign(late=1 * (np.arange(len(each)) % 4 == 0)) for each in shares(people(), 3)]
+    parts[0]["late"] = np.r_[1, 2, 1, np.zeros(len(parts[0]) - 3)]
+    assert answer_of(studies.Regression("age ~ late"), parts)["fit"]["rows"] == [400]

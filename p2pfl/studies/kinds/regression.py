@@ -13,7 +13,16 @@ from p2pfl.crypto.small_cells import has_rows
 from p2pfl.studies.additive import Additive, Part, Term
 from p2pfl.studies.algebra import newton, times, whiten
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.design import Model, coefficients, columns_of, part_of, values_of, verify_offset, whitened
+from p2pfl.studies.design import (
+    Model,
+    coefficients,
+    columns_of,
+    part_of,
+    values_of,
+    verify_many_differ,
+    verify_offset,
+    whitened,
+)
 from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.pooled import add_up
 from p2pfl.studies.rows import Rows, verify_rows, verify_size
@@ -64,6 +73,11 @@ FAMILIES = {
 }
 
 
+def _net(y: Array, offset: Array, family: str) -> Array:
+    """Return the outcome as it enters the first gradient. In two families, it does so only together with the offset."""
+    return y - offset if family == "linear" else y * np.exp(-offset) if family == "gamma" else y
+
+
 class Fit(NamedTuple):
     """The answer of a regression, with the intercept and the coefficients (0 if aliased), and the columns' means."""
 
@@ -78,7 +92,7 @@ def fit(
 ) -> Sums[Fit]:
     """Fit a model to x [columns, rows], which is overwritten. `robust` gives sandwich errors (HC0)."""
     y, slopes = outcome[1], FAMILIES[family].slopes
-    made = yield from whitened(seat, names, x, outcome)
+    made = yield from whitened(seat, names, x, (outcome[0], _net(y, offset, family)))
     z, rows, shift, scale = np.r_[np.ones((1, len(y))), made.z], made.rows, 0.0, 1.0
     if family == "linear":  # So that the criterion of convergence does not depend on the outcome's unit.
         shift = float((yield from add_up("shift", (y - offset).sum()))[0] / rows)
@@ -167,6 +181,9 @@ class Regression(Model):
             verify_rows(is_wrong, f"the outcome {formula.outcome[0]} is {what}", "choose another --family")
         if self.family != "linear":
             self.check_exponent(rows)
+        if formula.offset:
+            net = _net(y, values_of(formula.offset, rows), self.family)
+            verify_size(f"{formula.outcome[0]} without its offset", net)
 
     def _outcome(self, rows: Rows) -> Array:
         (factor,) = self.parsed().outcome
@@ -178,8 +195,9 @@ class Regression(Model):
         parts, x, unknown, notes = yield from columns_of(seat, self, rows)
         offset, outcome = values_of(formula.offset, rows) if formula.offset else np.zeros(len(y)), formula.outcome[0]
         if formula.offset:
-            exponents = {"linear": 0 * offset, "logistic": -abs(offset), "poisson": offset, "gamma": -offset}
-            yield from verify_offset(seat, str(formula.offset), offset, exponents[self.family])
+            exponents = {"logistic": -abs(offset), "poisson": offset}.get(self.family, 0 * offset)  # Else see `_net`.
+            yield from verify_offset(seat, str(formula.offset), offset, exponents)
+            yield from verify_many_differ(seat, str(outcome), y)
         found = yield from fit(seat, [*parts], x, (str(outcome), y), offset, self.family, self.robust)
         each = zip(parts.items(), found.estimates[1:].tolist(), found.means.tolist(), strict=True)
         terms = [Term(name=name, coefficient=value, mean=mean, parts=own) for (name, own), value, mean in each]
