@@ -18,7 +18,7 @@ from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.kinds.scorecard import Scorecard
 from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.kinds.trees import Trees
-from p2pfl.studies.rows import OTHER
+from p2pfl.studies.rows import NUMBER, OTHER, category
 from p2pfl.studies.study import MAX_LEVELS, Name, Names, Study
 
 _ALL = Describe, Crosstab, Compare, Correlation, Regression, Survival, Cox, InformationValue, Scorecard, Evaluate, Trees
@@ -65,9 +65,10 @@ class StudyCharter(BaseCharter):
         if set(needs.names()) != set(self.columns):
             raise ValueError("columns must be those that the study names")
         for name, terms in self.columns.items():
-            is_sound = name not in needs.categories
-            if terms.values:
-                is_sound = bool(terms.other) and OTHER not in terms.values and len(terms.values) <= MAX_LEVELS
-            if not is_sound or terms.missing != "zero":
-                raise ValueError(f"columns: {name!r} must allow missing and other values, and be of the study's kind")
+            # Stops a hidden filter: missing codes would leave rows out, and a refusal by a range would show an extreme.
+            values = self.study.levels.get(name, terms.values)
+            if terms != (category(values) if values else NUMBER.model_copy(update={"notation": terms.notation})):
+                raise ValueError(f"columns: {name!r} has terms that the study does not state; propose it anew")
+            if (OTHER in values or len(values) > MAX_LEVELS) if values else name in needs.categories:
+                raise ValueError(f"columns: {name!r} must list 1 to {MAX_LEVELS} values, without {OTHER}")
         return self

@@ -11,7 +11,7 @@ from p2pfl import studies
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.upload_log import Answered
-from p2pfl.node.consortium.policies import _objection
+from p2pfl.node.consortium.policies import _against_terms
 from p2pfl.node.jobs.kind import EarlierJob, JobFailed, Result
 from p2pfl.node.jobs.study import KIND, StudyOptions, _machine, keep_ending
 from tests.living import BANKS, Living, make_consortium
@@ -87,7 +87,7 @@ def test_a_data_set_refuses_less_than_its_floor_and_two_members_need_open_sums(b
 def test_a_policy_approves_only_what_it_lists_and_no_detailed_study(banks, study, objection):
     listed = {"proposers": BANKS, "members": BANKS, "expressions": ["age < 60", "cut(age, 40)"], "min_members": 4}
     policy = Policy(kinds=[study.kind], dataset="loans", per_day=1, **listed)
-    found = _objection(policy, proposed(banks, study)[0], "bank-b")
+    found = _against_terms(policy, KIND.scope(proposed(banks, study)[0]))
     assert objection in found
     assert bool(found) == bool(objection)
 
@@ -199,3 +199,30 @@ def test_a_long_study_shows_its_progress(banks):
     told, path = [], banks.folders["bank-a"] / "loans.csv"
     studies.rehearse(studies.Trees(target="default", trees=2), [path], tell=lambda *each: told.append(each))
     assert told[-3:] == [("grows trees", done, 2) for done in range(3)]
+
+
+def test_a_proposal_cannot_select_rows_by_the_terms_of_its_columns(banks):
+    study = studies.Describe(columns=["age", "region"], levels={"region": ["north", "south"]})
+    terms = proposed(banks, study)[0].charter.terms()
+    for name, change in [
+        ("age", {"missing_codes": ["69"]}),
+        ("age", {"high": 68}),
+        ("age", {"outside": "clip"}),
+        ("region", {"missing_codes": ["south"]}),
+        ("region", {"values": ["north", "east"]}),
+    ]:
+        columns = terms["columns"] | {name: terms["columns"][name] | change}
+        with pytest.raises(InvalidConfig, match=f"'{name}' has terms that the study does not state"):
+            KIND.charter(terms | {"columns": columns}, "bank-a", {})
+
+
+def test_listed_values_are_shown_and_no_policy_lets_them_probe_single_rows(banks):
+    job, checked = proposed(banks, studies.Describe(columns=["age", "income", "region"]))
+    assert not checked.warnings
+    terms = job.charter.terms()
+    columns = terms["columns"] | {"income": terms["columns"]["region"] | {"values": ["51234"]}}
+    columns["age"] = columns["age"] | {"notation": "percent"}
+    job = replace(job, charter=KIND.charter(terms | {"columns": columns}, "bank-a", {}))
+    assert 'values = {"income": ["51234"], "region": ["north", "south"]}' in KIND.summary(job).reads
+    assert 'notation = {"age": "percent"}' in KIND.summary(job).reads
+    assert any("most rows have a rare value of income" in each for each in KIND.check(job).warnings)

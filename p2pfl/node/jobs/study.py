@@ -137,11 +137,12 @@ class StudyKind(kind.Kind[StudyCharter]):
             name: field.get_default(call_default_factory=True) for name, field in type(study).model_fields.items()
         }
         named = {"formula", "columns", "where", "by", "min_rows", "model"}
-        further = [
-            f"{key} = {json.dumps(value, ensure_ascii=False)}"
-            for key, value in study
-            if key not in named and value != defaults[key]
-        ]
+        shown = {key: value for key, value in study if key not in named and value != defaults[key]}
+        for key in ("values", "notation"):  # All that a proposer can choose of a column's terms.
+            chosen = {name: getattr(each, key) for name, each in job.charter.columns.items()}
+            if chosen := {name: value for name, value in chosen.items() if value and name not in study.levels}:
+                shown[key] = chosen
+        further = [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in shown.items()]
         return kind.Summary(
             reads=f"The columns {', '.join(job.charter.columns)}, for: {'; '.join([study.title(), *further])}.",
             sends=f"Masked sums, and no row. {opened}"
@@ -185,6 +186,11 @@ class StudyKind(kind.Kind[StudyCharter]):
         warnings += [
             f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows"
             for other, rows in near.items()
+        ]
+        warnings += [  # Stops a policy from approving a key or an amount as a category, to probe for single rows.
+            f"most rows have a rare value of {name}; the answer can show whether any row has a listed one"
+            for name, each in prepared.rows.items()
+            if each.levels and name not in study.levels and 2 * each.counts()[-1] > each.counts().sum()
         ]
         others = {*job.charter.names()} - {job.member}
         if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
