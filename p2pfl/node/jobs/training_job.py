@@ -2,6 +2,7 @@
 
 import codecs
 import os
+import re
 import time
 import tokenize
 from collections.abc import Mapping
@@ -219,12 +220,15 @@ def _verify_files(job: Job[Charter]) -> None:
     if task.source not in BUILT_IN and not _is_utf8(job.files / (name := task.source.rpartition(":")[0])):
         raise InvalidConfig(
             f"{name}: Python would not read it as UTF-8, so it may run other code than people see; its proposer must "
-            "save it as UTF-8, without a line that names another coding"
+            "save it as UTF-8, with LF or CRLF, and without a line that names another coding"
         )
 
 
 def _is_utf8(path: Path) -> bool:
     """Under `# coding: utf-7`, a comment can hold a line break and code."""
+    # Python ends a line at a lone CR. `tokenize` would miss a coding after it, and a terminal hides the code before it.
+    if re.search(rb"\r(?!\n)", path.read_bytes()):
+        return False
     with suppress(SyntaxError), path.open("rb") as opened:
         return codecs.lookup(tokenize.detect_encoding(opened.readline)[0]).name in ("utf-8", "utf-8-sig", "ascii")
     return False

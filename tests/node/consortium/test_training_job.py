@@ -91,10 +91,10 @@ def test_no_policy_approves_masks_that_one_member_could_see_through(banks):
         ).approve()
 
 
-def test_a_task_cannot_hide_code_in_a_comment(banks, tmp_path):
-    (tmp_path / "own.py").write_text(
-        "# coding: utf-7\n# a remark+AAo-hidden = 1\n"
-        + TASK.format(inputs=3).replace("Größe", "Own").encode("utf-7").decode()
-    )
+@pytest.mark.parametrize(
+    "head", ["# coding: utf-7\n# a remark+AAo-hidden = 1\n", "\r# coding: utf-7\n", "hidden = 1\r# a remark\n"]
+)
+def test_a_task_cannot_hide_code_in_a_comment(banks, tmp_path, head):
+    (tmp_path / "own.py").write_text(head + TASK.format(inputs=3).replace("Größe", "Own").encode("utf-7").decode())
     with pytest.raises(InvalidConfig, match="save it as UTF-8"):
         propose(banks, task=f"{tmp_path / 'own.py'}:Own", training={"rounds": 2, "batch_size": 2})
