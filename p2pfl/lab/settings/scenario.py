@@ -52,7 +52,6 @@ FORMER_COMPRESSORS: Mapping[str, str] = {"quantise": "quantize"}
 LATER = (
     *("data.options", "training.schedule", "training.schedule_options", "averaging.gossip_steps"),
     *("averaging.global_every", "compression.options", "attackers.options", "defense.options"),
-    "averaging.combine_groups",
 )
 """Settings that are newer than the first stored runs. A run's hash leaves them out if they have their defaults, so that
 those runs are still found."""
