@@ -273,7 +273,7 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
 
     peer = plan.roster[plan.me]
     others = tuple(plan.roster[place] for place in plan.neighbors)
-    optimum = (plan.me + np.arange(plan.parameters) / plan.parameters).astype(np.float32)
+    optimum = (plan.me % CLIP + np.arange(plan.parameters) / plan.parameters).astype(np.float32)
     train = partial(_train, optimum, case.clip_norm or math.inf)
     return PeerSpec(peer, plan.names[plan.me], build, train, others, STEP_SECONDS, keyring.sign)
 
