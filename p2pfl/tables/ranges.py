@@ -10,6 +10,7 @@ from p2pfl.tables.columns import Columns, NumberColumn
 from p2pfl.tables.faults import MISSING_ADVICE, Fault
 from p2pfl.tables.summary import MIN_COUNT
 
+WIDEN = "widen the charter's range"
 MAX_CLIPPED = 0.01
 """The share of numbers that `outside = "clip"` accepts beyond the range. A guess: more have another cause. In small
 tables it accepts as many as a summary leaves out at both ends, but never half."""
@@ -52,11 +53,7 @@ def number_faults(
         return tuple(faults), (
             f"outside {low:.15g} to {high:.15g} in {columns.where(outside)}, read as the nearer end{doubt}",
         )
-    advice = (
-        f"they would fit if they were {factor}; is the unit the same?"
-        if factor
-        else "correct them, or widen the charter's range"
-    )
+    advice = f"they would fit if they were {factor}; is the unit the same?" if factor else f"correct them, or {WIDEN}"
     fault(outside, f"outside {low:.15g} to {high:.15g}", advice)
     return tuple(faults), ()
 

@@ -254,7 +254,7 @@ def _number(
     outside = int(((present < low) | (present > high)).sum())
     if outside:
         what = "a number is" if outside == 1 else f"{outside} numbers are"
-        notes.append(f"{what} far from the others, and outside the range that is told: {low:.15g} to {high:.15g}")
+        notes.append(f"{what} far from the others, and outside the drafted range: {low:.15g} to {high:.15g}")
     summary = ColumnSummary(
         kind="number",
         missing=_share(int(number.empty.sum()), len(columns)),

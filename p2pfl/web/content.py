@@ -163,7 +163,11 @@ def outcome_of(job: JobHandle) -> Outcome:
     own, exported = job.finished(), []
     if own.kind == "training":
         outcome, model = progress_of(job.consortium, job.id), own.folder / RUN_FOLDER / MODEL_FILE
-        outcome.notes.append("Measured on your own held-out rows. Only you see these numbers.")
+        if any(label == METRICS["auc"] for _, label in outcome.figures):
+            outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
+        outcome.notes.append(
+            "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."
+        )
         if own.charter.contributions is not None:
             found = outcome.statement = job.contributions()
             if found.benefit is not None:

@@ -126,7 +126,7 @@ class StudyKind(kind.Kind[StudyCharter]):
     def summary(self, job: Job[StudyCharter]) -> kind.Summary:
         """See `Kind`."""
         study = job.charter.study
-        rules = f"Cells with fewer than {study.min_rows} rows of others are hidden; that they are small shows"
+        rules = f"Cells with fewer than {study.min_rows} rows of others are hidden, which shows that they are small"
         if study.detail():
             rules = f"It shows small cells: {study.detail()}"
         elif study.min_rows == 1:
@@ -146,7 +146,8 @@ class StudyKind(kind.Kind[StudyCharter]):
         return kind.Summary(
             reads=f"The columns {', '.join(job.charter.columns)}, for: {'; '.join([study.title(), *further])}.",
             sends=f"Masked sums, and no row. {opened}"
-            "An approval names values that the proposal lacks: frequent ones, and all of an outcome.",
+            "Your approval tells all members which categories you have beyond the proposal's: "
+            "frequent ones, and every value of an outcome.",
             others_learn=f"Of all rows together: {study.reveals}. {rules}. {ONLY_IF_HONEST}",
             noise="None: the answer is exact. Several studies together can reveal more than each of them.",
             code="Only p2pfl's own. Formulas, filters and models are read as data, and never run.",

@@ -32,6 +32,7 @@ from p2pfl.node.jobs.training_summary import SCRIPT, summarize
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
 RUN_FOLDER = "run"
+SHOWN_FAULTS = 3
 DELTA = 1e-5
 """The largest delta at which a job is charged. Else a proposer could buy a small epsilon with a large delta."""
 
@@ -259,6 +260,7 @@ def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
 def _rows(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
     """Check a table without torch."""
     from p2pfl.tables.check import check_table  # noqa: PLC0415
+    from p2pfl.tables.ranges import WIDEN  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     data, table, rows = job.dataset.data, job.charter.task.table, []
@@ -268,8 +270,11 @@ def _rows(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
     for path in (data[key] for key in ("path", "test_path") if key in data):
         found = check_table(Path(path), table, options_of(data), with_inputs=False)
         if found.faults:
-            more = f" (and {len(found.faults) - 1} more)" if len(found.faults) > 1 else ""
-            raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {found.faults[0]}{more}")
+            # Several at once, since each may cost a new proposal. Nobody can edit the terms of a job.
+            shown = ". Also: ".join(map(str, found.faults[:SHOWN_FAULTS]))
+            shown = shown.replace(WIDEN, "have the job proposed again with a wider range")
+            more = f" (and {len(found.faults) - SHOWN_FAULTS} more)" if len(found.faults) > SHOWN_FAULTS else ""
+            raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {shown}{more}")
         rows.append(found.rows)
         remarks += [f"read: {note}" for note in found.notes]
         remarks += [f"check this: {line}" for profile in found.profiles for line in profile.warnings]

@@ -33,6 +33,14 @@ def test_a_table_needs_no_file_and_leaves_room_for_other_members_rows(banks):
         banks["bank-c"].job(job.id).approve()
 
 
+def test_a_member_whose_numbers_do_not_fit_learns_each_column_and_what_to_do(banks):
+    job = propose(banks, target="default", columns=["age", "income"])
+    with (banks.folders["bank-b"] / "loans.csv").open("a") as file:
+        file.write("5000,900000000,0.5,east,no\n" * 30)
+    with pytest.raises(InvalidConfig, match=r"'age': outside.*'income': outside.*proposed again with a wider range$"):
+        job.approve()
+
+
 def test_an_own_task_runs_only_once_it_is_approved_and_brings_no_other_file(banks, tmp_path):
     marker = tmp_path / "imported"
     (tmp_path / "own.py").write_text(f"open({str(marker)!r}, 'w').close()\n" + TASK.format(inputs=3))

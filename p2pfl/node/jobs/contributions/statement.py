@@ -14,9 +14,9 @@ from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
 LIMITS = (
     "A value says how much better than guessing a member's own model is, on made-up rows like those of all members.",
-    "Shares are estimates. They find poor data, and rank similar members badly.",
+    "Shares are estimates. They show whose data is poor, but small differences mean little.",
     "Do not use them where members specialize: data that helps only together with the others' is undervalued.",
-    "Each member reports its own figures. An auditor can check its value. No money moves.",
+    "Each member reports its own figures. An auditor can check each value. No money moves.",
 )
 
 
