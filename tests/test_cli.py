@@ -307,7 +307,7 @@ def test_a_table_is_drafted_reviewed_checked_and_its_model_drawn_again(p2pfl: Co
     assert "scaling   from round 0, which averages the members' statistics; hidden layers of 32" in told
     assert f"{own}: fits the charter: 40 rows\nnext: " in p2pfl.well("data", "check", charter, own)
 
-    other = write_credits(tmp_path / "other.csv", age=[300, *[30] * 39], job=["sailor"] * 40)
+    other = write_credits(tmp_path / "other.csv", age=[300] * 40, job=["sailor"] * 40)
     ended = p2pfl("data", "check", charter, other)
     assert ended.code == 2
     assert len([line for line in ended.out.splitlines() if line.startswith(f"- {other}: column ")]) == 2
@@ -621,6 +621,7 @@ def test_noise_of_both_kinds_is_told_to_programs_too(p2pfl: Commands, own: Folde
     spent = told("privacy", "--config", home.path)["spent"]
     assert spent["example"] == {
         "budget": 6.0, "delta": 1e-5, "epsilon": budget.spent(2), "steps": 2, "rounds_left": charter.rounds - 1,
+        "total": pytest.approx(budget.spent(2)),
     }  # fmt: skip
     assert (spent["member"]["epsilon"], spent["rho"]) == (sums.spent(sums.rho), sums.rho)
     assert told("status", home.path)["privacy"] == spent
@@ -756,7 +757,7 @@ def test_a_fault_of_our_own_is_one_line_and_with_debug_a_traceback(
     def broken(*_: object) -> None:
         raise RuntimeError("first\nsecond")
 
-    monkeypatch.setattr("p2pfl.node.disk.charter_file.load_charter", broken)
+    monkeypatch.setattr("p2pfl.node.disk.charter_file.load_any_charter", broken)
     line = p2pfl.fault("charter", "show", own.charter_path, code=1)
     assert line == "a bug in p2pfl: RuntimeError: first second; run again with --debug and report it"
     with pytest.raises(RuntimeError):
@@ -772,7 +773,7 @@ def test_an_interrupt_and_the_systems_errors_have_their_codes(
     def broken(*_: object) -> None:
         raise raised
 
-    monkeypatch.setattr("p2pfl.node.disk.charter_file.load_charter", broken)
+    monkeypatch.setattr("p2pfl.node.disk.charter_file.load_any_charter", broken)
     ended = p2pfl("charter", "show")
     assert ended.code == code
     assert ended.error == ("stopped\n" if code == 130 else "error: /x: no\n")

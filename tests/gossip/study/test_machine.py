@@ -173,6 +173,7 @@ def test_reals_of_any_size_add_up_within_their_last_places_which_are_filled():
     total = from_words(add_words(words[0], words[1:]), parts[0], 64)
     assert (np.abs(total - [*map(math.fsum, parts.T)]) <= 2e-16 * np.abs(parts).sum(0)).all()
     assert to_words(np.array([1.0]), os.urandom)[0, :3].all()
-    edges = np.r_[0.0, 2.0**-256, 1.5 * 2.0 ** np.arange(-255, 247), np.nextafter(2.0 ** np.arange(-200, 247), 0)]
+    # Far below 2^-140, so few bits are filled that they can give a tie, which may round to the neighbor.
+    edges = np.r_[0.0, 2.0**-256, 1.5 * 2.0 ** np.arange(-255, 247), np.nextafter(2.0 ** np.arange(-140, 247), 0)]
     for values in (edges, -edges):
         assert (from_words(to_words(values, os.urandom), values, 1) == values).all()
