@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 
 Array = NDArray[Any]
-MAX_MEMBERS = 64
+MAX_MEMBERS = 128
 MAX_SUM_BYTES = 1 << 28
 """The largest vector of one sum: 33 million counts, or 4 million reals."""
 

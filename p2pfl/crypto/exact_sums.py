@@ -15,7 +15,7 @@ from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer
 POINT, LIMBS, REAL_BYTES = 256, 8, 64
 SHIFT = 1 << 504
 LARGEST_REAL, LARGEST_COUNT = 2.0**247, 2**56
-"""So that the parts of 64 members cannot overflow."""
+"""So that the parts of 128 members cannot overflow."""
 
 
 def to_words(values: Array, entropy: Callable[[int], bytes]) -> Array:
@@ -29,8 +29,8 @@ def to_words(values: Array, entropy: Callable[[int], bytes]) -> Array:
     if values.size * (REAL_BYTES if is_real else 8) > MAX_SUM_BYTES:
         raise NoAnswer(f"one sum would have {values.size:,} numbers, which is too many; use fewer columns or levels")
     if not is_real:
-        if values.dtype.kind == "i" and values.size and max(values.max(), -values.min()) > LARGEST_COUNT:
-            raise InvalidConfig("a count is above 2^56; use fewer rows, or smaller weights")
+        if values.dtype.kind == "i" and values.size and max(values.max(), -values.min()) >= LARGEST_COUNT:
+            raise InvalidConfig("a count is 2^56 or more; use fewer rows, or smaller weights")
         return values.astype("<u8").reshape(-1, 1)
     if not (np.abs(values) < LARGEST_REAL).all():
         raise InvalidConfig("a sum is not finite, or above 1e74; choose a larger unit for the largest column")

@@ -122,11 +122,11 @@ def rehearse(
     except InvalidConfig as error:
         causes = [note for note in notes if f"{note.partition(OTHER)[0]}{OTHER}]" in str(error)]
         raise type(error)(". ".join([str(error), *causes])) from error
-    unlike = _unlike_outcomes(study, {name: rows for name, (rows, _) in read.items()})
+    unlike = lacking_outcomes(study, {name: rows for name, (rows, _) in read.items()})
     return replace(answer, notes=[*answer.notes, *unlike, *notes, *told])
 
 
-def _unlike_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
+def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
     """Return a note for each table that lacks a value of the outcome, as if it had 1 and 2 for another's 0 and 1."""
     return [
         f"{table} has no row with {name} = {rows[name].levels[lacking[0]]}; check that all tables code it alike."

@@ -226,3 +226,10 @@ def test_listed_values_are_shown_and_no_policy_lets_them_probe_single_rows(banks
     assert 'values = {"income": ["51234"], "region": ["north", "south"]}' in KIND.summary(job).reads
     assert 'notation = {"age": "percent"}' in KIND.summary(job).reads
     assert any("most rows have a rare value of income" in each for each in KIND.check(job).warnings)
+
+
+def test_a_member_without_one_value_of_the_outcome_is_warned(banks):
+    job, checked = proposed(banks, studies.Regression("default ~ age", family="logistic"))
+    assert not checked.warnings
+    edit(job, lambda table: table.assign(default=table["default"].min()))
+    assert any("check that all tables code it alike" in each for each in KIND.check(job).warnings)

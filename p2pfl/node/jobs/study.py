@@ -164,6 +164,7 @@ class StudyKind(kind.Kind[StudyCharter]):
     def check(self, job: OwnJob[StudyCharter]) -> Checked:
         """See `Kind`."""
         from p2pfl.studies.files import unlisted  # noqa: PLC0415
+        from p2pfl.studies.rehearsal import lacking_outcomes  # noqa: PLC0415
         from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
         study = job.charter.study.changed(min_rows=max(job.charter.study.min_rows, job.options.min_rows))
@@ -193,6 +194,7 @@ class StudyKind(kind.Kind[StudyCharter]):
             for name, each in prepared.rows.items()
             if each.levels and name not in study.levels and 2 * each.counts()[-1] > each.counts().sum()
         ]
+        warnings += lacking_outcomes(study, {"this table": prepared.rows})
         others = {*job.charter.names()} - {job.member}
         if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
             warnings.append(_exposure(exposed, "they approve"))

@@ -13,7 +13,7 @@ from p2pfl.simulation.simnet import Network
 
 def network(study, members=4, faults=(), seed=0, cipher="aes", wrap=lambda place, machine: machine, party=None, **more):
     """Return a network, not yet run, and each member's latest machine by its place."""
-    names = {PeerId(f"peer{place}"): f"bank-{'abcdefgh'[place]}" for place in range(members)}
+    names = {PeerId(f"peer{place}"): f"bank-{'abcdefgh'[place] if members <= 8 else place}" for place in range(members)}
     machines = {}
 
     def build(place, me, starts, disk):

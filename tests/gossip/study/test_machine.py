@@ -12,9 +12,9 @@ import pytest
 
 from p2pfl.core import machine as m
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import MAX_SUM_BYTES, Ask
+from p2pfl.core.study import MAX_MEMBERS, MAX_SUM_BYTES, Ask
 from p2pfl.core.wire import JobMessage
-from p2pfl.crypto.exact_sums import add_words, from_words, to_words
+from p2pfl.crypto.exact_sums import LARGEST_COUNT, LARGEST_REAL, add_words, from_words, to_words
 from p2pfl.crypto.small_cells import few
 from p2pfl.gossip.study.machine import Topic
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Reorder
@@ -177,3 +177,26 @@ def test_reals_of_any_size_add_up_within_their_last_places_which_are_filled():
     edges = np.r_[0.0, 2.0**-256, 1.5 * 2.0 ** np.arange(-255, 247), np.nextafter(2.0 ** np.arange(-140, 247), 0)]
     for values in (edges, -edges):
         assert (from_words(to_words(values, os.urandom), values, 1) == values).all()
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_the_largest_values_of_the_most_members_do_not_overflow(sign):
+    for values in (np.array([sign * (LARGEST_COUNT - 1)]), np.array([sign * np.nextafter(LARGEST_REAL, 0)])):
+        words = to_words(values, os.urandom)
+        total = from_words(add_words(words, [words] * (MAX_MEMBERS - 1)), values, MAX_MEMBERS)
+        assert total[0] == pytest.approx(float(values[0]) * MAX_MEMBERS)
+    with pytest.raises(InvalidConfig, match="2\\^56"):
+        to_words(np.array([sign * LARGEST_COUNT]), os.urandom)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_hundred_members_get_the_sum_and_find_the_small_cells():
+    def large(seat):
+        (total,) = yield Ask("sum", np.array([seat.place]))
+        is_small = yield from few(seat, np.array([0, seat.place < 3, 2]), 5)
+        return json.dumps([int(total), is_small.tolist()]).encode()
+
+    net, machines = network(large, members=100)
+    net.run(120)
+    assert answers(machines) == [[4950, [False, True, False]]] * 100

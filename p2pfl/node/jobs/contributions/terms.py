@@ -11,12 +11,13 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.contribution_terms import ContributionTerms, hundredths
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
-from p2pfl.core.study import MAX_MEMBERS
 from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tracefile import TraceReader
 from p2pfl.node.jobs.contributions.record import BASIS_FILE, FOLDER, note, read_record
 from p2pfl.node.jobs.kind import Job, OwnJob, Result, Summary
+
+MAX_MEMBERS = 64
 
 MAX_WIDTH, MAX_TESTS = 256, 1 << 23
 """The most inputs and classes, and the most tests for small cells; both keep one sum below its limit."""
