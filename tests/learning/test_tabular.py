@@ -192,7 +192,7 @@ def test_all_are_in_one_group_before_and_after_training_only(task: Task) -> None
     assert [len(plan.groups(Round(number))) for number in range(4)] == [1, 3, 3, 1]
     assert scaling_faults(MAX_GROUP, wide.task.all_member_rounds) == []
     (line,) = scaling_faults(MAX_GROUP + 1, wide.task.all_member_rounds)
-    assert "set scaling to charter" in line
+    assert "set averaging.combine_groups = true, or scaling to charter" in line
     assert scaling_faults(1000, 0) == []
 
 

@@ -208,7 +208,7 @@ def test_files_that_are_no_cases_are_refused(text: str) -> None:
 
 def test_a_case_that_was_saved_without_masks_and_protection_runs_without_them() -> None:
     case = decode_case('{"case": 1, "seed": 1, "faults": null}')
-    assert case == Case(1, masked=False, protection=1)
+    assert case == Case(1, masked=False, protection=1, combined=False)
     assert Failure(case, "").command() == "p2pfl replay --seed 1 --mix standard --protection 1 --no-masks"
 
 
