@@ -85,12 +85,8 @@ class Presence:
         return Send(self._plan.roster[place], Ping(self._plan.charter, round))
 
     def announce(self, round: Round) -> list[Effect]:
-        """Tell of the round that this peer enters. Among many members, most learn it from the next heartbeat."""
-        plan = self._plan
-        if not plan.combines or round >= plan.rounds:
-            return [self.ping(place, round) for place in self._members.linked()]
-        near = {who for each in (max(0, round - 1), round) for who in plan.terms(Round(each)).group}
-        return [self.ping(place, round) for place in sorted(self._members.present(tuple(near)))]
+        """Tell all members of the round that this peer enters: whom their groups wait for depends on it."""
+        return [self.ping(place, round) for place in self._members.linked()]
 
     def set_heartbeat(self, now: Seconds) -> Effect:
         """Set the timer for the next heartbeat."""
