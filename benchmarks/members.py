@@ -27,9 +27,10 @@ from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.simulation import simnet
 from p2pfl.simulation.standard import Case, standard_network
 
-WORDS, ROUNDS = 4810, 3
-KINDS = {"ordinary": 1, "for all": 2, "end": 3}
-"""The rounds that are measured. Round 0 also has the making of links."""
+WORDS, ROUNDS = 4810, 4
+KINDS = {"ordinary": 1, "before": 2, "for all": 3, "end": 4}
+"""The rounds that are measured. Round 0 also has the making of links. In the round before the one for all, a peer is
+told by all faster members that they have entered that one."""
 UNITS = "KB", "messages", "signatures", "ms"
 
 

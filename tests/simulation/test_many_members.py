@@ -14,6 +14,7 @@ from p2pfl.gossip.group.ending import Ending
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.proven import verify_average
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -92,6 +93,29 @@ def test_a_draft_gets_the_key_as_it_becomes_large():
         merge_charters({"joined": joined, "without": without})
     with pytest.raises(InvalidConfig, match="combine_groups needs"):
         with_settings(joined, {}, ["averaging.topology=ring"])
+
+
+# Who is told of a new round
+
+
+def told(plan, round):
+    members = Members(plan.neighbors)
+    for place in plan.neighbors:
+        members[place].linked = True
+    return {plan.roster.index(ping.peer) for ping in Presence(plan, members).announce(Round(round))}
+
+
+def test_an_ordinary_round_is_announced_to_the_groups_that_wait_for_the_last_group():
+    plan = plan_of(256, rounds=6)
+    mates = set(plan.terms(Round(2)).group)
+    assert told(plan, 3) | {0} == {who for group in plan.groups(Round(3)) if mates & set(group) for who in group}
+    assert len(told(plan, 3)) < 64
+
+
+@pytest.mark.parametrize("round", [0, 1, 5, 6, 7])
+def test_all_are_told_who_enters_or_leaves_a_round_in_which_all_wait_for_all(round):
+    """A group is waited for while its members say to be in the round. With old news it would be left out."""
+    assert len(told(plan_of(256, rounds=6), round)) == 255
 
 
 # Runs

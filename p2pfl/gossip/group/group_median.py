@@ -87,6 +87,8 @@ class _Announced:
         weight: of its members together, in units of 1 / WEIGHT_ONE; 0 before the first chunk.
         survivors: who is in it.
         is_out: whether it does not count.
+        is_busy: whether its group was still at its sum when this peer last looked.
+        look_at: when to look at it again; minus infinity for at once. Of many groups, an input concerns only one.
     """
 
     members: tuple[int, ...]
@@ -108,6 +110,8 @@ class _Announced:
     weight: int = 0
     survivors: tuple[int, ...] = ()
     is_out: bool = False
+    is_busy: bool = False
+    look_at: float = -inf
 
     def part_at(self, place: int) -> Vector | None:
         """Return what is here from this index to the end of its part; None if nothing is."""
@@ -140,6 +144,7 @@ class GroupMedian:
         self._plan, self._members, self._keyring, self._masks = plan, members, keyring, masks
         self._terms: tuple[Terms, ...] = ()
         self._groups: list[_Announced] = []
+        self._group_of: dict[int, _Announced] = {}
         self._median: Vector | None = None
         self._done = 0
         """How many values of the median are there."""
@@ -161,13 +166,7 @@ class GroupMedian:
     @property
     def wakes_at(self) -> float | None:
         """When to call `advance` if nothing comes in before."""
-        times = [
-            at
-            for group in self._groups
-            if not group.is_out and not self._is_whole(group)
-            for at in ((group.due,) if group.source is not None else (group.until, group.late_until, group.ask_at))
-        ]
-        return min((at for at in times if self._now < at < inf), default=None)
+        return min([group.look_at for group in self._groups if self._now < group.look_at < inf], default=None)
 
     def in_mean(self) -> tuple[list[int], int] | None:
         """Return who is in the mean, and their weight in units of 1 / WEIGHT_ONE; None if there is no mean."""
@@ -201,9 +200,10 @@ class GroupMedian:
             )
             for terms in self._terms
         ]
+        self._group_of = {who: group for group in self._groups for who in group.members}
         # No other group can count an average without a proof, and all are to count the same ones.
         if session is not None and average is not None and (session.proof() or not self._is_mean):
-            own = next(group for group in self._groups if plan.me in group.members)
+            own = self._group_of[plan.me]
             own.parts, own.requested = {0: average}, plan.parameters
             own.weight, own.survivors = 0 if session.totals is None else session.totals.weight, session.survivors or ()
 
@@ -235,7 +235,7 @@ class GroupMedian:
         elif outcome is not Outcome.FULL:
             outcome = Outcome.LATE
         notes = self._notes(median is not None)
-        self.round, self._median, self._groups = None, None, []
+        self.round, self._median, self._groups, self._group_of = None, None, [], {}
         return median, outcome, notes
 
     def _notes(self, is_there: bool) -> list[Effect]:
@@ -258,11 +258,17 @@ class GroupMedian:
         self._now = now
         if self.round is None or self.is_over:
             return []
-        effects: list[Effect] = []
-        self._are_most_ahead = 2 * self._members.reached(Round(self.round + 1)) > len(self._plan.roster)
-        for group in self._groups:
-            if not group.is_out and not self._is_whole(group):
-                effects += self._pursue(group, now)
+        are_most_ahead = 2 * self._members.reached(Round(self.round + 1)) > len(self._plan.roster)
+        while self._members.stirred:
+            self._stirred_by(self._members.stirred.pop())
+        due = [group for group in self._groups if group.look_at <= now or are_most_ahead != self._are_most_ahead]
+        if not due:
+            return []
+        self._are_most_ahead, effects = are_most_ahead, list[Effect]()
+        for group in due:
+            effects += self._pursue(group, now) if self._is_open(group) else []
+            times = (group.due,) if group.source is not None else (group.until, group.late_until, group.ask_at)
+            group.look_at = min([at for at in times if now < at], default=inf) if self._is_open(group) else inf
         counted = [group for group in self._groups if not group.is_out]
         # Capture of the median: liars keep honest groups from announcing, until their own groups decide it.
         if len(counted) < (1 if self._is_mean else enough(len(self._groups))):
@@ -270,6 +276,15 @@ class GroupMedian:
         elif self._done or all(group.source is not None or self._is_whole(group) for group in counted):
             effects += self._combine(counted)
         return effects
+
+    def _stirred_by(self, place: int) -> _Announced | None:
+        """Return a member's group, and have the next `advance` look at it."""
+        if (group := self._group_of.get(place)) is not None:
+            group.look_at = -inf
+        return group
+
+    def _is_open(self, group: _Announced) -> bool:
+        return not group.is_out and not self._is_whole(group)
 
     def _is_whole(self, group: _Announced) -> bool:
         return group.requested == self._plan.parameters and not group.coming and not group.opening
@@ -284,8 +299,9 @@ class GroupMedian:
         linked = [who for who in asked if self._members[who].linked]
         # A liar can hold its group for many stages. Left behind, those members would be missing in the next groups.
         is_busy = sum(self._members[who].claim == self.round for who in linked) > self._plan.colluders
-        if is_busy:
+        if is_busy or group.is_busy:
             group.until = max(group.until, min(now + LAST_STAGES * self._stage, self._latest))
+        group.is_busy = is_busy
         # If too few are left for a sum, or most members went on, the average is there already or will not come.
         is_late = len(linked) < self._plan.min_survivors or self._are_most_ahead
         group.late_until = min(group.late_until, now + LAST_STAGES * self._stage) if is_late else inf
@@ -337,9 +353,9 @@ class GroupMedian:
         median, end = self._median, self._done
         pieces: list[tuple[Vector, list[Vector]]] = []
         while median is not None and not self._is_combining and end < len(median):
-            parts = [part for group in groups if (part := group.part_at(end)) is not None]
-            if len(parts) < len(groups):
+            if any(group.part_at(end) is None for group in groups):
                 break
+            parts = [part for group in groups if (part := group.part_at(end)) is not None]
             size = min(map(len, parts))
             pieces.append((median[end : end + size], [part[:size] for part in parts]))
             end += size
@@ -363,8 +379,8 @@ class GroupMedian:
         Raises:
             RemoteError: the statements prove no average of the member's group.
         """
-        group = next((each for each in self._groups if each.asked[place]), None)
-        if group is None or proof.round != self.round:
+        group = self._stirred_by(place)
+        if group is None or not group.asked[place] or proof.round != self.round:
             return False
         is_answer = place in group.owing
         group.owing.discard(place)
@@ -401,11 +417,10 @@ class GroupMedian:
 
     def _sent_by(self, place: int, chunk: Chunk) -> _Announced | None:
         """Return the group whose average has this chunk, if this peer waits for it from this member."""
-        for group in self._groups:
-            is_asked = group.source == place and chunk.chunk in group.coming and not self.is_over
-            if is_asked and group.released is not None and group.released.session == chunk.session:
-                return group
-        return None
+        group = self._stirred_by(place)
+        if group is None or group.source != place or group.released is None or self.is_over:
+            return None
+        return group if chunk.chunk in group.coming and group.released.session == chunk.session else None
 
     def accepted(self, place: int, chunk: Chunk, now: Seconds) -> None:
         """Give a chunk that begins to come in the time that it takes; once, or its sender could offer it for ever."""
@@ -438,9 +453,10 @@ class GroupMedian:
             self.is_over = self._done == self._plan.parameters
             for group in self._groups:
                 group.parts = {first: part for first, part in group.parts.items() if first + len(part) > self._done}
-        elif isinstance(result, _Opened):
-            group_of = (each for each in self._groups if each.released is result.released)
-            if (found := next(group_of, None)) is not None:
+                group.look_at = -inf
+        elif isinstance(result, _Opened) and key.peer is not None:
+            found = self._stirred_by(key.peer)
+            if found is not None and found.released is result.released:
                 self._take_part(found, result)
 
     def _take_part(self, group: _Announced, opened: "_Opened") -> None:

@@ -599,7 +599,7 @@ class GroupMachine:
             if who != self._plan.me and (session.took_part(who) or not is_excused):
                 self._members[who].note_round(self.round, session.took_part(who))
         self._patience = session.patience
-        standing, seconds = self._members.standing(self.round), now - self._round_began
+        standing, seconds = self._members.standing(session.terms.group, self.round), now - self._round_began
         ended = events.round_ended(self._plan, session, self._training, standing, seconds)
         ended = ended if in_mean is None else events.with_mean(self._plan, ended, *in_mean)
         self._ended = replace(ended, clipped=self._cut or ended.clipped, outcome=str(outcome))

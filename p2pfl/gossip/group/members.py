@@ -65,6 +65,7 @@ class Members:
 
     Attributes:
         changes: grows whenever any member's standing may have changed.
+        stirred: whose standing may have changed since the collector of averages emptied this set.
     """
 
     def __init__(self, places: Iterable[int]) -> None:
@@ -75,6 +76,7 @@ class Members:
         self._reported: dict[int, Standing] = {}
         self._reported_in: Round | None = None
         self._unreported: set[int] = set()
+        self.stirred: set[int] = set()
 
     def _count(self, place: int, step: int) -> None:
         member = self._members[place]
@@ -84,6 +86,7 @@ class Members:
         self._present += step * (member.linked and member.left_after is None)
         self._left += step * (member.left_after is not None)
         self._unreported.add(place)
+        self.stirred.add(place)
         self.changes += 1
 
     def __getitem__(self, place: int) -> Member:
@@ -109,9 +112,9 @@ class Members:
         """Return the members of a group that have a link with this peer, and `me`, this peer's own place."""
         return frozenset(who for who in group if who == me or self._members[who].linked)
 
-    def standing(self, round: Round) -> dict[int, Standing]:
-        """Return how each member seems in `round`."""
-        return {place: member.standing(round) for place, member in self._members.items()}
+    def standing(self, group: Sequence[int], round: Round) -> dict[int, Standing]:
+        """Return how the other members of a group seem in `round`."""
+        return {who: self._members[who].standing(round) for who in group if who in self._members}
 
     def changed(self, round: Round) -> dict[int, Standing]:
         """Return the members whose standing has changed since this was last called, with their standing in `round`."""

@@ -85,8 +85,17 @@ class Presence:
         return Send(self._plan.roster[place], Ping(self._plan.charter, round))
 
     def announce(self, round: Round) -> list[Effect]:
-        """Tell all members of the round that this peer enters: whom their groups wait for depends on it."""
-        return [self.ping(place, round) for place in self._members.linked()]
+        """Tell of the round that this peer enters: all members, or among many those whose waiting depends on it.
+
+        These are the groups that wait for a member of this peer's last group, see `_lagging`. Where averages are
+        collected or a committee works, all wait for all. Any others learn it from the next heartbeat.
+        """
+        plan, last, told = self._plan, Round(max(0, round - 1)), self._members.linked()
+        if plan.combines and not (plan.collects(last) or plan.collects(round) or plan.has_committee(round)):
+            mates = set(plan.terms(last).group)
+            near = {who for group in plan.groups(round) if not mates.isdisjoint(group) for who in group}
+            told = [who for who in told if who in near]
+        return [self.ping(place, round) for place in told]
 
     def set_heartbeat(self, now: Seconds) -> Effect:
         """Set the timer for the next heartbeat."""

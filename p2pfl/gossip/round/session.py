@@ -323,7 +323,8 @@ class Session(Progress):
             expected: members of the group that are linked and keep step.
             lagging: those of them that are in an earlier round, together with their group.
         """
-        context, enroll, due = self._context, self._enroll, None if self._seen is None else self.wakes_at
+        context, enroll = self._context, self._enroll
+        due = None if self._seen is None or self.outcome is not None else self.wakes_at
         context.deadlines.now, context.linked, context.heard_at = now, self.linked, self.heard_at
         context.traffic.advance(now)
         seen = (expected, lagging, self.linked, self.may_skip, self.is_deserted, self.training_ends)
