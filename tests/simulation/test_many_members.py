@@ -16,12 +16,13 @@ from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.proven import verify_average
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.node.disk.change import with_settings
 from p2pfl.node.disk.membership import join_charter
-from p2pfl.simulation import simnet
-from p2pfl.simulation.faults import Crash, Cut, Partition, Schedule
+from p2pfl.simulation import simnet, standard
+from p2pfl.simulation.faults import Crash, Cut, Lie, Partition, Schedule
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import CLIP, SECRET, Case, charter_of, plans_of, standard_network
 
@@ -146,6 +147,19 @@ def test_a_member_that_lacks_one_link_begins_with_its_group():
     network = run(Cut(0.0, 60.0, first, second, one_way=False), masked=False)
     assert {len(events(peer, RoundEnded)[0].heard) for peer in network.peers} == {15}
     assert max(at for peer in network.peers for at, event in peer.events if isinstance(event, RoundEnded)) < 8
+
+
+@pytest.mark.parametrize("median", [False, True])
+def test_a_false_update_in_another_group_is_held_by_the_step_limit(median, monkeypatch):
+    """Without `clip_norm`, the limit follows the own steps. That the own group's average is near does not suffice."""
+    plans, *others = plans_of(Case(1, peers=20, rounds=1, masked=False, median=median))
+    limited = tuple(replace(plan, step_limit=StepLimit(0.0, 64, local_steps=10)) for plan in plans)
+    monkeypatch.setattr(standard, "plans_of", lambda _: (limited, *others))
+    lies = tuple(Lie(0.0, group[0], "clip") for group in plans[0].groups(Round(0))[: 3 if median else 1])
+    network = standard_network(Case(1, "none", Schedule(lies), peers=20, rounds=1, masked=False, median=median))
+    network._checks = ()  # They know only the limit of `clip_norm`.
+    network.run(PATIENCE)
+    assert max(np.linalg.norm(peer.adopted[0][1]) for peer in network.peers if not peer.lying) <= 4 * 256
 
 
 def test_colluders_alone_do_not_back_a_last_average():

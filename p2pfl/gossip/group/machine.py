@@ -619,7 +619,7 @@ class GroupMachine:
 
     def _at_most(self, session: Session) -> float:
         """Return how far the average is from the base at most: the own update, and from there to the average."""
-        if session.distance is None or self._median.round is not None:
+        if session.distance is None or self._plan.collects(self.round):
             return math.inf
         return self._update_length + session.distance * math.sqrt(session.terms.parameters)
 
