@@ -8,15 +8,13 @@ neighbors. The machine passes each input on to the part that it concerns: `inbox
 import math
 from dataclasses import replace
 
-from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError, RoundFailed
+from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import (
-    AcceptBulk,
     Adopt,
     BulkOffered,
     BulkReceived,
     CancelTimer,
-    Compute,
     Computed,
     Disconnect,
     Effect,
@@ -40,26 +38,26 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.trace import LinkChanged, MemberChanged, RoundEnded, State, Waiting
 from p2pfl.core.upload_log import Resume
-from p2pfl.core.wire import Ping
-from p2pfl.crypto.masking.scales import write_ranges
-from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group import events
+from p2pfl.gossip.group.batching import Batching
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.catch_up import FallingBehind
-from p2pfl.gossip.group.first_statistics import FirstStatistics
 from p2pfl.gossip.group.group_median import COMBINED, LONGEST_HOLD, OPENED
 from p2pfl.gossip.group.inbox import Inbox
-from p2pfl.gossip.group.model_state import Carried, SumResult, read_only
-from p2pfl.gossip.group.part import after_part
+from p2pfl.gossip.group.model_state import Carried, read_only
+from p2pfl.gossip.group.own_model import OwnModel
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import HEARTBEAT
 from p2pfl.gossip.group.proven import proven_average, proven_last
 from p2pfl.gossip.group.star_pace import StarPace
+from p2pfl.gossip.group.start import START, Start
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.suspension.left_out import LeftOut
+from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.last_average import LastAverage
-from p2pfl.gossip.limits.step_limit import FAR, StepLimit
+from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.conviction import convict
@@ -67,14 +65,13 @@ from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release import Keyring, Released
-from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
 
 MIN_WAIT = 0.25
 """The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
-START, LEAVE, WAKE = "start", "leave", "wake"
-"""The keys of this machine's timers, beside the heartbeat's."""
+LEAVE, WAKE = "leave", "wake"
+"""The keys of this machine's timers, beside those of the start and the heartbeat."""
 CHECKPOINT = "checkpoint/"
 """The key of the record that ends a round."""
 
@@ -112,30 +109,23 @@ class GroupMachine:
         self._inbox, self._bounds = Inbox(state), Bounds(plan, initial, masks, weight)
         self._training, self._pace = LocalTraining(plan), StarPace(plan, state.members, state.presence)
         self._behind, self._elimination, self._left_out = FallingBehind(), Elimination(), LeftOut(plan)
-        self._statistics = FirstStatistics(plan, initial, is_masked=masks is not None)
+        self._start, self._batching = Start(state), Batching(state)
+        self._own = OwnModel(state, self._bounds, self._training, resume)
+        self._syncing = Syncing(state, self._bounds, self._inbox.past)
         if resume is not None:
-            self._statistics.is_spent = resume.above >= resume.checkpoint.round or resume.checkpoint.released >= 0
             state.round, state.above = resume.checkpoint.round, resume.above
             state.carried = Carried.from_checkpoint(resume.checkpoint)
             self._bounds.steps.resume(initial, resume.checkpoint)
-        self._cut = 0
-        """How many values of this round's own model were cut off, because they were beyond the range of a sum."""
-        self._trained: Vector | None = None
-        """This round's own model, if only a part of it is averaged."""
-        self._update_length = math.inf
-        """How far that model is from the base, as an L2 norm; infinity if that is not known."""
         self._ended: RoundEnded | None = None
         """The record of the session, once it is over and the checkpoint is being written."""
         self._is_kept = False
         """Whether that checkpoint is on the disk."""
         self._patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
-        self._round_began, self._is_advance_due = 0.0, False
+        self._round_began = 0.0
         self._wakes_at: float | None = None
-        self._links_until = 0.0
-        """How long this peer waits at its start for anybody to answer."""
         self._gives_up_at: float | None = None
-        """When this peer ends because nothing can happen: nobody answers, or too few are there for a sum."""
-        self._is_wait_noted = self._is_budget_noted = self._is_cut_noted = self._has_measured = False
+        """When this peer ends because too few are there for a sum."""
+        self._is_wait_noted = self._is_budget_noted = self._is_cut_noted = False
 
     # What others may ask about
 
@@ -198,40 +188,11 @@ class GroupMachine:
         if self._state.phase in (State.DONE, State.FAILED):
             return [RefuseBulk("this peer has finished")] if isinstance(input, BulkOffered) else []
         effects = self._take(input, now)
-        if self._may_wait(input, effects):
+        if self._batching.may_wait(input, effects):
             return effects
-        self._is_advance_due = False
         if self._state.phase not in (State.DONE, State.FAILED):
             effects += self._advance(now)
         return effects + self._set_wake(now)
-
-    def _may_wait(self, input: Input, effects: list[Effect]) -> bool:
-        """Return whether the round may go on with the next input instead of this one, which saves processor time."""
-        if self._plan.combines and not self._is_advance_due and self._is_far_heartbeat(input):
-            return True
-        # A peer that only follows a session has to find it first, or it would drop the results that come next.
-        if self.session is None or not self.session.is_member:
-            return False
-        if not effects:
-            self._is_advance_due = True
-            return isinstance(input, (Received, Computed)) and input.has_more
-        # Nothing follows from a payload before it is hashed, or from an own chunk before the last one is cut.
-        is_of_payload = isinstance(input, (BulkOffered, BulkReceived, Computed))
-        return (
-            is_of_payload
-            and isinstance(effects[-1], (AcceptBulk, Compute))
-            and not self._is_advance_due
-            and self.session.outcome is None
-        )
-
-    def _is_far_heartbeat(self, input: Input) -> bool:
-        """Return whether a member of another group only says that it keeps step, which can wait for the next input."""
-        session = self.session
-        if not isinstance(input, Received) or not isinstance(input.message, Ping) or session is None:
-            return False
-        is_summing = session.outcome is None and self.round < self._plan.rounds
-        is_far = self._state.places.get(input.peer) not in session.terms.group
-        return is_summing and is_far and input.message.round < self.round + 2
 
     def _take(self, input: Input, now: Seconds) -> list[Effect]:
         match input:  # the most frequent ones first
@@ -242,7 +203,7 @@ class GroupMachine:
             case TimerFired(key):
                 return self._on_timer(key, now)
             case Trained():
-                return self._on_trained(input, now)
+                return self._own.on_trained(input, now, self._stage)
             case Persisted():
                 return self._on_persisted(input, now)
             case Started():
@@ -260,8 +221,9 @@ class GroupMachine:
         """Do whatever can be done, whatever came in."""
         match self._state.phase:
             case State.LINKING:
-                effects = self._start_if_linked(now)
-                return effects if self._state.phase is State.LINKING else effects + self._advance(now)
+                if not self._start.is_ready(self._inbox.begun):
+                    return []
+                return [CancelTimer(START), *self._go_on(now), *self._advance(now)]
             case State.SYNCING:
                 effects = self._go_on_syncing(now)
                 return effects if self._state.phase is State.SYNCING else effects + self._advance(now)
@@ -291,11 +253,7 @@ class GroupMachine:
     def _on_started(self, now: Seconds) -> list[Effect]:
         if self._state.phase is not State.STARTING:
             raise OutOfTurn("started twice")
-        effects = self._state.enter(State.LINKING)
-        deadline = self._plan.deadlines.start
-        effects.append(SetTimer(START, Seconds(now + min(deadline, self._plan.gather))))
-        self._links_until, self._gives_up_at = now + deadline, now + 2 * deadline
-        return [*effects, self._presence.set_heartbeat(now)]
+        return [*self._state.enter(State.LINKING), self._start.begin(now), self._presence.set_heartbeat(now)]
 
     def _on_link_up(self, peer: PeerId, now: Seconds) -> list[Effect]:
         place = self._state.places.get(peer)
@@ -322,30 +280,6 @@ class GroupMachine:
             self.session.link_down(place)
         return [Emit(LinkChanged(self._plan.names[place], up=False, reason=reason))]
 
-    def _start_if_linked(self, now: Seconds) -> list[Effect]:
-        linked = sum(self._members[place].linked for place in self._plan.neighbors)
-        # If more members than may collude are under way, in this round or a later one, the federation runs.
-        # Luring: colluders alone cannot make this peer begin without its other neighbors.
-        running = self._members.front(self._plan.colluders) >= max(1, self.round)
-        # Among many members a single link can be late, and the own group should not begin without this peer for it.
-        running = running or (self._plan.combines and self._inbox.begun > self._plan.colluders)
-        if linked < len(self._plan.neighbors) and not running:
-            return []
-        return [CancelTimer(START), *self._go_on(now)]
-
-    def _on_start_deadline(self, now: Seconds) -> list[Effect]:
-        if self._members.linked() or len(self._plan.roster) == 1:
-            return self._go_on(now)
-        soon = now + self._plan.deadlines.heartbeat
-        if now < self._links_until:
-            return [SetTimer(START, Seconds(min(soon, self._links_until)))]
-        if now < (self._gives_up_at or 0.0) and any(known.claim > NO_ROUND for _, known in self._members.items()):
-            # Somebody did answer: all links fell, perhaps only for a moment.
-            return [SetTimer(START, Seconds(soon))]
-        names = ", ".join(self._plan.names[place] for place in self._plan.neighbors)
-        waited = f"no member answered within {self._plan.deadlines.start:g} s"
-        return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
-
     # A round
 
     def _begin_round(self, now: Seconds) -> list[Effect]:
@@ -358,13 +292,11 @@ class GroupMachine:
             effects.append(Emit(events.budget_spent(plan)))
         if plan.graph is not None and self.round >= plan.rounds:
             return effects + self._end_stars()
-        self._round_began, self._is_wait_noted, self._cut, self._gives_up_at = now, False, 0, None
-        self._training.enter_round(now)
+        self._round_began, self._is_wait_noted, self._gives_up_at = now, False, None
         self._behind.leave_at = self._pace.skip_at = None
         masks, terms = plan.masks_in(self.round, self._masks), plan.terms(self.round)
-        effects += self._close_statistics(terms)
-        base = self._state.carried.base
-        base, self._trained, self._update_length = plan.part(self.round).of(base), None, math.inf
+        effects += self._own.enter_round(now)
+        base = plan.part(self.round).of(self._state.carried.base)
         for conviction in self._state.excluded.convictions:
             self._elimination.exclude(conviction.who)
         suspended = self._left_out.suspended(terms, self._elimination.resting(self.round))
@@ -381,60 +313,19 @@ class GroupMachine:
             effects += self._training.begin(self.round, self._state.carried, now, self._stage)
         else:
             effects += self._state.enter(State.SETTLING)
-            # If updates are masked, this round averages only what was released before.
-            if terms.after_training and self.round > 0 and masks is not None:
-                session.trained(self._bounds.sendable(self._state.carried.base)[0], now)
-            elif terms.after_training or self._masks is not None:
-                session.trained(self._state.carried.base, now)
-            elif not self._training.is_under_way:
-                session.trained(self._state.carried.model, now)
+            self._own.offer_untrained(session, now)
         return effects + self._inbox.replay(now)
-
-    def _close_statistics(self, terms: Terms) -> list[Effect]:
-        """Keep this peer from measuring its columns in a round in which that would show them."""
-        carried = self._state.carried
-        base = self._statistics.base_for(terms, carried.base)
-        if base is carried.base:
-            return []
-        self._state.carried = replace(carried, base=base, update=None)
-        return [Emit(events.unscaled(terms.round))] if self._has_measured else []
 
     def _end_stars(self) -> list[Effect]:
         """Take part in no further star; only answer peers that are in earlier rounds."""
         self._state.session = None
         return [*self._state.enter(State.SETTLING), CancelTimer(HEARTBEAT)]
 
-    def _on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
-        start, base = self._training.end(trained, now), self._state.carried.base
-        length = self._bounds.note_update(trained, start, self._state.carried)
-        # Statistics count only in their own round: in a later sum, nobody else's might hide them.
-        is_first = self._statistics.are_due(start)
-        session, is_perishable = self.session, self._plan.stops_together or is_first
-        self._has_measured |= is_first and not trained.steps
-        if session is None or session.is_trained or session.outcome is not None:
-            self._state.carried = replace(self._state.carried, update=None if is_perishable else trained.vector - start)
-            return []
-        if is_perishable and trained.round != self.round:  # Training may have ended since.
-            return self._training.begin(self.round, self._state.carried, now, self._stage)
-        self._state.carried = replace(self._state.carried, update=None)
-        vector = self._training.move(trained.vector, start, base)
-        if self.round > 0:  # What is wrong before is nobody's lie, but an error in the charter.
-            vector, self._cut = self._bounds.sendable(vector)
-        part = self._plan.part(self.round)
-        sent = part.of(vector)
-        self._trained = None if part.is_whole else vector
-        self._update_length = length if vector is trained.vector else math.inf
-        if self._masks is not None and self._masks.ranges:
-            sent = sent if sent.flags.writeable else sent.copy()
-            write_ranges(sent, part.of(base), self._masks.ranges, is_first=self.round == self._plan.all_member_rounds)
-        session.trained(sent, now, Metrics(trained.loss, trained.steps))
-        return self._state.enter(State.AVERAGING) if self._state.phase is State.TRAINING else []
-
     def _on_computed(self, key: Key, result: object) -> list[Effect]:
         if not isinstance(key, WorkKey):
             raise OutOfTurn("a computation ended that nobody asked for")
         if key.step == "sync" and key.peer is not None:
-            return self._on_average(key.peer, result)
+            return self._syncing.on_average(key.peer, result)
         if key.step in (OPENED, COMBINED):
             return self._on_announced(key, result)
         if key.round != self.round or self.session is None or self.session.outcome is not None:
@@ -551,42 +442,14 @@ class GroupMachine:
 
     def _end_session(self, session: Session, outcome: Outcome, now: Seconds) -> list[Effect]:
         """Let the outcome take effect, and write it to the disk before anything follows from it."""
-        has_left, average, effects = session.spent, session.average(), list[Effect]()
-        part, is_first = self._plan.part(self.round), self._statistics.are_due(self._state.carried.base)
-        self._statistics.is_spent |= has_left
-        in_mean = self._median.in_mean()
+        average, in_mean, effects = session.average(), self._median.in_mean(), list[Effect]()
         if self._median.round is not None:
-            average, outcome, effects = self._median.end(outcome, has_left=has_left)
+            average, outcome, effects = self._median.end(outcome, has_left=session.spent)
         if (settled := self._settled_base(session)) is not None:
             average, outcome = self._state.carried.base, Outcome.LATE if session.enrolled else Outcome.FULL
             self._inbox.past.last = settled, average
-        patched = session.patch(part.of(self._state.carried.base)) if outcome is Outcome.PARTIAL else None
-        adopted, distance = patched if average is None else average, 0.0
-        if (released := adopted) is not None:
-            adopted, distance = self._bounds.step(released, self.round, self._state.carried, self._at_most(session))
-            effects += [] if adopted is released else [Emit(events.moved_back(self.round))]
-        self._state.carried = after_part(
-            self._state.carried,
-            SumResult(
-                round=self.round,
-                outcome=outcome,
-                is_training=self.round < self._plan.rounds,
-                is_still_training=self._training.is_under_way,
-                contribution=session.contribution,
-                has_left=has_left,
-                average=None if average is None else adopted,
-                rounding_error=session.residual() if has_left and outcome is not Outcome.SKIP else None,
-                patched=None if patched is None else adopted,
-            ),
-            part,
-            self._trained,
-        )
-        self._trained = None
-        if self._plan.stops_together or is_first:
-            self._state.carried = replace(self._state.carried, update=None)
-        if is_first:  # before the checkpoint, so that a restart does not forget it
-            effects += self._close_statistics(self._plan.terms(Round(self.round + 1)))
-        effects += self._left_out.note(session, far=released if distance > FAR and self._is_cause(session) else None)
+        notes, far = self._own.adopt(session, outcome, average)
+        effects += notes + self._left_out.note(session, far=far)
         effects += [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
         # Members that found the lengths right know of no mismatch, and would let nobody rest.
         self._elimination.note(self.round, {} if session.is_released else session.mismatches)
@@ -602,26 +465,13 @@ class GroupMachine:
         standing, seconds = self._members.standing(session.terms.group, self.round), now - self._round_began
         ended = events.round_ended(self._plan, session, self._training, standing, seconds)
         ended = ended if in_mean is None else events.with_mean(self._plan, ended, *in_mean)
-        self._ended = replace(ended, clipped=self._cut or ended.clipped, outcome=str(outcome))
+        self._ended = replace(ended, clipped=self._own.cut or ended.clipped, outcome=str(outcome))
         self._is_kept, self._is_wait_noted, self._gives_up_at = False, False, None
         self._pace.enter_at = now + self._plan.deadlines.round
-        if self._cut and not self._is_cut_noted:
+        if self._own.cut and not self._is_cut_noted:
             self._is_cut_noted = True
-            effects.append(Emit(events.cut_off(self.round, self._cut, self._plan.parameters)))
+            effects.append(Emit(events.cut_off(self.round, self._own.cut, self._plan.parameters)))
         return [*effects, Persist(CHECKPOINT, self._state.carried.checkpoint(Round(self.round + 1), session.results()))]
-
-    def _is_cause(self, session: Session) -> bool:
-        """Return whether this peer's group can be why an average is far; a mean has other groups, too."""
-        limit = self._bounds.steps.limit
-        if limit is None or not self._plan.takes_mean(self.round):
-            return True
-        return (session.distance or 0.0) * math.sqrt(session.terms.parameters) > FAR * limit.radius(1)
-
-    def _at_most(self, session: Session) -> float:
-        """Return how far the average is from the base at most: the own update, and from there to the average."""
-        if session.distance is None or self._plan.collects(self.round):
-            return math.inf
-        return self._update_length + session.distance * math.sqrt(session.terms.parameters)
 
     def _may_enter_next(self, now: Seconds) -> bool:
         had_sum = self.session is not None and self.session.is_released
@@ -644,7 +494,7 @@ class GroupMachine:
                 self._state.round = Round(max(round, common.round) + 1)
             is_last = self._ending.have_others_left() or self._is_stranded(session) or self._ending.backed is not None
             if self._ending.common is None and not self._state.stop_asked and is_last:
-                return effects + self._begin_sync(now, is_final=True)
+                return effects + self._syncing.begin(now, self._stage, is_final=True)
             if self._ending.common is not None or self._ending.is_over(now, self._presence.gone_at):
                 return effects + self._leave(now)
         return effects + (self._leave(now) if self._state.stop_asked else self._go_on(now))
@@ -663,60 +513,16 @@ class GroupMachine:
         if front < self.round + 2:
             return self._begin_round(now)
         self._state.round = front
-        return self._begin_sync(now, is_final=False)
-
-    # Catching up
-
-    def _begin_sync(self, now: Seconds, *, is_final: bool) -> list[Effect]:
-        entered, last = self._state.enter(State.SYNCING), Round(max(0, self.round - 1))
-        if not is_final and self._plan.collects(last):
-            self._median.begin(last, None, now, self._stage, is_late=False)
-            return entered + self._median.advance(now)
-        return entered + self._state.catch_up.begin(self._state.wanted, now, self._stage, is_final=is_final)
+        return self._syncing.begin(now, self._stage, is_final=False)
 
     def _go_on_syncing(self, now: Seconds) -> list[Effect]:
-        if self._median.round is not None:
-            return self._go_on_with_median(self._median.round, now)
-        if not self._state.catch_up.is_over(self._state.wanted, now):
-            return self._state.catch_up.go_on(self._state.wanted, now)
-        self._state.catch_up.end()
-        common = self._ending.common
-        if common is not None:  # Leave as if this peer had been in the last round.
-            self._state.round = Round(max(self.round, common.round + 1))
-            self._state.carried = replace(self._state.carried, update=None)
-        if common is not None or self._state.catch_up.is_final:
-            return [self._adopt(self.round - 1), *self._leave(now)]
-        self._state.round = Round(max(self.round, self._front()))
-        return [self._adopt(self.round - 1), *self._begin_round(now)]
-
-    def _go_on_with_median(self, round: Round, now: Seconds) -> list[Effect]:
-        """Catch up with the median that the others took in their last round."""
-        effects = self._median.advance(now)
-        if not self._median.is_over:
+        effects, then = self._syncing.go_on(now)
+        if then is State.SYNCING:
             return effects
-        median, _, notes = self._median.end(Outcome.LATE, has_left=False)
-        if median is not None:
-            adopted, _ = self._bounds.step(median, round, self._state.carried)
-            self._state.carried = Carried(read_only(adopted), self._state.carried.update, round)
-            notes.append(Emit(events.caught_up(round)))
+        if then is State.LEAVING:
+            return [*effects, self._adopt(self.round - 1), *self._leave(now)]
         self._state.round = Round(max(self.round, self._front()))
-        return [*effects, *notes, self._adopt(self.round - 1), *self._begin_round(now)]
-
-    def _on_average(self, place: int, result: object) -> list[Effect]:
-        """Take over an average that a member sent, if it is the one that was proved and still new."""
-        try:
-            released, average, data = self._state.catch_up.opened(place, result)
-        except RemoteError as error:
-            return self._state.drop_sender(place, error)
-        # Rollback: a true but old average would undo later rounds.
-        if self._state.phase is not State.SYNCING or released.round < self._state.wanted:
-            return []
-        adopted, _ = self._bounds.step(average, released.round, self._state.carried)
-        base = self._plan.part(released.round).put(self._state.carried.base, adopted)
-        self._state.carried = Carried(read_only(base), self._state.carried.update, released.round)
-        self._ending.common = released if self._ending.is_common(released.round) else None
-        self._inbox.past.last = (released, data) if self._plan.has_committee(released.round) else None
-        return [Emit(events.caught_up(released.round, self._plan.names[place]))]
+        return [*effects, self._adopt(self.round - 1), *self._begin_round(now)]
 
     # Leaving
 
@@ -752,7 +558,8 @@ class GroupMachine:
 
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
         if key == START and self._state.phase is State.LINKING:
-            return self._on_start_deadline(now)
+            waiting = self._start.on_deadline(now)
+            return self._go_on(now) if waiting is None else waiting
         if key == HEARTBEAT:
             return self._presence.on_heartbeat(self.round, now) + self._ending.remind()
         if key == LEAVE and self._state.phase is State.LEAVING:
@@ -765,7 +572,7 @@ class GroupMachine:
         """Have this machine called when its next deadline comes."""
         times: list[float | None] = []
         if self._state.phase is State.SYNCING:
-            times.append(self._state.catch_up.wakes_at if self._median.round is None else self._median.wakes_at)
+            times.append(self._syncing.wakes_at)
         if self._state.phase is State.LEAVING:
             times.append(self._ending.changes_at(now))
         if self._ended is not None and self._is_kept:

@@ -1,0 +1,42 @@
+"""Which inputs a round need not be looked at for. This only saves processor time."""
+
+from p2pfl.core.machine import AcceptBulk, BulkOffered, BulkReceived, Compute, Computed, Effect, Input, Received
+from p2pfl.core.wire import Ping
+from p2pfl.gossip.group.state import GroupState
+
+
+class Batching:
+    """Lets the round go on once for several inputs."""
+
+    def __init__(self, state: GroupState) -> None:
+        self._state, self._is_advance_due = state, False
+
+    def may_wait(self, input: Input, effects: list[Effect]) -> bool:
+        """Return whether the round may go on with the next input instead of this one, which had these effects."""
+        waits = self._may_wait(input, effects)
+        self._is_advance_due &= waits
+        return waits
+
+    def _may_wait(self, input: Input, effects: list[Effect]) -> bool:
+        session = self._state.session
+        if self._state.plan.combines and not self._is_advance_due and self._is_far_heartbeat(input):
+            return True
+        # A peer that only follows a session has to find it first, or it would drop the results that come next.
+        if session is None or not session.is_member:
+            return False
+        if not effects:
+            self._is_advance_due = True
+            return isinstance(input, (Received, Computed)) and input.has_more
+        # Nothing follows from a payload before it is hashed, or from an own chunk before the last one is cut.
+        is_of_payload = isinstance(input, (BulkOffered, BulkReceived, Computed))
+        is_handed_on = isinstance(effects[-1], (AcceptBulk, Compute))
+        return is_of_payload and is_handed_on and not self._is_advance_due and session.outcome is None
+
+    def _is_far_heartbeat(self, input: Input) -> bool:
+        """Return whether a member of another group only says that it keeps step, which can wait for the next input."""
+        state, session = self._state, self._state.session
+        if not isinstance(input, Received) or not isinstance(input.message, Ping) or session is None:
+            return False
+        is_summing = session.outcome is None and state.round < state.plan.rounds
+        is_far = state.places.get(input.peer) not in session.terms.group
+        return is_summing and is_far and input.message.round < state.round + 2

@@ -1,0 +1,144 @@
+"""What a peer puts into the sum of a round, and what the sum makes of its model."""
+
+import math
+from dataclasses import replace
+
+from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.machine import Effect, Emit, Trained, Vector
+from p2pfl.core.trace import State
+from p2pfl.core.upload_log import Resume
+from p2pfl.crypto.masking.scales import write_ranges
+from p2pfl.crypto.masking.sum_header import Metrics
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.first_statistics import FirstStatistics
+from p2pfl.gossip.group.model_state import SumResult
+from p2pfl.gossip.group.part import after_part
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.limits.step_limit import FAR
+from p2pfl.gossip.round.session import Outcome, Session
+
+
+class OwnModel:
+    """Hands a peer's model to each session, and changes `GroupState.carried` by the outcome.
+
+    Attributes:
+        cut: how many values of this round's own model were cut off, because they were beyond the range of a sum.
+    """
+
+    def __init__(self, state: GroupState, bounds: Bounds, training: LocalTraining, resume: Resume | None) -> None:
+        """Make it while `state` still holds the initial model."""
+        self._state, self._plan, self._bounds, self._training = state, state.plan, bounds, training
+        self._statistics = FirstStatistics(state.plan, state.carried.base, is_masked=state.masks is not None)
+        if resume is not None:
+            self._statistics.is_spent = resume.above >= resume.checkpoint.round or resume.checkpoint.released >= 0
+        self.cut = 0
+        self._trained: Vector | None = None
+        """This round's own model, if only a part of it is averaged."""
+        self._update_length = math.inf
+        """How far that model is from the base, as an L2 norm; infinity if that is not known."""
+        self._has_measured = False
+
+    def enter_round(self, now: Seconds) -> list[Effect]:
+        """Settle the base of the round that the peer enters."""
+        self._training.enter_round(now)
+        self.cut, self._trained, self._update_length = 0, None, math.inf
+        return self._close_statistics(self._state.round)
+
+    def _close_statistics(self, round: Round) -> list[Effect]:
+        """Keep this peer from measuring its columns in a round in which that would show them."""
+        carried = self._state.carried
+        base = self._statistics.base_for(self._plan.terms(round), carried.base)
+        if base is carried.base:
+            return []
+        self._state.carried = replace(carried, base=base, update=None)
+        return [Emit(events.unscaled(round))] if self._has_measured else []
+
+    def offer_untrained(self, session: Session, now: Seconds) -> None:
+        """Give a session after training its vector. If updates are masked, that is only what was released before."""
+        state, terms = self._state, session.terms
+        if terms.after_training and state.round > 0 and self._plan.masks_in(state.round, state.masks) is not None:
+            session.trained(self._bounds.sendable(state.carried.base)[0], now)
+        elif terms.after_training or state.masks is not None:
+            session.trained(state.carried.base, now)
+        elif not self._training.is_under_way:
+            session.trained(state.carried.model, now)
+
+    def on_trained(self, trained: Trained, now: Seconds, stage: float) -> list[Effect]:
+        """Give the session what local steps have made, or keep that for a later round."""
+        state, plan = self._state, self._plan
+        start, base = self._training.end(trained, now), state.carried.base
+        length = self._bounds.note_update(trained, start, state.carried)
+        # Statistics count only in their own round: in a later sum, nobody else's might hide them.
+        is_first = self._statistics.are_due(start)
+        session, is_perishable = state.session, plan.stops_together or is_first
+        self._has_measured |= is_first and not trained.steps
+        if session is None or session.is_trained or session.outcome is not None:
+            state.carried = replace(state.carried, update=None if is_perishable else trained.vector - start)
+            return []
+        if is_perishable and trained.round != state.round:  # Training may have ended since.
+            return self._training.begin(state.round, state.carried, now, stage)
+        state.carried = replace(state.carried, update=None)
+        vector = self._training.move(trained.vector, start, base)
+        if state.round > 0:  # What is wrong before is nobody's lie, but an error in the charter.
+            vector, self.cut = self._bounds.sendable(vector)
+        part = plan.part(state.round)
+        sent = part.of(vector)
+        self._trained = None if part.is_whole else vector
+        self._update_length = length if vector is trained.vector else math.inf
+        if state.masks is not None and state.masks.ranges:
+            sent = sent if sent.flags.writeable else sent.copy()
+            write_ranges(sent, part.of(base), state.masks.ranges, is_first=state.round == plan.all_member_rounds)
+        session.trained(sent, now, Metrics(trained.loss, trained.steps))
+        return state.enter(State.AVERAGING) if state.phase is State.TRAINING else []
+
+    def adopt(self, session: Session, outcome: Outcome, average: Vector | None) -> tuple[list[Effect], Vector | None]:
+        """Let a round's outcome take effect.
+
+        Args:
+            session: the round's, which has ended.
+            outcome: of the round.
+            average: what the round gave, float32 [values of the round's part]; None if it gave nothing.
+
+        Returns:
+            Notes, and the average if it is far from the base and the session's group can be why.
+        """
+        state, round, has_left = self._state, self._state.round, session.spent
+        part, is_first = self._plan.part(round), self._statistics.are_due(state.carried.base)
+        self._statistics.is_spent |= has_left
+        patched = session.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
+        adopted, distance, effects = patched if average is None else average, 0.0, list[Effect]()
+        if (released := adopted) is not None:
+            adopted, distance = self._bounds.step(released, round, state.carried, self._at_most(session))
+            effects += [] if adopted is released else [Emit(events.moved_back(round))]
+        result = SumResult(
+            round=round,
+            outcome=outcome,
+            is_training=round < self._plan.rounds,
+            is_still_training=self._training.is_under_way,
+            contribution=session.contribution,
+            has_left=has_left,
+            average=None if average is None else adopted,
+            rounding_error=session.residual() if has_left and outcome is not Outcome.SKIP else None,
+            patched=None if patched is None else adopted,
+        )
+        state.carried, self._trained = after_part(state.carried, result, part, self._trained), None
+        if self._plan.stops_together or is_first:
+            state.carried = replace(state.carried, update=None)
+        if is_first:  # before the checkpoint, so that a restart does not forget it
+            effects += self._close_statistics(Round(round + 1))
+        return effects, released if distance > FAR and self._is_cause(session) else None
+
+    def _is_cause(self, session: Session) -> bool:
+        """Return whether this peer's group can be why an average is far; a mean has other groups, too."""
+        limit = self._bounds.steps.limit
+        if limit is None or not self._plan.takes_mean(self._state.round):
+            return True
+        return (session.distance or 0.0) * math.sqrt(session.terms.parameters) > FAR * limit.radius(1)
+
+    def _at_most(self, session: Session) -> float:
+        """Return how far the average is from the base at most: the own update, and from there to the average."""
+        if session.distance is None or self._plan.collects(self._state.round):
+            return math.inf
+        return self._update_length + session.distance * math.sqrt(session.terms.parameters)

@@ -1,0 +1,48 @@
+"""When a peer that has just started begins its first round, and how long it waits for anybody to answer."""
+
+from p2pfl.core.errors import RoundFailed
+from p2pfl.core.ids import Seconds
+from p2pfl.core.machine import Effect, SetTimer
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.membership import NO_ROUND
+
+START = "start"
+"""The key of the timer that calls `Start.on_deadline`."""
+
+
+class Start:
+    """Waits for the links of a peer."""
+
+    def __init__(self, state: GroupState) -> None:
+        self._state, self._plan, self._members = state, state.plan, state.members
+        self._began = 0.0
+
+    def begin(self, now: Seconds) -> Effect:
+        """Begin to wait."""
+        self._began = now
+        return SetTimer(START, Seconds(now + min(self._plan.deadlines.start, self._plan.gather)))
+
+    def is_ready(self, begun: int) -> bool:
+        """Return whether to begin before the deadline, given how many members of the own group have begun."""
+        plan, members = self._plan, self._members
+        # If more members than may collude are under way, in this round or a later one, the federation runs.
+        # Luring: colluders alone cannot make this peer begin without its other neighbors.
+        if members.front(plan.colluders) >= max(1, self._state.round):
+            return True
+        # Among many members a single link can be late, and the own group should not begin without this peer for it.
+        return (plan.combines and begun > plan.colluders) or all(members[place].linked for place in plan.neighbors)
+
+    def on_deadline(self, now: Seconds) -> list[Effect] | None:
+        """Wait longer, or end because nobody answers; None to begin with those who are there."""
+        plan, seconds = self._plan, self._plan.deadlines.start
+        if self._members.linked() or len(plan.roster) == 1:
+            return None
+        soon = now + plan.deadlines.heartbeat
+        if now < self._began + seconds:
+            return [SetTimer(START, Seconds(min(soon, self._began + seconds)))]
+        if now < self._began + 2 * seconds and any(known.claim > NO_ROUND for _, known in self._members.items()):
+            # Somebody did answer: all links fell, perhaps only for a moment.
+            return [SetTimer(START, Seconds(soon))]
+        names = ", ".join(plan.names[place] for place in plan.neighbors)
+        waited = f"no member answered within {seconds:g} s"
+        return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
