@@ -171,7 +171,7 @@ def predict(
     """
     with rows_to_score(data, applicant) as rows:
         named = chosen_job(run, job)
-        study = study_model(run, named, member=member, read=read)
+        study = study_model(run, named, read or (), member=member)
         if not study and (
             other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons, read=read)
         ):

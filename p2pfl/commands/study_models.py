@@ -1,6 +1,7 @@
 """Finds the model of a study for `predict`, `evaluate`, `importance` and `export`, and exports it."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,8 +12,8 @@ if TYPE_CHECKING:
     from p2pfl.report.study_model import StudyModel
 
 
-def study_model(run: Path, job: "JobHandle | None", **options: object) -> "StudyModel | None":
-    """Return the model of `job`, or of the folder or file `run`; None if that is no study.
+def study_model(run: Path, job: "JobHandle | None", read: Sequence[str] = (), **options: object) -> "StudyModel | None":
+    """Return the model of `job`, or of the folder or file `run`; None if that is no study. `read` is `--read`.
 
     Raises:
         InvalidConfig: the study has no model, or one of `options` is given, which only a training has.
@@ -29,11 +30,11 @@ def study_model(run: Path, job: "JobHandle | None", **options: object) -> "Study
     from p2pfl.node.jobs.study import ANSWER_FOLDER, table_path
     from p2pfl.report.study_model import StudyModel
     from p2pfl.studies.fitted import load_fitted
-    from p2pfl.tables.read_options import options_of
+    from p2pfl.tables.read_options import NO_OPTIONS, options_of, with_answers
     from p2pfl.tables.table import Table, read_table
 
     if job is None:
-        return StudyModel(load_fitted(run))
+        return StudyModel(load_fitted(run), options=with_answers(NO_OPTIONS, read))
     own = job.finished()
     reading = options_of(own.dataset.data)
 
@@ -42,7 +43,7 @@ def study_model(run: Path, job: "JobHandle | None", **options: object) -> "Study
             table_path(own.dataset), own.charter.columns, reading, every_row=True
         ), own.charter.study.where
 
-    return StudyModel(load_fitted(own.folder / ANSWER_FOLDER), own.member, reading, own_table)
+    return StudyModel(load_fitted(own.folder / ANSWER_FOLDER), own.member, with_answers(reading, read), own_table)
 
 
 def export_study(model: "StudyModel", output: Path) -> None:

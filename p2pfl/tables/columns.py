@@ -11,7 +11,7 @@ import zipfile
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import takewhile
@@ -31,7 +31,9 @@ from p2pfl.tables.matching import same_texts
 from p2pfl.tables.missing import ALL_MISSING, FIGURES, MARKS, MISSING, TOTALS
 from p2pfl.tables.numerals import (
     COMMAS_NOTE,
+    OPEN,
     PROBE,
+    FileHints,
     decimal_mark,
     has_proof,
     is_number,
@@ -39,7 +41,7 @@ from p2pfl.tables.numerals import (
     read_numerals,
 )
 from p2pfl.tables.numerals import MARKS as NUMBER_PATTERNS
-from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
+from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions, key_of
 from p2pfl.tables.serial_dates import DATES_NOTE, are_dates, as_years
 from p2pfl.tables.spreadsheet import read_sheet
 from p2pfl.tables.values import STORED, cell_text
@@ -146,8 +148,8 @@ class Columns:
         """
         own = self.options.of(name)
         notation, codes = (own.notation, own.missing) if terms is None else (terms.notation, terms.missing_codes or ())
-        whole = {"decimal": own.decimal or self.options.decimal, "dates": own.dates or self.options.dates}
-        found = self._numbers(name, span, own.model_copy(update={"notation": notation, "missing": codes, **whole}))
+        answers = {"notation": notation, "missing": codes, "dates": own.dates or self.options.dates}
+        found = self._numbers(name, span, own.model_copy(update=answers))
         if codes and (coded := np.isin(found.values, [float(code) for code in codes if _PLAIN.fullmatch(code)])).any():
             note = f"a code is read as missing in {self.where(coded)}"
             values = np.where(coded, np.nan, found.values)
@@ -178,22 +180,23 @@ class Columns:
         if pc.any(missing).as_py():
             marked = self._marked(cells, missing, options.missing)
             cells = pc.if_else(missing, pa.scalar(None, cells.type), cells)
-        try:
-            values = _floats(pc.cast(cells, pa.float64()))
-        except pa.ArrowException:
-            pass
-        else:
-            if _has_plain_points(cells):
-                return NumberColumn(values, _flags(missing), marked)
-        if (commas := read_decimal_commas(cells)) is not None:
-            return NumberColumn(commas, _flags(missing), (COMMAS_NOTE, *marked))
+        # The quick ways let any cell decide what 1.234 is.
+        if not ((self.every_row or options.decimal) and pc.any(pc.match_substring_regex(cells, OPEN)).as_py()):
+            with suppress(pa.ArrowException):
+                values = _floats(pc.cast(cells, pa.float64()))
+                if _has_plain_points(cells):
+                    return NumberColumn(values, _flags(missing), marked)
+            if (commas := read_decimal_commas(cells)) is not None:
+                return NumberColumn(commas, _flags(missing), (COMMAS_NOTE, *marked))
         encoded = cells.dictionary_encode().unify_dictionaries().combine_chunks()
-        found = read_numerals(encoded.dictionary, self.decimal, span, options)
+        hints = FileHints(self.options.decimal, self.decimal, self.every_row)
+        found = read_numerals(encoded.dictionary, hints, span, options)
         codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False)
         doubt, doubtful = "", None
         if found.doubtful is not None:
             doubtful = np.append(found.doubtful, False)[codes]
             doubt = found.doubt.replace("{}", f"row {self.numbers_of_rows[np.argmax(doubtful)]}")
+            doubt = doubt.replace("NAME", key_of(name))
         values = np.append(found.values, np.nan)[codes]  # the code of an empty cell is -1, which selects the last entry
         return NumberColumn(values, _flags(missing), (*found.notes, *marked), doubt, doubtful)
 

@@ -17,7 +17,7 @@ from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.faults import listed
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.matching import folded
-from p2pfl.tables.numerals import ANSWERS, NO, YES, read_numerals
+from p2pfl.tables.numerals import ANSWERS, NO, YES, FileHints, read_numerals
 from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
 from p2pfl.tables.summary import ColumnSummary, Described, TableSummary, describe_table
 from p2pfl.tables.table import target_column
@@ -215,7 +215,7 @@ def _size_of(text: str) -> float:
     """Return a number in any notation, to order classes by."""
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    return float(np.nan_to_num(read_numerals(pa.array([text]), ".", None, ColumnOptions()).values[0]))
+    return float(np.nan_to_num(read_numerals(pa.array([text]), FileHints("."), None, ColumnOptions()).values[0]))
 
 
 def _codes(found: Sequence[ColumnSummary]) -> dict[str, Any]:

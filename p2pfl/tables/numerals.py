@@ -1,12 +1,13 @@
 """Numbers as people and spreadsheets write them: 1.234,56 or 1,234.56, with currency, percent signs or dates.
 
 The decimal mark of a column follows from the cells that allow only one. All other cells of the column are read alike.
+In rows to score, they do so only where neither the member nor the charter decides, and a note says so.
 """
 
 import datetime
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -79,6 +80,8 @@ _MONTHS = {
 """English and German months, and their first letters."""
 COMMAS_NOTE = "decimal commas: 3,5 is read as 3.5"
 FRACTION_NOTE, PERCENT_NOTE = "12% is read as 0.12", "12% is read as 12, as the charter counts in percent"
+_BY_RANGE = "the charter's range decides what a number like 1.234 is"
+_BY_OTHERS = "other cells decide that {}, so a row alone may get no prediction; --read {} settles it"
 PERCENT_POINTS = 10.0
 """A charter's range that ends above this counts percent, and not fractions, which would be above 1000 %. A guess."""
 PROBE = 100
@@ -94,13 +97,28 @@ class Numerals:
         values: float64 [texts]; nan if a text is no number.
         notes: how they were read, where that is not plain, in a few words each.
         doubtful: the texts that may be two numbers, such as 1.234, bool [texts], if nothing decides; else None.
-        doubt: what is doubtful and how to decide it, for a message; `{}` stands for the row.
+        doubt: what is doubtful and how to decide it, for a message; `{}` stands for the row, NAME for the column.
     """
 
     values: NDArray[np.float64]
     notes: tuple[str, ...] = ()
     doubtful: NDArray[np.bool_] | None = None
     doubt: str = ""
+
+
+@dataclass(frozen=True)
+class FileHints:
+    """What is known of a file's numbers, beside the cells of one column.
+
+    Attributes:
+        answer: the decimal mark that the member gives for the whole file.
+        usual: the one in other columns.
+        every_row: whether the rows are read for scoring, so that none may depend on another unnoticed.
+    """
+
+    answer: str | None = None
+    usual: str | None = None
+    every_row: bool = False
 
 
 def is_number(text: str) -> bool:
@@ -138,12 +156,12 @@ def read_decimal_commas(cells: Any) -> NDArray[np.float64] | None:
     return _in_notation(cells, ",")
 
 
-def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | None, options: ColumnOptions) -> Numerals:
+def read_numerals(texts: Any, file: FileHints, span: tuple[float, float] | None, options: ColumnOptions) -> Numerals:
     """Read distinct texts of a column as numbers.
 
     Args:
         texts: an Arrow array of strings without nulls or surrounding spaces.
-        usual: the decimal mark in other columns of the file, if that is known.
+        file: what else is known of the file.
         span: the charter's range of the column, if there is one.
         options: the member's answers for the column, and the charter's notation.
     """
@@ -158,7 +176,7 @@ def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | Non
     texts = pc.utf8_rtrim(texts, " %")
     grouped = pc.match_substring_regex(texts, _GROUPED)
     texts = pc.if_else(grouped, pc.replace_substring_regex(texts, "[ ']", ""), texts)
-    values, doubtful = _values(texts, options.decimal or usual, span, notes)
+    values, doubtful = _values(texts, options.decimal, file, span, notes)
     notation, is_text = options.notation, np.isnan(values).mean() > 0.5
     if is_text and span is None:  # names that contain a few numbers
         doubtful, percent = None, np.zeros(len(texts), np.bool_)
@@ -176,13 +194,16 @@ def read_numerals(texts: Any, usual: str | None, span: tuple[float, float] | Non
         return Numerals(values, (), has_currency if doubtful is None else has_currency | doubtful, what)
     if doubtful is not None:
         how = 'set reading.decimal = "." or "," under [data] in peer.toml'
-        return Numerals(values, (), doubtful, f"{{}} has a number like 1.234, which may be 1234 or 1.234; {how}")
+        if file.every_row:
+            how = 'name its decimal mark, "." or ",", with predict --read columns.NAME.decimal=MARK or in peer.toml'
+        what = f"{{}} has a number like 1.234, which may be 1234 or 1.234; {how}"
+        return Numerals(values, tuple(notes) if file.every_row else (), doubtful, what)
     if span is not None and span[0] <= 0 and span[1] >= 1 and (np.isnan(values) | np.isin(values, (0, 1))).all():
         answers = _answers(texts.to_pylist())
         if not np.isnan(answers).all():
             return Numerals(np.fmax(values, answers), ("yes is read as 1, and no as 0",))
     if notation == "date" or (notation is None and is_text):
-        dates = _dates(written.to_pylist(), options.dates)
+        dates = _dates(written.to_pylist(), options.dates, every_row=file.every_row)
         is_date = ~np.isnan(dates.values)
         if dates.doubtful is not None or is_date.sum() > (0 if notation else (~np.isnan(values)).sum()):
             return replace(dates, values=np.where(is_date, dates.values, values))
@@ -233,9 +254,9 @@ def _without_currency(texts: Any, notes: list[str]) -> tuple[Any, list[str], NDA
 
 
 def _values(
-    texts: Any, usual: str | None, span: tuple[float, float] | None, notes: list[str]
+    texts: Any, answer: str | None, file: FileHints, span: tuple[float, float] | None, notes: list[str]
 ) -> tuple[NDArray[np.float64], NDArray[np.bool_] | None]:
-    """Return the texts' numbers, and those that may be two numbers if nothing decides."""
+    """Return the texts' numbers, and those that may be two numbers if nothing decides. `answer` is the column's."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
     values = np.full(len(texts), np.nan)
@@ -248,33 +269,51 @@ def _values(
     if proven[","].any():
         notes.append(COMMAS_NOTE)
     undecided = _flags(pc.match_substring_regex(texts, OPEN))
+    doubtful = np.zeros(len(texts), np.bool_)
     if undecided.any():
         cells = texts.filter(undecided)
         marks = [mark for mark, cells_with_it in proven.items() if cells_with_it.any()]
-        decided = (marks[0] if len(marks) == 1 else None) or usual or _fitting(cells, span)
-        values[undecided] = _in_notation(cells, decided or ".")
-        if decided is None:
-            return values, undecided
-        if decided == "," and pc.any(pc.match_substring(cells, ".")).as_py():
+        shown = (marks[0] if len(marks) == 1 else None) or file.answer or file.usual
+        read = {mark: _in_notation(cells, mark) for mark in MARKS}
+        low, high = span or (-math.inf, math.inf)
+        fits = {mark: (low <= each) & (each <= high) for mark, each in read.items()}
+        if file.every_row and not answer:
+            decided = _marks_to_score(
+                np.full(len(cells), file.answer) if file.answer else _only_fit(fits), shown, notes
+            )
+        else:
+            decided = np.full(len(cells), answer or shown or _only_fit({m: each.all() for m, each in fits.items()}))
+        values[undecided] = np.where(decided == ",", read[","], read["."])
+        doubtful[undecided] = decided == ""
+        has_point = _flags(pc.match_substring(cells, "."))
+        if (has_point & (decided == ",")).any():
             notes.append("1.234 is read as 1234")
-        if decided == "," and COMMAS_NOTE not in notes and pc.any(pc.match_substring(cells, ",")).as_py():
+        if (~has_point & (decided == ",")).any() and COMMAS_NOTE not in notes:
             notes.append(COMMAS_NOTE)
-        if decided == "." and pc.any(pc.match_substring(cells, ",")).as_py():
+        if (~has_point & (decided == ".")).any():
             notes.append("1,234 is read as 1234")
     rest = np.flatnonzero(np.isnan(values))
     if len(rest):
         values[rest] = [_plain(text) for text in texts.take(rest).to_pylist()]
-    return values, None
+    return values, doubtful if doubtful.any() else None
 
 
-def _fitting(cells: Any, span: tuple[float, float] | None) -> str | None:
-    """Return the only decimal mark with which all numbers are in the charter's range, if one is."""
-    if span is None:
-        return None
-    low, high = span
-    read = {mark: _in_notation(cells, mark) for mark in MARKS}
-    fitting = [mark for mark, values in read.items() if ((low <= values) & (values <= high)).all()]
-    return fitting[0] if len(fitting) == 1 else None
+def _only_fit(fits: Mapping[str, Any]) -> NDArray[np.str_]:
+    """Return the decimal mark with which a number is in the charter's range; "" where it is with both, or neither."""
+    return np.where(fits["."] == fits[","], "", np.where(fits["."], ".", ","))
+
+
+def _marks_to_score(known: NDArray[np.str_], shown: str | None, notes: list[str]) -> NDArray[np.str_]:
+    """Return the decimal mark of each cell like 1.234, or "" to refuse it.
+
+    `known` is what the member or the range says of each. The mark `shown` by other cells never overrules that.
+    """
+    if shown is None:
+        notes += [_BY_RANGE] * bool((known != "").any())
+        return known
+    if (known == "").any():
+        notes.append(_BY_OTHERS.format(f'"{shown}" is the decimal mark in 1.234 and 1,234', f"decimal={shown}"))
+    return np.where((known == "") | (known == shown), shown, "")
 
 
 def _in_notation(texts: Any, mark: str) -> NDArray[np.float64]:
@@ -305,7 +344,7 @@ def _plain(text: str) -> float:
         return math.nan
 
 
-def _dates(texts: list[str], order: str | None) -> Numerals:
+def _dates(texts: list[str], order: str | None, *, every_row: bool) -> Numerals:
     """Read dates as years with a fraction, so that a year alone means the same."""
     found = [_DATE.fullmatch(_with_number_of_month(text)) for text in texts]
     unclear = {
@@ -315,7 +354,9 @@ def _dates(texts: list[str], order: str | None) -> Numerals:
     }
     day_first = any(first > 12 for first, _ in unclear.values())
     month_first = any(second > 12 for _, second in unclear.values())
-    doubtful = None
+    doubtful, notes, shown = None, [DATES_NOTE], "month-first" if month_first else "day-first"
+    if every_row and day_first != month_first and shown != order and any(max(each) <= 12 for each in unclear.values()):
+        notes.append(_BY_OTHERS.format(f"01/02/2024 is {shown}", f"dates={shown}"))
     if order is not None and day_first == month_first:
         month_first = order == "month-first"
     elif unclear and day_first == month_first:
@@ -323,7 +364,7 @@ def _dates(texts: list[str], order: str | None) -> Numerals:
         doubtful[list(unclear)] = True
     values = [math.nan if each is None else _year(each, month_first and each["t"] != ".") for each in found]
     what = '{} has a date like 01/02/2024; set reading.dates = "day-first" or "month-first" under [data] in peer.toml'
-    return Numerals(np.array(values, np.float64), (DATES_NOTE,), doubtful, "" if doubtful is None else what)
+    return Numerals(np.array(values, np.float64), tuple(notes), doubtful, "" if doubtful is None else what)
 
 
 def _with_number_of_month(text: str) -> str:

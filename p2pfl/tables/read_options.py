@@ -32,7 +32,7 @@ class ColumnOptions(Settings):
     Attributes:
         kind: what a draft makes of the column; `ignore` leaves it out. A charter has its own `kind`.
         notation: what its numbers mean, in place of the charter's.
-        decimal: as for the whole file.
+        decimal: as for the whole file, but it holds whatever other cells of the column have.
         dates: as for the whole file.
         missing: cells that stand for a missing value, beside the usual marks and the charter's `missing_codes`.
         values: texts that a draft lists as values as they are written, also if they are rare or look like a mark.
@@ -113,10 +113,14 @@ def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
     return options
 
 
+def key_of(column: str) -> str:
+    """Write a column's name as `peer.toml` and `--read` take it."""
+    return column if re.fullmatch(r"[A-Za-z0-9_-]+", column) else json.dumps(column, ensure_ascii=False)
+
+
 def setting(column: str, key: str, value: str) -> str:
     """Write an answer for a column as `peer.toml` and `--read` take it."""
-    name = column if re.fullmatch(r"[A-Za-z0-9_-]+", column) else json.dumps(column, ensure_ascii=False)
-    return f"{KEY}.columns.{name}.{key} = {value}"
+    return f"{KEY}.columns.{key_of(column)}.{key} = {value}"
 
 
 def current_options() -> ReadOptions:

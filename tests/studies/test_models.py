@@ -112,6 +112,12 @@ def test_the_study_evaluate_measures_a_model_as_the_command_does_on_pooled_rows(
     assert found == [pytest.approx(float(pooled[pooled.index(metric.replace("R squared", "r2")) + 1]), abs=0.001)]
 
 
+def test_predict_takes_the_option_that_a_refused_number_names(run):
+    table().head(1).assign(gaps="1.234").to_csv("one.csv", index=False, float_format="%d")
+    assert "--read columns.gaps.decimal=" in run("trees", "predict", "one.csv").problem[0]
+    assert "problem" not in run("trees", "predict", "one.csv", "--read", "columns.gaps.decimal=,")
+
+
 def test_what_a_study_cannot_do_is_said(run, p2pfl):  # noqa: F811
     run("trees", "export", "copy.json")
     assert "name a table with the target" in p2pfl.fault("evaluate", "model")

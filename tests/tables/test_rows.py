@@ -7,7 +7,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import read_columns
-from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
 from p2pfl.tables.table import read_table
 from tests.tables.test_reading import PLAIN, TERMS, same_as_plain, written
 
@@ -101,6 +101,46 @@ def test_each_row_to_score_has_a_row_that_depends_on_no_other(tmp_path):
     together = scored(rows)
     assert together == [scored(["1;2020;Part", row])[1] for row in rows]
     assert [row for row, found in enumerate(together) if not found.startswith("[")] == [1, 2, 3]
+
+
+def first_to_score(folder, rows, high, *answers):
+    """Return the number in the first row or its problem, and the notes."""
+    terms = {"x": ColumnTerms(kind="number", low=0, high=high, outside="clip")}
+    table = read_table(written(folder, lines("x;y", *rows)), terms, with_answers(NO_OPTIONS, answers), every_row=True)
+    return table.problems.get(0) or table["x"].values[0], " ".join(table.notes)
+
+
+@pytest.mark.parametrize(
+    ("cell", "high", "answers", "value", "refused"),
+    [
+        ("1.234", 10, [], 1.234, ["2,5;a", "2;2,5"]),
+        ("1,234", 10, [], 1.234, ["2.5;a", "2;2.5"]),
+        ("1.234", 5000, ["decimal=,"], 1234, ["2.5;a"]),
+        ("1,234", 5000, ["decimal=."], 1234, ["2,5;a"]),
+        ("1.234", 5000, ["columns.x.decimal=,"], 1234, []),
+        ("1.234", 5000, ["decimal=,", "columns.x.decimal=."], 1.234, []),
+    ],
+)
+def test_no_other_row_overrules_the_range_or_an_answer_about_1_234(tmp_path, cell, high, answers, value, refused):
+    for other in ("2;a", "2.5;a", "2,5;a", "2;2.5", "2;2,5", "70.500;a"):
+        found, _ = first_to_score(tmp_path, [f"{cell};a", other], high, *answers)
+        assert "--read columns.x.decimal=" in str(found) if other in refused else found == value
+
+
+@pytest.mark.parametrize(("other", "value"), [("2.5;a", 1.234), ("2,5;a", 1234), ("2;2.5", 1.234), ("2;2,5", 1234)])
+def test_it_is_told_if_only_other_cells_say_what_1_234_is(tmp_path, other, value):
+    found, notes = first_to_score(tmp_path, ["1.234;a", other], 5000)
+    assert found == value
+    assert "'x': other cells decide" in notes
+
+
+def test_a_number_outside_the_range_does_not_decide_for_other_rows(tmp_path):
+    found, _ = first_to_score(tmp_path, ["1.234;a", "7.500;a"], 5000)
+    assert str(found).startswith("column 'x': a number like 1.234")
+
+
+def test_it_is_told_if_other_cells_say_which_is_the_month(tmp_path):
+    assert "other cells decide" in first_to_score(tmp_path, ["01/02/2024;a", "13/02/2024;a"], 2100)[1]
 
 
 def test_an_empty_line_in_a_single_column_is_a_row(tmp_path):
