@@ -29,6 +29,7 @@ from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, setting
 from p2pfl.tables.serial_dates import DATES_NOTE
 from p2pfl.tables.special_codes import code_warning
 
+OUTSIDE_DRAFT = "outside the drafted range"
 MIN_COUNT = 10
 """What fewer rows hold could identify somebody. The limit is a guess, as customary in statistics."""
 MANY_VALUES, MAX_PROPOSED = 50, 300
@@ -254,7 +255,7 @@ def _number(
     outside = int(((present < low) | (present > high)).sum())
     if outside:
         what = "a number is" if outside == 1 else f"{outside} numbers are"
-        notes.append(f"{what} far from the others, and outside the drafted range: {low:.15g} to {high:.15g}")
+        notes.append(f"{what} far from the others, and {OUTSIDE_DRAFT}: {low:.15g} to {high:.15g}")
     summary = ColumnSummary(
         kind="number",
         missing=_share(int(number.empty.sum()), len(columns)),

@@ -22,6 +22,7 @@ from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.tables.draft import BATCH, draft_table
 from p2pfl.tables.read_options import options_of
+from p2pfl.tables.summary import OUTSIDE_DRAFT
 from p2pfl.tables.table import read_table
 
 SECTIONS = ("training", "averaging", "privacy", "deadlines")
@@ -131,13 +132,22 @@ def _table(request: Request, given: _JobFile, sections: Values) -> TableTerms | 
         )
     unused = {name for name in values["columns"] if given.columns is not None and name not in given.columns}
     values["columns"] = {name: _tolerant(terms) for name, terms in values["columns"].items() if name not in unused}
-    for line in drafted.review:
-        if line.partition(":")[0] not in unused:
-            request.tell(f"- {line}")
-    request.tell("the columns' ranges and values come from your table; all whom you invite will see them")
     if "privacy" in sections:
         values = _scaled_by_ranges(values)
-    return validate(TableTerms, merged(values, written or {}), "the job: task.table")
+    table = validate(TableTerms, merged(values, written or {}), "the job: task.table")
+    before, after = _ranges(drafted.terms), _ranges(table)
+    # For these, the check of the proposer's data tells what is outside the range that holds.
+    changed = tuple(f"{name}: " for name in before if before[name] != after.get(name))
+    for line in drafted.review:
+        if line.partition(":")[0] not in unused and not (line.startswith(changed) and OUTSIDE_DRAFT in line):
+            request.tell(f"- {line}")
+    request.tell("the columns' ranges and values come from your table; all whom you invite will see them")
+    return table
+
+
+def _ranges(table: TableTerms) -> dict[str, tuple[float | None, float | None]]:
+    ranges = {name: (terms.low, terms.high) for name, terms in table.columns.items()}
+    return ranges | {table.target.column: (table.target.low, table.target.high)}
 
 
 def _tolerant(column: Values) -> dict[str, Any]:

@@ -41,6 +41,15 @@ def test_a_member_whose_numbers_do_not_fit_learns_each_column_and_what_to_do(ban
         job.approve()
 
 
+def test_a_range_that_is_set_replaces_the_drafted_one_in_what_is_printed(banks, p2pfl):
+    folder = banks.folders["bank-a"]
+    with (folder / "loans.csv").open("a") as file:
+        file.write("900,900000,0.5,north,no\n")
+    said = p2pfl("propose", folder, "--target", "default", "--set", "task.table.columns.income.high=500000")
+    assert [line.split(":")[0] for line in said.splitlines() if "drafted range" in line] == ["- age"]
+    assert "'income': outside 0 to 500000 in row 201" in said
+
+
 def test_an_own_task_runs_only_once_it_is_approved_and_brings_no_other_file(banks, tmp_path):
     marker = tmp_path / "imported"
     (tmp_path / "own.py").write_text(f"open({str(marker)!r}, 'w').close()\n" + TASK.format(inputs=3))
