@@ -1,5 +1,6 @@
 """Tells a table's format by its content, and reads the formats whose columns have types: all but text and workbooks."""
 
+import codecs
 import json
 import math
 import re
@@ -256,6 +257,10 @@ def _read_statistics(path: Path, kind: str, encoding: str | None) -> Any:
         import pyreadstat  # noqa: PLC0415 - only needed here
     except ImportError as error:
         raise InvalidConfig(f"{path}: files of {kind} need pyreadstat; pip install 'p2pfl-mesh[stats]'") from error
+    if encoding is not None:
+        with suppress(LookupError):  # pyreadstat takes the names of iconv, which lacks many of Python's
+            name = codecs.lookup(encoding).name.replace("_", "-")
+            encoding = {"utf-8-sig": "utf-8", "mac-roman": "macintosh"}.get(name, name)
     try:
         columns, about = getattr(pyreadstat, _READ_STAT[kind])(str(path), output_format="dict", encoding=encoding)
     except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeDecodeError, OverflowError) as error:
