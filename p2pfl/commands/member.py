@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,7 +11,7 @@ import typer
 
 from p2pfl.commands.common import AsJson, CharterFile, ConfigFile, MemberFolder, emit, say
 from p2pfl.commands.new_member import MemberOptions, create_member, with_member_options
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
@@ -177,15 +178,26 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
 
     found = status_of(open_home(folder))
     if found.running and found.charter is not None and found.charter.in_force and not found.charter.has_task:
-        from dataclasses import replace
-
         from p2pfl.node.consortium.client import Consortium
 
         linked = Consortium(folder).peer.linked  # only a training keeps a status file
         found = replace(found, members={name: "reachable" if name in linked else "away" for name in found.members})
+    if failed := _failed_check(folder):
+        step = f"job {failed} has failed its check here: p2pfl jobs {quoted(folder)} {failed} says why"
+        found = replace(found, next=step if found.next.startswith("nothing to do") else f"{found.next}; also, {step}")
     if as_json:
         emit(found.to_json())
         return
     for line in describe_status(found, time.time()):
         say(line)
     say(f"next: {found.next}")
+
+
+def _failed_check(folder: Path) -> str:
+    """Return the short id of a job that this member could not approve and has not answered; empty if there is none."""
+    from p2pfl.node.consortium.client import Consortium
+
+    try:
+        return next((view.id[:8] for view in Consortium(folder).views() if view.check_failed), "")
+    except P2pflError:  # no charter is in force, or the folder is damaged; the rest of the status is still of use
+        return ""

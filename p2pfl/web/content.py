@@ -171,11 +171,11 @@ def outcome_of(job: JobHandle) -> Outcome:
         if own.charter.contributions is not None:
             found = outcome.statement = job.contributions()
             if found.benefit is not None:
-                name, gain = METRICS[found.metric], f"{found.benefit:+.4f}"
+                name, benefit = METRICS[found.metric], f"{found.benefit:+.4f}"
                 outcome.figures = [
                     (found.together, f"{name} together"),
                     (found.alone, f"{name} alone"),
-                    (gain, "your gain"),
+                    (benefit, "your benefit"),
                 ]
         exported = [model] * model.exists()
         outcome.files |= {each.name: each for each in exported}

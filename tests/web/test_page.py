@@ -15,6 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.store import exclusive
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.web import charts, forms, guard
@@ -162,6 +163,17 @@ def test_a_failure_at_another_member_is_named_without_its_cause(page):
     assert "It has failed at bank-b" in page.ask(f"en/jobs/{job.id}").text
 
 
+def test_a_failed_check_stays_on_the_page_with_what_to_do(page):
+    job = page.gets(DESCRIBE)
+    write_peer_state(page.bank.file, PeerState(received={job.id: ("bank-c",)}))
+    (page.bank.file.home.path / "loans.csv").write_text("income\n1\n")
+    for reply in (page.ask(f"en/jobs/{job.id}", {"do": "approve"}), page.ask(f"en/jobs/{job.id}")):
+        assert reply.text.count("there is no column") == 1
+        assert "Have the cause mended, and approve again" in reply.text
+        assert "Ask bank-c" in reply.text
+    assert "the check failed" in page.ask("en/inbox").text
+
+
 def test_only_offered_files_are_given_and_none_as_a_page(page):
     job = page.gets(DESCRIBE)
     terms = page.ask(f"en/jobs/{job.id}/terms.json")
@@ -229,6 +241,11 @@ def test_every_text_of_the_page_has_a_translation():
     assert texts <= chinese()["page"].keys()
     for english, translated in chinese()["page"].items():
         assert {*re.findall(r"{\w+}", english)} == {*re.findall(r"{\w+}", translated)}
+
+
+def test_the_page_says_benefit_as_the_terminal_does():
+    assert reword("zh", "your benefit") != "your benefit"
+    assert "your benefit" in files("p2pfl.web").joinpath("content.py").read_text("utf-8")
 
 
 def test_an_unknown_clause_stays_beside_translated_ones():

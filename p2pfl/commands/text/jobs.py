@@ -50,7 +50,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     for view in shown:
         title = " ".join(view.title.split())
         title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
-        status = "WAITS FOR YOU" if view.waits_for_you else view.status()
+        status = "WAITS FOR YOU" + ": the check failed" * view.check_failed if view.waits_for_you else view.status()
         rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, status))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
@@ -88,12 +88,22 @@ def describe_job(job: JobHandle) -> list[str]:
     lines.append(f"state: {view.state}" + (f"; {status}" if (status := view.status()) else ""))
     width = max(map(len, view.invited))
     lines += [f"  {name:{width}}  {_answer(view, name)}" for name in view.invited]
+    if silent := view.silent(job.consortium.name):
+        lines.append(
+            f"if no answer comes, ask {', '.join(silent)}: a member whose data fails the job's check cannot approve, "
+            f"and only it sees why; {view.proposer} can then propose the job with other terms"
+        )
     if view.problem:
         lines.append(f"problem here: {view.problem}")
     if view.result is not None:
         lines += [f"result: {view.result}", *job.implementation.describe(job.finished())]
     lines += _about_the_peer(job.consortium) if view.state.is_open else []
-    if view.waits_for_you:
+    if view.check_failed:
+        lines.append(
+            f"next: mend that and run p2pfl approve {folder} {view.id[:SHORT]}; the others see only that you have not "
+            f'answered, so if the job must change: p2pfl refuse {folder} {view.id[:SHORT]} --reason "WHAT TO CHANGE"'
+        )
+    elif view.waits_for_you:
         lines.append(f"next: p2pfl approve {folder} {view.id[:SHORT]}, or p2pfl refuse {folder} {view.id[:SHORT]}")
     elif (
         view.state is State.WAITING and view.proposer == job.consortium.name and len(view.approved) >= view.min_members

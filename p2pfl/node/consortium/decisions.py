@@ -205,7 +205,12 @@ def approve(
         )
     name = dataset or (usual_dataset(file.home) if before is None else before.dataset)
     own = with_own_part(file, open_job(file, job), name, options)
-    checked = _check(file, own)
+    try:
+        checked = _check(file, own)
+    except InvalidConfig as error:
+        folder.note_failed_check(str(error))
+        raise
+    folder.note_failed_check("")
     confirm(own, checked)
     approval = _approval(job.id, signer, own.dataset, checked, policy)
     with file.locked():

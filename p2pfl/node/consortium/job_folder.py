@@ -139,21 +139,36 @@ class JobFolder:
     @property
     def problem(self) -> str:
         """Why this member's peer does not go on, or why the job's process failed; empty if there is no problem."""
-        try:
-            return (self.path / "problem.txt").read_text(errors="replace")
-        except FileNotFoundError:
-            return ""
+        return self._text("problem.txt")
 
     def note_problem(self, text: str) -> bool:
         """Write the problem, or remove it with an empty text; return whether that is news."""
-        if text == self.problem:
+        return self._note("problem.txt", text)
+
+    @property
+    def failed_check(self) -> str:
+        """Why the last check before an approval failed. Kept apart, since the peer overwrites `problem`."""
+        return self._text("failed-check.txt")
+
+    def note_failed_check(self, text: str) -> None:
+        """Write why the check failed, or remove that with an empty text."""
+        self._note("failed-check.txt", text)
+
+    def _text(self, name: str) -> str:
+        try:
+            return (self.path / name).read_text(errors="replace")
+        except FileNotFoundError:
+            return ""
+
+    def _note(self, name: str, text: str) -> bool:
+        if text == self._text(name):
             return False
         make_folder(self.path.parent)
         make_folder(self.path)
         if text:
-            write_quickly(self.path / "problem.txt", text.encode(errors="replace"))
+            write_quickly(self.path / name, text.encode(errors="replace"))
         else:
-            (self.path / "problem.txt").unlink(missing_ok=True)
+            (self.path / name).unlink(missing_ok=True)
         return True
 
     def _read(self, name: str) -> dict[str, Any] | None:

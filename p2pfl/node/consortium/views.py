@@ -37,6 +37,7 @@ class JobView:
         result: the digest of this member's result; None if it has none.
         step: how far this member's process is; None unless it runs.
         problem: why this member's peer does not go on, or has failed; it may quote this member's data.
+        check_failed: whether `problem` is what the check before this member's approval has found.
     """
 
     id: str
@@ -58,6 +59,12 @@ class JobView:
     result: str | None
     step: Step | None
     problem: str
+    check_failed: bool
+
+    def silent(self, me: str) -> tuple[str, ...]:
+        """Return the other members that have the proposal and owe an answer. Only they know if their check failed."""
+        owing = {*self.waits_for} & {*self.received} - {*self.approved, me}
+        return tuple(sorted(owing)) if self.state is State.WAITING else ()
 
     def to_json(self) -> dict[str, Any]:
         """Return the attributes as plain values."""
@@ -89,6 +96,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         folder = JobFolder.of(file.home, job.id)
         problem, step = folder.problem, folder.step if seen.state is State.RUNNING else None
     needs_answer = seen.state is State.WAITING and me in seen.waits_for and job.first(Approve, me) is None
+    failed_check = JobFolder.of(file.home, job.id).failed_check if needs_answer else ""
     is_stuck = seen.state is State.SIGNING and is_in and bool(problem) and job.first(Sign, me) is None
     refused = {entry.author: each.reason for entry, each in job.of(Refuse) if entry.author in proposal.invited}
     holders = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
@@ -111,7 +119,8 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         waits_for_you=needs_answer or is_stuck,
         result=end.result if end is not None and is_done else None,
         step=step,
-        problem=problem,
+        problem=failed_check or problem,
+        check_failed=bool(failed_check),
     )
 
 

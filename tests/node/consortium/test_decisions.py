@@ -13,6 +13,7 @@ from p2pfl.gossip.consortium.ledger import Version
 from p2pfl.node.consortium import decisions, process
 from p2pfl.node.consortium.client import Consortium, JobEnded
 from p2pfl.node.consortium.files import RESULT, path_for
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
 from p2pfl.node.consortium.policies import verify_policies
 from p2pfl.node.disk.store import exclusive
@@ -106,6 +107,24 @@ def test_data_that_does_not_fit_approves_nothing(banks):
     with pytest.raises(InvalidConfig, match="does not fit"):
         banks["bank-b"].job(job.id).approve("bad")
     assert banks["bank-b"].job(job.id).waits_for_you
+
+
+def test_a_failed_check_stays_in_sight_of_its_member_and_of_no_other(banks, p2pfl):
+    job, (a, b, _) = banks.propose(), banks.folders.values()
+    write_peer_state(banks["bank-a"].file, PeerState(received={job.id: OTHERS}))
+    before = p2pfl("jobs", a, job.id)
+    assert "ask bank-b, bank-c: a member whose data fails" in before
+    banks.add_dataset("bank-b", "bad", "bad.csv", is_bad=True)
+    p2pfl("approve", b, job.id, "--dataset", "bad", code=2)
+    JobFolder.of(banks["bank-b"].file.home, job.id).note_problem("policy 1 does not approve it")  # as its peer does
+    banks.carry()
+    assert "WAITS FOR YOU: the check failed" in p2pfl("jobs", b)
+    assert "problem here: the data does not fit" in (shown := p2pfl("jobs", b, job.id))
+    assert "--reason" in shown.splitlines()[-1]
+    assert f"job {job.id[:8]} has failed its check here" in p2pfl("status", b)
+    assert p2pfl("jobs", a, job.id) == before
+    view = banks["bank-b"].job(job.id).approve("loans").view()
+    assert (view.problem, view.check_failed) == ("", False)
 
 
 def test_a_fifth_open_job_and_too_many_proposals_are_refused(banks, monkeypatch):
