@@ -16,6 +16,7 @@ from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.proven import verify_average
+from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -76,6 +77,15 @@ def test_the_largest_number_of_members_is_stated():
     assert topology_faults(charter_of(Case(0, peers=256, group=8, together=True))) == []
     assert "at most 256" in topology_faults(charter_of(Case(0, peers=257)))[0]
     assert "combine_groups" in topology_faults(charter_of(Case(0, peers=65, together=True, combined=False)))[0]
+
+
+def test_cohorts_must_not_make_a_sum_larger_than_two_groups():
+    def faults(size):
+        charter, changes = charter_of(Case(0, peers=21)), {"regroup": "never", "colluders": 4, "group_size": size}
+        return topology_faults(charter.model_copy(update={"averaging": charter.averaging.model_copy(update=changes)}))
+
+    assert "groups of up to 7 members" in faults(3)[0]
+    assert faults(7) == []
 
 
 def test_a_draft_gets_the_key_as_it_becomes_large():
@@ -170,6 +180,27 @@ def test_colluders_alone_do_not_back_a_last_average():
     assert ending.backed is None
     ending.note_proof(2, proven)
     assert ending.backed is proven
+
+
+def test_a_committee_whose_members_restarted_in_the_last_round_does_not_undo_it():
+    undisturbed = run(masked=False)
+    (committee,) = plans_of(Case(1, peers=16, rounds=1))[0][0].groups(Round(1))
+    ends = min(at for who in committee for at, event in undisturbed.peers[who].events if isinstance(event, RoundEnded))
+    network = run(*(Crash(ends - 0.05, who, 0.05) for who in committee[:4]), masked=False)
+    assert the_model(network) == pytest.approx(the_model(undisturbed), rel=0.3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("together", "passed_over"), [(False, False), (True, False), (True, True)])
+def test_members_that_return_for_the_second_committee_do_not_undo_the_training(together, passed_over, monkeypatch):
+    """They are most of both committees, and have only the initial model."""
+    if passed_over:
+        monkeypatch.setattr(LocalTraining, "is_over", lambda _, round, released: round >= 2 and released >= 1)
+    settings, away = {"peers": 24, "rounds": 4, "together": together}, (0, 4, 7, 8, 13, 14, 15, 17)
+    without = run(*(Crash(1.3, who, None) for who in away), **settings)
+    first_ends = next(at for at, event in without.peers[1].events if isinstance(event, RoundEnded) and event.round == 4)
+    network = run(*(Crash(1.3, who, first_ends + 0.7) for who in away), **settings)
+    assert the_model(network) == pytest.approx(the_model(without), abs=1e-3)
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ from p2pfl.core.wire import Chunk, Part, Want
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import GroupStatus
+from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.deadlines import LONGEST_SUM
 from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import Released
@@ -79,6 +80,7 @@ class CatchUp:
     Attributes:
         wakes_at: when `go_on` has something to do, if no answer comes before.
         is_final: whether the others have left with their last average, so that this peer leaves after catching up.
+        collected_in: the last round in which members combined the groups' averages, as far as they have proved one.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -92,6 +94,7 @@ class CatchUp:
         """Those whose transfer has begun, and from when on it takes longer than usual."""
         self._may_ask_again = self.is_final = False
         self._stage = self._proofs_due = self._give_up_at = self.wakes_at = 0.0
+        self.collected_in = NO_ROUND
 
     @property
     def held(self) -> int:
@@ -193,7 +196,9 @@ class CatchUp:
         Neither if members combined the groups' averages in its round: a single one may be a liar's.
         """
         self._answered.add(place)
-        if released.round >= wanted and place not in self._due and not self._plan.collects(released.round):
+        if self._plan.collects(released.round):
+            self.collected_in = max(self.collected_in, released.round)
+        elif released.round >= wanted and place not in self._due:
             self._asked[place] = released
 
     def refusal(self, place: int, chunk: Chunk) -> str | None:

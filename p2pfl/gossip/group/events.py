@@ -207,13 +207,14 @@ def left_behind(released: Round) -> str:
     )
 
 
-def caught_up(round: Round, name: str | None = None) -> Note:
+def caught_up(round: Round, name: str | None = None, *, is_mean: bool = False) -> Note:
     """Return a note that this peer adopted the average of a missed round.
 
     Args:
         round: the round's number.
-        name: of the member that sent it; None for the median over all groups' averages.
+        name: of the member that sent it; None for the median or mean over all groups' averages.
+        is_mean: which of these two it is.
     """
     if name is None:
-        return Note(f"caught up with the median over the groups' averages of round {round}")
+        return Note(f"caught up with the {'mean' if is_mean else 'median'} over the groups' averages of round {round}")
     return Note(f"caught up with the average that round {round} released, from {name}")

@@ -204,4 +204,17 @@ def topology_faults(charter: Charter) -> list[str]:
     faults = averaging_faults(members, charter.averaging, graph) if members > 1 else []
     faults = faults or (privacy_faults(charter, graph) if members > 1 else [])
     faults = faults or length_faults(charter)
-    return faults if combines_groups(charter) else [*faults, *scaling_faults(members, charter.task.all_member_rounds)]
+    if combines_groups(charter):
+        return faults or _combining_faults(charter)
+    return [*faults, *scaling_faults(members, charter.task.all_member_rounds)]
+
+
+def _combining_faults(charter: Charter) -> list[str]:
+    """Return why the sums of many members would be too large, or their committee too small. Only cohorts cause that."""
+    size, largest = charter.averaging.group_size, group_sizes(len(charter.members), charter.averaging)[1]
+    if largest > 2 * size or min_survivors(charter) >= 2 * size:
+        return [
+            f"averaging.regroup is never, whose cohorts make groups of up to {largest} members, too many for "
+            f"averaging.group_size {size}; raise it"
+        ]
+    return []

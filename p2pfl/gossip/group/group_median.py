@@ -84,7 +84,7 @@ class _Announced:
         offered: the chunks whose transfer the source has begun.
         parts: parts of the average by the index of their first value.
         requested: the index of the first value that was not requested.
-        weight: of its members together, in units of 1 / WEIGHT_ONE; 0 before the first chunk.
+        weight: of its members together, in units of 1 / WEIGHT_ONE; 0 before chunk 0 is here.
         survivors: who is in it.
         is_out: whether it does not count.
         is_busy: whether its group was still at its sum when this peer last looked.
@@ -466,7 +466,10 @@ class GroupMedian:
             group.coming[opened.chunk], group.due = size, self._now  # another member has to send it
             raise Malformed("sent a part of an average that contradicts its proof")
         group.parts[bounds(self._plan.parameters, opened.released.format.chunks, opened.chunk)[0]] = opened.values
-        group.weight = group.weight or opened.weight
+        if (
+            opened.chunk == 0
+        ):  # Split mean: a liar can put another weight into each chunk, and choose which comes first.
+            group.weight = opened.weight
 
 
 @dataclass(frozen=True, slots=True)

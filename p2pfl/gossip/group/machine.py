@@ -286,6 +286,8 @@ class GroupMachine:
         plan = self._plan
         self._state.round = Round(max(self.round, self._state.above + 1))
         self._state.above = self.round - 1
+        if (asking := self._syncing.prepare_for_committee(now, self._stage)) is not None:
+            return asking
         effects: list[Effect] = []
         if self.round >= plan.rounds < plan.charter_rounds and not self._is_budget_noted:
             self._is_budget_noted = True

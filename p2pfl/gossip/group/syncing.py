@@ -11,6 +11,7 @@ from p2pfl.gossip.group.answers import PastRounds
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.model_state import Carried, read_only
 from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.session import Outcome
 
 
@@ -19,6 +20,7 @@ class Syncing:
 
     def __init__(self, state: GroupState, bounds: Bounds, past: PastRounds) -> None:
         self._state, self._plan, self._bounds, self._past = state, state.plan, bounds, past
+        self._stage, self._prepared_for = 0.0, NO_ROUND
 
     @property
     def wakes_at(self) -> float | None:
@@ -27,37 +29,60 @@ class Syncing:
 
     def begin(self, now: Seconds, stage: float, *, is_final: bool) -> list[Effect]:
         """Ask for the average before this peer's round, or with `is_final` for the last one."""
-        state = self._state
-        entered, last = state.enter(State.SYNCING), Round(max(0, state.round - 1))
+        state, last, self._stage = self._state, Round(max(0, self._state.round - 1)), stage
         if not is_final and self._plan.collects(last):
-            state.median.begin(last, None, now, stage, is_late=False)
-            return entered + state.median.advance(now)
-        return entered + state.catch_up.begin(state.wanted, now, stage, is_final=is_final)
+            return self._collect(last, now)
+        return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, stage, is_final=is_final)
+
+    def prepare_for_committee(self, now: Seconds, stage: float) -> list[Effect] | None:
+        """Ask for the last mean, if this peer would enter a committee without it; None if the round may begin.
+
+        A few members that were away can be most of a committee. Their old bases would undo everybody's later rounds.
+        """
+        state, plan = self._state, self._plan
+        is_old = state.carried.released < state.last_training and state.ending.backed is None
+        if not is_old or not plan.has_committee(state.round) or self._prepared_for == state.round:
+            return None
+        if plan.me not in plan.groups(state.round)[0]:
+            return None
+        self._stage, self._prepared_for = stage, state.round
+        return self._collect(Round(state.last_training), now)
+
+    def _collect(self, round: Round, now: Seconds) -> list[Effect]:
+        self._state.median.begin(round, None, now, self._stage, is_late=False)
+        return self._state.enter(State.SYNCING) + self._state.median.advance(now)
 
     def go_on(self, now: Seconds) -> tuple[list[Effect], State]:
         """Return what to do, and what follows: still SYNCING, TRAINING for a further round, or LEAVING."""
         state, common = self._state, self._state.ending.common
         if state.median.round is not None:
-            return self._collect(state.median.round, now)
+            return self._go_on_collecting(state.median.round, now)
         if not state.catch_up.is_over(state.wanted, now):
             return state.catch_up.go_on(state.wanted, now), State.SYNCING
         state.catch_up.end()
         if common is not None:  # Leave as if this peer had been in the last round.
             state.round = Round(max(state.round, common.round + 1))
             state.carried = replace(state.carried, update=None)
-        return [], State.LEAVING if common is not None or state.catch_up.is_final else State.TRAINING
+        if common is not None or state.catch_up.is_final:
+            return [], State.LEAVING
+        if self._prepared_for == state.round and state.wanted <= state.catch_up.collected_in < state.last_training:
+            return self._collect(state.catch_up.collected_in, now), State.SYNCING
+        return [], State.TRAINING
 
-    def _collect(self, round: Round, now: Seconds) -> tuple[list[Effect], State]:
-        """Catch up with the median or mean that the others took in their last round."""
+    def _go_on_collecting(self, round: Round, now: Seconds) -> tuple[list[Effect], State]:
+        """Catch up with the median or mean that the others took in a round."""
         state = self._state
         effects = state.median.advance(now)
-        if not state.median.is_over:
+        if not state.median.is_over and state.ending.backed is None:
             return effects, State.SYNCING
         median, _, notes = state.median.end(Outcome.LATE, has_left=False)
         if median is not None:
             adopted, _ = self._bounds.step(median, round, state.carried)
             state.carried = Carried(read_only(adopted), state.carried.update, round)
-            notes.append(Emit(events.caught_up(round)))
+            notes.append(Emit(events.caught_up(round, is_mean=self._plan.takes_mean(round))))
+        elif self._prepared_for == state.round and round == state.last_training and self._plan.stops_together:
+            # The others may have stopped early, and passed over that round. Their proofs say which was their last.
+            return effects + state.catch_up.begin(state.wanted, now, self._stage, is_final=False), State.SYNCING
         return effects + notes, State.TRAINING
 
     def on_average(self, place: int, result: object) -> list[Effect]:

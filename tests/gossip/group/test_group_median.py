@@ -315,6 +315,25 @@ def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time
     assert group.is_out != others_have_it
 
 
+def test_a_group_has_the_weight_of_its_first_chunk_whichever_comes_first() -> None:
+    """A liar can put another weight into each chunk. Members with different weights would get different means."""
+    pump = Medians()
+    pump.run_to(1)
+    plan, machine = pump.plan(0), pump.nodes[0].machine
+    median = GroupMedian(plan, machine._members, machine._keyring, None)
+    median.begin(Round(0), None, 0.0, 1.0, is_late=False)
+    source = plan.roster.index(median.advance(0.0)[0].peer)
+    session = pump.nodes[source].machine._inbox.past.get(Round(0))
+    median.on_proof(source, Proof(plan.charter, Round(0), session.proof()))
+    median.advance(0.1)
+    for number in (1, 0, 2):
+        result = session.results()[number]
+        chunk = Chunk(plan.charter, Round(0), session.id, Part.ANNOUNCED, number, result.nbytes)
+        (opening,) = median.received(source, chunk, bytearray(result.tobytes()), 0.2)
+        median.computed(opening.key, replace(opening.work(), weight=10 + number))
+    assert median._group_of[source].weight == 10
+
+
 class Offering(Medians):
     """Member 1 proves its groups' averages. It offers their first part again and again, and sends none."""
 
