@@ -52,8 +52,9 @@ from p2pfl.gossip.consortium.rules import allowance
 PERIOD, SILENCE = 5.0, 30.0
 """Seconds between two digests, and without any before a link counts as dead. Guesses."""
 PATIENCE = 20.0
-SETTLE = 0.1
-"""Seconds between a change and its digest, in which the entry itself usually reaches all."""
+SETTLE = 0.03
+"""Seconds for each other member between a change and its digest, in which the entry itself usually reaches all. Many
+members write at once, and while their entries are under way, each digest would start a comparison."""
 NEWS = "news"
 """Give the machine `TimerFired(NEWS)` after adding entries to its ledger."""
 BUCKETS, BUCKET_BYTES, BUCKETS_PULLED = 256, 16, 16
@@ -82,11 +83,12 @@ class _Shelf:
     def __init__(self) -> None:
         self.buckets: list[dict[bytes, Entry]] = [{} for _ in range(BUCKETS)]
         self._hashes: list[bytes | None] = [None] * BUCKETS
+        self._digest: bytes | None = None
 
     def add(self, entry: Entry) -> None:
         name = bytes.fromhex(entry.id)
         self.buckets[name[0]][name] = entry
-        self._hashes[name[0]] = None
+        self._hashes[name[0]] = self._digest = None
 
     def hashes(self) -> list[bytes]:
         found = [
@@ -97,7 +99,8 @@ class _Shelf:
         return found
 
     def digest(self) -> bytes:
-        return hashlib.sha256(b"".join(self.hashes())).digest()
+        self._digest = self._digest or hashlib.sha256(b"".join(self.hashes())).digest()
+        return self._digest
 
 
 @dataclass
@@ -208,7 +211,8 @@ class Exchange:
     def _spread(self, now: Seconds) -> list[Effect]:
         """Send this member's new entries to all, and announce every change soon."""
         new = self._shelve()
-        effects: list[Effect] = [SetTimer(_ANNOUNCE, Seconds(now + SETTLE))] if new and not self._changed else []
+        settled = Seconds(now + SETTLE * len(self._neighbors))
+        effects: list[Effect] = [SetTimer(_ANNOUNCE, settled)] if new and not self._changed else []
         for version in sorted({entry.body.version for entry in new}):
             self._changed.add(version)
             own = [entry for entry in new if entry.author == self._me and entry.body.version == version]
