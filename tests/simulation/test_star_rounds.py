@@ -68,6 +68,7 @@ def test_each_round_s_sums_are_those_of_its_stars_and_the_others_sit_out(topolog
 
 
 def test_updates_go_to_the_center_alone_masked_and_only_averages_are_sent_in_the_clear() -> None:
+    """The center's own goes to one leaf, its witness."""
     case = case_on("torus", 12, 5)
     net = run(case)
     places = {peer.peer: peer.place for peer in net.peers}
@@ -79,13 +80,12 @@ def test_updates_go_to_the_center_alone_masked_and_only_averages_are_sent_in_the
                 assert effect.payload.dtype == np.uint8
                 uploads |= {(message.round, sender, places[peer]) for peer in effect.peers}
             assert not isinstance(message, Update) or message.round >= case.rounds
-    assert uploads == {
-        (number, leaf, center)
-        for number in range(case.rounds)
-        for center, members in drawn(case, number).items()
-        for leaf in members
-        if leaf != center
-    }
+    for number in range(case.rounds):
+        for center, members in drawn(case, number).items():
+            uploads.remove(next((number, center, leaf) for leaf in members if (number, center, leaf) in uploads))
+            for leaf in {*members} - {center}:
+                uploads.remove((number, leaf, center))
+    assert not uploads
 
 
 def test_without_its_center_a_star_loses_the_round_and_nothing_else() -> None:
@@ -102,9 +102,9 @@ def test_without_its_center_a_star_loses_the_round_and_nothing_else() -> None:
 
 
 def test_a_leaf_that_dies_after_its_upload_costs_a_star_of_five_nothing() -> None:
+    """Unless it is the center's witness, without which no masks come off."""
     case = case_on("torus", 12, 9)
     center, members = min(drawn(case, 0).items())
-    leaf = next(member for member in members if member != center)
     acknowledged = next(
         at
         for at, sender, effect in sent(run(case))
@@ -113,12 +113,13 @@ def test_a_leaf_that_dies_after_its_upload_costs_a_star_of_five_nothing() -> Non
         and isinstance(effect.message, StatementMessage)
         and isinstance(effect.message.statement.content, Acknowledged)
     )
-    net = run(case_on("torus", 12, 9, Crash(acknowledged, leaf, None)))
-    for member in members:
-        if member != leaf:
-            record = records(net.peers[member])[0]
-            assert record.outcome == "full"
-            assert member == leaf or net.peers[leaf].name in record.heard
+    outcomes = []
+    for leaf in {*members} - {center}:
+        net = run(case_on("torus", 12, 9, Crash(acknowledged, leaf, None)))
+        ended = [records(net.peers[member])[0] for member in members if member != leaf]
+        assert all(net.peers[leaf].name in record.heard for record in ended)
+        outcomes += {record.outcome for record in ended}
+    assert sorted(outcomes) == ["full", "full", "full", "void"]
 
 
 def test_an_equal_seed_gives_an_equal_run() -> None:
