@@ -179,8 +179,13 @@ class Judge:
                 raise InvariantViolated(f"{who}: chunk {chunk} is not the survivors' sum")
 
     def _is_unprovable(self, survivors: tuple[int, ...]) -> bool:
-        """Return whether a survivor has died and the liar hinders the check, so that right sums may not count."""
-        return self.plan.lie in HINDERING and any(victim.place in survivors for victim in self.victims)
+        """Return whether two survivors do not help with the check, so that right sums may not count.
+
+        A result can be compared with the uploads if one of them is missing. The second is a liar's, or a dead member's.
+        """
+        dead = sum(victim.place in survivors for victim in self.victims)
+        is_hindered = dead > 0 and self.plan.lie in HINDERING
+        return is_hindered or (dead > 1 and guards_of(self.case.protection).checks_all)
 
     def _verify_outcomes(self, place: int) -> None:
         """Check how rounds ended for a member that did not fail, up to the round of the faults."""
