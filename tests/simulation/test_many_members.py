@@ -204,6 +204,29 @@ def test_members_that_return_for_the_second_committee_do_not_undo_the_training(t
 
 
 @pytest.mark.long
+def test_a_committee_that_restarts_and_is_cut_off_leaves_the_end_to_the_next_one():
+    (committee,) = plans_of(Case(1, peers=16, rounds=2))[0][0].groups(Round(2))
+    restarts = (Crash(2.9, who, 0.05) for who in committee[:5])
+    network = run(Partition(3.2, 8.5, (committee[:5],), silent=False), *restarts, rounds=2)
+    assert (the_model(network) == dict(network.peers[0].adopted)[1]).all()
+
+
+@pytest.mark.long
+def test_members_that_cannot_get_the_last_median_leave_the_end_to_the_others():
+    """Without them, the last two rounds have too few groups for a median."""
+    away = (Crash(1.3, who, 26.7) for who in (0, 4, 7, 8, 13, 14, 15, 17))
+    network = run(*away, peers=24, rounds=4, median=True)
+    assert the_model(network).any()
+    assert (the_model(network) == dict(network.peers[1].adopted)[1]).all()
+
+
+@pytest.mark.long
+def test_members_that_all_restart_in_the_last_round_end_with_the_round_before():
+    network = run(*(Crash(2.9, who, 0.05) for who in range(16)), rounds=2)
+    assert the_model(network).any()
+
+
+@pytest.mark.long
 def test_the_next_committee_takes_over_from_one_that_has_died():
     (committee,) = plans_of(Case(1, peers=24, rounds=1))[0][0].groups(Round(1))
     the_model(run(*(Crash(1.8, place, None) for place in committee), peers=24))

@@ -286,7 +286,7 @@ class GroupMachine:
         plan = self._plan
         self._state.round = Round(max(self.round, self._state.above + 1))
         self._state.above = self.round - 1
-        if (asking := self._syncing.prepare_for_committee(now, self._stage)) is not None:
+        if (asking := self._syncing.prepare(now, self._stage)) is not None:
             return asking
         effects: list[Effect] = []
         if self.round >= plan.rounds < plan.charter_rounds and not self._is_budget_noted:
@@ -391,7 +391,7 @@ class GroupMachine:
         is_deserted = self._is_deserted(now)
         session.is_deserted = is_deserted and terms.after_training
         is_over = is_deserted and not terms.after_training
-        if not session.spent and (is_over or is_short or self._may_stop(session)):
+        if not session.spent and (is_over or is_short or self._may_stop(session) or self._syncing.abstains(now)):
             session.give_up()
         if terms.after_training and (self._ending.have_left_after(self.round) or self._is_stranded(session)):
             session.give_up()

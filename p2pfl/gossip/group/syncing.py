@@ -14,6 +14,9 @@ from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.session import Outcome
 
+ABSTAINS = 4
+"""For how many times `deadlines.round` a peer with a doubtful base leaves committees to the others. A guess."""
+
 
 class Syncing:
     """Has `CatchUp` or `GroupMedian` fetch an average, and makes it this peer's base."""
@@ -21,6 +24,9 @@ class Syncing:
     def __init__(self, state: GroupState, bounds: Bounds, past: PastRounds) -> None:
         self._state, self._plan, self._bounds, self._past = state, state.plan, bounds, past
         self._stage, self._prepared_for = 0.0, NO_ROUND
+        self._entered = self._missed = NO_ROUND
+        """The last round that this peer has entered, and the last one that it has not."""
+        self._abstains_until: float | None = None
 
     @property
     def wakes_at(self) -> float | None:
@@ -34,19 +40,37 @@ class Syncing:
             return self._collect(last, now)
         return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, stage, is_final=is_final)
 
-    def prepare_for_committee(self, now: Seconds, stage: float) -> list[Effect] | None:
-        """Ask for the last mean, if this peer would enter a committee without it; None if the round may begin.
+    def prepare(self, now: Seconds, stage: float) -> list[Effect] | None:
+        """Note the next round, and ask for the last mean if it is a committee's; None if the round may begin.
 
         A few members that were away can be most of a committee. Their old bases would undo everybody's later rounds.
         """
         state, plan = self._state, self._plan
-        is_old = state.carried.released < state.last_training and state.ending.backed is None
-        if not is_old or not plan.has_committee(state.round) or self._prepared_for == state.round:
-            return None
-        if plan.me not in plan.groups(state.round)[0]:
+        if state.round > self._entered + 1 and self._entered < state.last_training:
+            self._missed = Round(min(state.round - 1, state.last_training))
+        self._entered = state.round
+        if not self._is_old_in_committee() or self._prepared_for == state.round:
             return None
         self._stage, self._prepared_for = stage, state.round
+        self._abstains_until = self._abstains_until or now + ABSTAINS * plan.deadlines.round
         return self._collect(Round(state.last_training), now)
+
+    def abstains(self, now: Seconds) -> bool:
+        """Return whether this peer leaves a committee to the others, because it could not get what they may have.
+
+        Only for a while: if no committee comes about without such members, nobody has anything newer.
+        """
+        state, plan = self._state, self._plan
+        if not self._is_old_in_committee() or now >= (self._abstains_until or now):
+            return False
+        is_cut_off = 2 * state.members.attendance()[0] < len(plan.roster) - 1
+        has_time = 2 * (state.round - plan.rounds) < plan.settle_rounds
+        return has_time and (is_cut_off or self._missed > state.carried.released)
+
+    def _is_old_in_committee(self) -> bool:
+        state, plan = self._state, self._plan
+        is_old = state.carried.released < state.last_training and state.ending.backed is None
+        return is_old and plan.has_committee(state.round) and plan.me in plan.groups(state.round)[0]
 
     def _collect(self, round: Round, now: Seconds) -> list[Effect]:
         self._state.median.begin(round, None, now, self._stage, is_late=False)
