@@ -176,7 +176,7 @@ def _verify_data(settings: DemoSettings) -> None:
     if bool(settings.target) != (bool(settings.data) and settings.task == "tabular"):
         raise InvalidConfig(
             "--data FILE and --target COLUMN belong together for --task tabular, and other tasks have no target; "
-            "give both, or leave --target out"
+            "give all three, or leave --target out"
         )
     if settings.data and not Path(settings.data).exists():
         raise InvalidConfig(f"--data {settings.data}: no such file or folder")
