@@ -181,10 +181,15 @@ class Keeper:
         """Leave a job alone until another entry about it arrives."""
         del self._open[job.id]
         self._not_before.pop(job.id, None)
-        kind, has_refused = proposal_of(job).kind, job.first(Refuse, self._file.me) is not None
-        if not has_signed:
+        if has_signed:
+            self._offer_answers(job, seen)
+        else:
             JobFolder.of(self._file.home, job.id).discard_files()
-        elif has_refused and job.id in self._answering:
+
+    def _offer_answers(self, job: JobEntries, seen: Standing) -> None:
+        """Take requests for a job that is done, unless this member has refused it since."""
+        kind, has_refused = proposal_of(job).kind, job.first(Refuse, self._file.me) is not None
+        if has_refused and job.id in self._answering:
             self._board.remove(self._answering.pop(job.id).charter)
         elif (
             seen.state is State.DONE and job.id not in self._answering and not has_refused and kind_named(kind).answers
@@ -276,6 +281,8 @@ class Keeper:
         finally:
             self._board.remove(own.charter)
             del self._runners[job.id]
+        # At once, because a program that waits for the end asks before the next review.
+        self._offer_answers(job, rules.standing(self._file.ledger, job, self._file.me))
 
     def _wake(self, job: JobEntries) -> None:
         """Start the process that answers requests for a finished job, unless it runs."""
