@@ -1,5 +1,6 @@
 """With `averaging.combine_groups`, many members end with one model, and no sum has all of them."""
 
+from collections import Counter
 from dataclasses import replace
 
 import numpy as np
@@ -23,7 +24,7 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.node.disk.change import with_settings
 from p2pfl.node.disk.membership import join_charter
 from p2pfl.simulation import simnet, standard
-from p2pfl.simulation.faults import Crash, Cut, Lie, Partition, Schedule
+from p2pfl.simulation.faults import Crash, Cut, Freeze, Lie, Partition, Schedule
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import CLIP, SECRET, Case, charter_of, plans_of, standard_network
 
@@ -150,6 +151,14 @@ def test_a_member_that_connects_late_is_in_the_first_sum():
     """All begin at their deadline of 10 s; the links of m00 come up later."""
     network = run(Partition(0.0, 12.0, ((0,),), silent=False), Crash(1.5, 0, 8.0), masked=False)
     assert {len(events(peer, RoundEnded)[0].heard) for peer in network.peers} == {15}
+
+
+@pytest.mark.long
+def test_a_slow_group_costs_no_round_although_others_get_ahead():
+    (slow, *_), *_ = plans_of(Case(1, peers=40, rounds=6))[0][0].groups(Round(0))
+    network = run(Freeze(1.2, 5.0, slow), peers=40, rounds=6, masked=False)
+    outcomes = Counter(ended.outcome for peer in network.peers for ended in events(peer, RoundEnded)[:6])
+    assert outcomes == {"full": 6 * 40}
 
 
 def test_a_member_that_lacks_one_link_begins_with_its_group():

@@ -512,7 +512,7 @@ class GroupMachine:
             note, self._state.last_training = events.passed_over(self.round, self._plan), self.released
             self._state.round = Round(self._plan.rounds)
             return [Emit(note), *self._go_on(now)]
-        if front < self.round + 2:
+        if front < self.round + 2 or self._presence.is_awaited_in(self.round):
             return self._begin_round(now)
         self._state.round = front
         return self._syncing.begin(now, self._stage, is_final=False)

@@ -16,6 +16,9 @@ from p2pfl.gossip.round.rules import Terms, threshold
 
 HEARTBEAT = "heartbeat"
 """The key of the timer that calls `Presence.on_heartbeat`."""
+LEAD = 6
+"""Among many members, how many rounds others must be ahead for a group to give up that is still together. A wait
+reaches 256 members in groups of 3 after 5 rounds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,10 +174,25 @@ class Presence:
         is outrun in every round. There it goes on while T of its members are in the round: this peer and `here` others.
         """
         plan, front = self._plan, self._members.front(self._plan.colluders)
-        if front < round + 2:
+        if front < round + 2 or self.is_awaited_in(round):
             return False
         is_whole = group in plan.cohorts and 1 + here >= threshold(len(group))
         return not is_whole or plan.has_median or set(plan.groups(front)) != set(plan.cohorts)
+
+    def is_awaited_in(self, round: Round) -> bool:
+        """Return whether T of this peer's group are still to do a round, though others may be a few rounds ahead.
+
+        Among many members, some groups get ahead before the wait for a slow one reaches them. If it hurried after them,
+        the groups that wait for its members would lose their rounds, and then be the slow ones.
+        """
+        plan, members, front = self._plan, self._members, self._members.front(self._plan.colluders)
+        if not plan.combines or front >= min(round + LEAD, plan.rounds):
+            return False
+        if any(plan.collects(Round(each)) for each in range(round, front)):
+            return False
+        group = plan.terms(round).group
+        staying = len(members.present(group)) - members.claiming(group, Round(round + 1))
+        return 1 + staying >= threshold(len(group))
 
     def _lagging(self, expected: frozenset[int], round: Round) -> frozenset[int]:
         """Return who of these is in an earlier round together with its group of that round."""
