@@ -22,7 +22,7 @@ BEGIN = 3.0
 PEERS, GROUP, AWAY, ROUNDS = 24, 8, 7, 70
 """Seven of 24 peers are 29 %. There are enough rounds for the peers that return last."""
 SECONDS = 6.0
-"""Virtual seconds for each round until all peers are back. With peers away, a round takes 7 seconds, else one."""
+"""Virtual seconds for each round until all peers are back. With peers away, a round takes 9 seconds, else one."""
 MEAN_AWAY = 10.0
 """The mean time for which a peer is away, in virtual seconds: some rounds."""
 

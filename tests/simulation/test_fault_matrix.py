@@ -325,7 +325,7 @@ def test_a_forged_advert_costs_its_sender_its_links() -> None:
     [
         (False, 28, 15),
         # Each takes minutes.
-        pytest.param(False, 70, 50, marks=pytest.mark.long),
+        pytest.param(False, 70, 40, marks=pytest.mark.long),
         pytest.param(True, 70, 50, marks=pytest.mark.long),
     ],
 )

@@ -466,9 +466,8 @@ class GroupMedian:
             group.coming[opened.chunk], group.due = size, self._now  # another member has to send it
             raise Malformed("sent a part of an average that contradicts its proof")
         group.parts[bounds(self._plan.parameters, opened.released.format.chunks, opened.chunk)[0]] = opened.values
-        if (
-            opened.chunk == 0
-        ):  # Split mean: a liar can put another weight into each chunk, and choose which comes first.
+        # Split mean: a liar can put another weight into each chunk, and choose which comes first.
+        if opened.chunk == 0:
             group.weight = opened.weight
 
 
