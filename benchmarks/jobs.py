@@ -159,7 +159,7 @@ def rounds_seconds(run: Path) -> float:
 
 def training(folder: Path, parameters: int, rounds: int) -> dict[str, Any]:
     """Time one training with `p2pfl peer`, and the same as a job."""
-    from p2pfl.node.disk.draft import draft_charter  # noqa: PLC0415 - loads torch
+    from p2pfl.node.charter.new_charter import draft_charter  # noqa: PLC0415 - loads torch
 
     terms = {"training": {"rounds": rounds, "local_steps": 1, "batch_size": 4}, "deadlines": {"silence": 120.0}}
     (folder / "peer").mkdir()

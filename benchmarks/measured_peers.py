@@ -1,8 +1,9 @@
 """Runs real peers in processes of their own that average given vectors, and measures each of their rounds.
 
-A peer is a `p2pfl.node.peer.Peer` as in `p2pfl peer`, with its folder, its checkpoints on the disk and its libp2p
-transport. There are two differences. The trainer returns a given vector instead of training. And the inputs and outputs
-of the protocol machine are observed, to see when each stage began; the CPU time of each `Compute` is measured.
+A peer is a `p2pfl.node.jobs.training.setup.Peer` as in `p2pfl peer`, with its folder, its checkpoints on the disk and
+its libp2p transport. There are two differences. The trainer returns a given vector instead of training. And the inputs
+and outputs of the protocol machine are observed, to see when each stage began; the CPU time of each `Compute` is
+measured.
 """
 
 import ctypes
@@ -341,9 +342,9 @@ def run_peer(path: str, awaited: int, cable: Connection | None, sampled: bool) -
     from p2pfl.learning.trainers import make_trainer as trainers  # noqa: PLC0415 - needs torch
     from p2pfl.learning.trainers.trainer import Trained as TrainedVector  # noqa: PLC0415
     from p2pfl.learning.trainers.trainer import Trainer  # noqa: PLC0415
-    from p2pfl.node import peer as peers  # noqa: PLC0415
     from p2pfl.node.disk.home import open_home  # noqa: PLC0415
-    from p2pfl.node.jobs import training as running  # noqa: PLC0415
+    from p2pfl.node.jobs.training import run as running  # noqa: PLC0415
+    from p2pfl.node.jobs.training import setup as peers  # noqa: PLC0415
 
     class ReadyTrainer(Trainer):
         def train(self, vector: Any, round: int, seconds: float = 0.0, mixed: bool = True) -> TrainedVector:

@@ -22,7 +22,7 @@ from threadpoolctl import threadpool_limits
 
 from p2pfl import studies
 from p2pfl.core.ids import PeerId
-from p2pfl.core.study import Ask, Seat, Sums
+from p2pfl.core.study import StudyMember, SumRequest, Sums
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.study.machine import Party, StudyMachine
 from p2pfl.simulation.faults import Schedule
@@ -49,9 +49,9 @@ def run_sums(count: int) -> float:
     """Add up 100 reals so many times in the simulated network, and return the virtual time."""
     names, values = {PeerId(f"peer-{at}"): f"m{at}" for at in range(MEMBERS)}, np.linspace(1, 2, NUMBERS)
 
-    def study(_: Seat) -> Sums[bytes]:
+    def study(_: StudyMember) -> Sums[bytes]:
         for _ in range(count):
-            yield Ask("sum", values)
+            yield SumRequest("sum", values)
         return b""
 
     def build(me: PeerId, _: object) -> StudyMachine:

@@ -27,9 +27,9 @@ from p2pfl.core.trace import PeerFinished
 from p2pfl.core.upload_log import Stepped, Uploading
 from p2pfl.demo.launcher import create_federation, free_ports
 from p2pfl.lab.results.runs import ROUNDS_FILE, SUMMARY_FILE
+from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.checkpoints import Checkpoints
-from p2pfl.node.disk.draft import INITIAL_FILE
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace

@@ -13,8 +13,7 @@ from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
     from p2pfl.core.charter import BaseCharter
-    from p2pfl.node.disk.draft_desk import DraftDesk
-    from p2pfl.node.disk.drafts import Change
+    from p2pfl.node.charter.drafts import Change, DraftStore
     from p2pfl.node.disk.home import Home
 
 DAY = 86_400.0
@@ -44,7 +43,7 @@ def is_in_force(home: "Home") -> bool:
 def under_present_charter(home: "Home") -> "Home":
     """Return a member under the charter in force, also if its peer has not run since that was signed."""
     from p2pfl.node.disk.port_lock import has_peer
-    from p2pfl.node.joining.switch import switch_to_next_charter
+    from p2pfl.node.switch import switch_to_next_charter
 
     return home if has_peer(home) else switch_to_next_charter(home)
 
@@ -74,10 +73,10 @@ def propose(
     rounds: int | None = None,
     invite: Collection[str] = (),
     without: Collection[str] = (),
-) -> "DraftDesk":
+) -> "DraftStore":
     """Propose a change of the charter in force, or go on with an open draft that says the same; see `draft_change`."""
-    from p2pfl.node.disk.change import begin_change, draft_change, with_settings
-    from p2pfl.node.disk.drafts import SHORT_ID, Drafts
+    from p2pfl.node.charter.change import begin_change, draft_change, with_settings
+    from p2pfl.node.charter.drafts import SHORT_ID, Drafts
     from p2pfl.node.monitoring.status import rounds_left
 
     left = rounds_left(home)
@@ -104,10 +103,10 @@ def close_change(
     """Withdraw or refuse a draft, and tell the other members; try for `wait` seconds to reach them."""
     import time
 
-    from p2pfl.node.disk.drafts import SHORT_ID, Drafts
+    from p2pfl.node.charter.draft_exchange import RETRY
+    from p2pfl.node.charter.drafts import SHORT_ID, Drafts
     from p2pfl.node.disk.home import change_settings, open_home
     from p2pfl.node.disk.port_lock import has_peer
-    from p2pfl.node.joining.exchange import RETRY
 
     drafts, name, short = Drafts(home), home.config.name, change.id[:SHORT_ID]
     if change.state == "in force":
@@ -137,17 +136,17 @@ def visit_members(home: "Home") -> list[str]:
     """Exchange drafts with the other members that are online; return their names."""
     import trio
 
-    from p2pfl.node.joining import exchange
+    from p2pfl.node.charter import draft_exchange as exchange
 
     with exchange.unwrapped():
         reached: list[str] = trio.run(exchange.visit_members, home, home.identity(), say)
     return reached
 
 
-def join_draft(home: "Home", desk: "DraftDesk") -> bool:
+def join_draft(home: "Home", desk: "DraftStore") -> bool:
     """Add this member to its copy of a draft; return whether it was not there."""
+    from p2pfl.node.charter.membership import join_charter
     from p2pfl.node.disk.charter_file import save_charter
-    from p2pfl.node.disk.membership import join_charter
 
     with desk.changing():
         draft = desk.read()
@@ -159,14 +158,14 @@ def join_draft(home: "Home", desk: "DraftDesk") -> bool:
 
 def change_at(home: "Home", path: Path) -> "Change | None":
     """Return the draft in a file as one of the member's drafts; None for a first draft, or one passed on by hand."""
-    from p2pfl.node.disk.drafts import Drafts
+    from p2pfl.node.charter.drafts import Drafts
 
     changes = Drafts(home).all() if home.charter_path.exists() else []
     return next((change for change in changes if change.desk.path.samefile(path)), None)
 
 
 def meet(
-    home: "Home", desk: "DraftDesk", awaited: "Callable[[BaseCharter], Sequence[str]]", wait: float
+    home: "Home", desk: "DraftStore", awaited: "Callable[[BaseCharter], Sequence[str]]", wait: float
 ) -> "BaseCharter":
     """Pass the draft on until nobody is missing; end the command if it is closed, or after `wait` seconds.
 
@@ -175,7 +174,7 @@ def meet(
     import trio
 
     from p2pfl.commands.text.change import change_line
-    from p2pfl.node.joining.exchange import attend, unwrapped
+    from p2pfl.node.charter.draft_exchange import attend, unwrapped
 
     until = (datetime.now() + timedelta(seconds=wait)).strftime("%Y-%m-%d %H:%M")
 
@@ -197,13 +196,13 @@ def meet(
     return draft
 
 
-def agree(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> None:
+def agree(home: "Home", desk: "DraftStore", code: str | None, wait: float) -> None:
     """Wait until all have joined. Then go on to the signatures, if the draft changes a charter in force.
 
     Nobody who signs a first charter should do so in passing: it has a command of its own.
     """
     from p2pfl.crypto.charter.comparison_code import is_code
-    from p2pfl.node.joining.exchange import awaits_joins
+    from p2pfl.node.charter.draft_exchange import awaits_joins
 
     draft = meet(home, desk, awaits_joins, wait)
     if draft.continues is not None:
@@ -229,14 +228,14 @@ def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
     return list(describe_change(present, change if change and change.charter.hash() == draft.hash() else draft))
 
 
-def compare_and_sign(home: "Home", desk: "DraftDesk", code: str | None, wait: float) -> None:
+def compare_and_sign(home: "Home", desk: "DraftStore", code: str | None, wait: float) -> None:
     """Show the draft, have the member compare the code, sign, and wait for the others' signatures."""
     from p2pfl.commands.text.charter import describe_charter
     from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
     from p2pfl.crypto.charter.signatures import member_faults
-    from p2pfl.node.disk.drafts import Drafts
-    from p2pfl.node.disk.signing import sign_draft, verify_terms
-    from p2pfl.node.joining.exchange import awaits_signatures
+    from p2pfl.node.charter.draft_exchange import awaits_signatures
+    from p2pfl.node.charter.drafts import Drafts
+    from p2pfl.node.charter.signing import sign_draft, verify_terms
 
     draft = desk.read()
     must_sign = home.config.name in member_faults(draft)
@@ -265,7 +264,7 @@ def compare_and_sign(home: "Home", desk: "DraftDesk", code: str | None, wait: fl
     _say_next(home, desk, draft)
 
 
-def _say_next(home: "Home", desk: "DraftDesk", draft: "BaseCharter") -> None:
+def _say_next(home: "Home", desk: "DraftStore", draft: "BaseCharter") -> None:
     from p2pfl.core.charter import Charter
     from p2pfl.node.disk.port_lock import has_peer
 

@@ -89,8 +89,8 @@ def charter_new(
     start: Start = None,
 ) -> None:
     """Write a new charter, with task, initial model and settings, but without members."""
+    from p2pfl.node.charter.new_charter import draft_charter, topology_terms
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
-    from p2pfl.node.disk.draft import draft_charter, topology_terms
 
     path = folder / CHARTER_FILE
     if path.exists():
@@ -144,8 +144,8 @@ def charter_from(
     """Write a new charter with the settings of a simulated scenario. Masks are on, unless the scenario sets them."""
     from p2pfl.lab.settings.charter_terms import draft_terms
     from p2pfl.lab.settings.scenario_files import load
+    from p2pfl.node.charter.new_charter import draft_charter
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
-    from p2pfl.node.disk.draft import draft_charter
 
     chosen, path = load(scenario, changes or ()), folder / CHARTER_FILE
     if path.exists():
@@ -172,12 +172,12 @@ def charter_next(
 
     It has the settings and members of the current version, but no signatures. All members, old and new, join and sign.
     """
+    from p2pfl.node.charter.membership import next_version
+    from p2pfl.node.charter.new_charter import complete_draft
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
-    from p2pfl.node.disk.draft import complete_draft
     from p2pfl.node.disk.federation import open_federation
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.membership import next_version
-    from p2pfl.node.joining.switch import write_next_initial
+    from p2pfl.node.switch import write_next_initial
 
     path, home = folder / CHARTER_FILE, open_home(config)
     if path.exists():
@@ -203,8 +203,8 @@ def charter_model(
     start: Start = None,
 ) -> None:
     """Create the initial model again, after you edited the task or the columns of its table. Removes all signatures."""
+    from p2pfl.node.charter.new_charter import redraw_model
     from p2pfl.node.disk.charter_file import load_charter, save_charter
-    from p2pfl.node.disk.draft import redraw_model
 
     draft = load_charter(charter)
     drawn = redraw_model(charter, draft, seed, data_of(config), start=start, tell=say)

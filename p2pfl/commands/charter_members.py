@@ -25,9 +25,9 @@ def charter_join(
     as_json: AsJson = False,
 ) -> None:
     """Add this member to a charter, or update its addresses there. A change removes all signatures."""
+    from p2pfl.node.charter.membership import join_charter, verify_is_draft
     from p2pfl.node.disk.charter_file import load_any_charter, save_charter
     from p2pfl.node.disk.home import open_home, remember_charter
-    from p2pfl.node.disk.membership import join_charter, verify_is_draft
 
     home = open_home(config)
     if not home.config.announce:
@@ -77,9 +77,9 @@ def charter_sign(
 ) -> None:
     """Check the charter's task file and initial model, and sign the charter as this member."""
     from p2pfl.crypto.charter.signatures import charter_faults
+    from p2pfl.node.charter.signing import sign_draft
     from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.disk.home import open_home, remember_charter
-    from p2pfl.node.disk.signing import sign_draft
     from p2pfl.node.monitoring.status import what_others_see
 
     home = open_home(config)

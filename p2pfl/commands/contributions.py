@@ -12,7 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.node.jobs.contributions.statement import Statement
+    from p2pfl.node.jobs.training.contributions.statement import Statement
 
 contributions_app = typer.Typer()
 

@@ -31,7 +31,7 @@ from p2pfl.core.text import quoted
 if TYPE_CHECKING:
     from p2pfl.core.charter import BaseCharter
     from p2pfl.core.invitation import Invitation
-    from p2pfl.node.disk.draft_desk import DraftDesk
+    from p2pfl.node.charter.drafts import DraftStore
     from p2pfl.node.disk.home import Home
 
 inviting_app = typer.Typer()
@@ -107,9 +107,9 @@ def invite(
     agree(home, desk, code, wait)
 
 
-def _next_draft(home: "Home", wishes: _Wishes, free: str | None) -> "DraftDesk":
+def _next_draft(home: "Home", wishes: _Wishes, free: str | None) -> "DraftStore":
     """Return the draft of a change that lets members in."""
-    from p2pfl.node.disk.drafts import Drafts
+    from p2pfl.node.charter.drafts import Drafts
 
     drafts = Drafts(home)
     own = next((change for change in drafts.open() if drafts.name in change.proposers and change.desk.invitation), None)
@@ -135,17 +135,16 @@ def _next_draft(home: "Home", wishes: _Wishes, free: str | None) -> "DraftDesk":
     return desk
 
 
-def _first_draft(home: "Home", wishes: _Wishes, free: str | None) -> "tuple[Home, DraftDesk]":
+def _first_draft(home: "Home", wishes: _Wishes, free: str | None) -> "tuple[Home, DraftStore]":
     """Write the first draft, or give it other members or settings. Then everybody has to join it again."""
     from p2pfl.core.charter import Charter
-    from p2pfl.node.disk.change import verify_enough
-    from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
-    from p2pfl.node.disk.draft import change_draft
-    from p2pfl.node.disk.draft_desk import DraftDesk, files_of
-    from p2pfl.node.disk.drafts import draft_folder
+    from p2pfl.node.charter.change import verify_enough
+    from p2pfl.node.charter.drafts import DraftStore, draft_folder
+    from p2pfl.node.charter.new_charter import change_draft
+    from p2pfl.node.disk.charter_file import CHARTER_FILE, files_of, save_charter
     from p2pfl.node.disk.home import remember_charter
 
-    desk = DraftDesk(draft_folder(home, 1) / CHARTER_FILE, home.config.name)
+    desk = DraftStore(draft_folder(home, 1) / CHARTER_FILE, home.config.name)
     before = desk.read() if desk.path.exists() else None
     if before is None and (free or not wishes.members):
         raise InvalidConfig("nobody is invited yet; name each member to invite with --member, and leave out --free")
@@ -192,13 +191,13 @@ def _first_draft(home: "Home", wishes: _Wishes, free: str | None) -> "tuple[Home
 
 
 def _drafted(
-    folder: Path, home: "Home", wishes: _Wishes, desk: "DraftDesk", before: "BaseCharter | None"
+    folder: Path, home: "Home", wishes: _Wishes, desk: "DraftStore", before: "BaseCharter | None"
 ) -> "BaseCharter":
     """Return a draft without members, whose files are in `folder`: a given one, the earlier one, or a new one."""
     from p2pfl.core.charter import Charter, ConsortiumCharter
-    from p2pfl.node.disk.charter_file import load_any_charter
-    from p2pfl.node.disk.draft import draft_charter
-    from p2pfl.node.disk.draft_desk import files_of, is_plain_name
+    from p2pfl.node.charter.drafts import is_plain_name
+    from p2pfl.node.charter.new_charter import draft_charter
+    from p2pfl.node.disk.charter_file import files_of, load_any_charter
     from p2pfl.tables.draft import draft_table
     from p2pfl.tables.read_options import options_of
 
@@ -225,7 +224,7 @@ def _without_members(draft: "BaseCharter") -> "BaseCharter":
     return draft.model_copy(update={"members": (), "signatures": {}, "salts": {}})
 
 
-def _invitation(home: "Home", desk: "DraftDesk") -> "Invitation":
+def _invitation(home: "Home", desk: "DraftStore") -> "Invitation":
     """Return the invitation to a draft. It is made once, and kept beside the draft."""
     from p2pfl.core.invitation import CHANNEL_BYTES, SECRET_BYTES, Invitation
 

@@ -40,7 +40,7 @@ def run_folder(folder: Path, job: "str | JobHandle | None") -> Path:
         return folder
     if found.kind != "training":
         raise InvalidConfig(f"job {found.id[:8]} is of the kind {found.kind}; this command needs a training")
-    from p2pfl.node.jobs.training_job import home_of
+    from p2pfl.node.jobs.training.job import home_of
 
     return home_of(found.finished()).path
 
@@ -116,7 +116,7 @@ def say_written(files: Sequence[Path]) -> None:
 
 def write_passport(job: "JobHandle", output: Path, files: Sequence[Path]) -> None:
     """Write the passport of the files that were exported to `output`."""
-    from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX
+    from p2pfl.node.consortium.audit import PASSPORT_SUFFIX
 
     beside = output / "job" if output.is_dir() else output
     exported = [each for path in files for each in (sorted(path.iterdir()) if path.is_dir() else [path])]

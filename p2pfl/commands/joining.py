@@ -48,8 +48,7 @@ from p2pfl.core.text import quoted
 if TYPE_CHECKING:
     from p2pfl.core.charter import BaseCharter
     from p2pfl.core.invitation import Invitation
-    from p2pfl.node.disk.draft_desk import DraftDesk
-    from p2pfl.node.disk.drafts import Change
+    from p2pfl.node.charter.drafts import Change, DraftStore
     from p2pfl.node.disk.home import Home
 
 joining_app = typer.Typer()
@@ -73,8 +72,7 @@ def join(
     """
     from p2pfl.core.charter import Charter
     from p2pfl.core.invitation import MAX_TEXT, read_invitation, text_of_mail
-    from p2pfl.node.disk.draft_desk import DraftDesk
-    from p2pfl.node.disk.drafts import draft_folder
+    from p2pfl.node.charter.drafts import DraftStore, draft_folder
     from p2pfl.node.disk.home import remember_charter
 
     is_file = os.path.isfile(invitation)  # noqa: PTH113 - `Path` raises if the line is too long for a name
@@ -104,7 +102,7 @@ def join(
         if not is_signed(target / received.name):
             shutil.rmtree(target, ignore_errors=True)
             shutil.copytree(made, target)
-    desk = DraftDesk(target / "charter.toml", name)
+    desk = DraftStore(target / "charter.toml", name)
     desk.keep(invited)
     if join_draft(home, desk):
         _offer(invited, desk, wait)
@@ -128,10 +126,10 @@ def sign(
     """
     import trio
 
-    from p2pfl.node.disk.change import pending
-    from p2pfl.node.disk.draft_desk import DraftDesk
+    from p2pfl.node.charter.change import pending
+    from p2pfl.node.charter.draft_exchange import Meeting, awaits_joins, unwrapped
+    from p2pfl.node.charter.drafts import DraftStore
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.joining.exchange import Meeting, awaits_joins, unwrapped
 
     home = under_present_charter(open_home(folder))
     verify_key(home)
@@ -140,7 +138,7 @@ def sign(
         desk = _chosen(home, code, draft)
     elif draft:
         raise InvalidConfig(f"--draft {draft}: there is only one charter to sign here; leave it out")
-    desk = desk or DraftDesk(home.charter_path, home.config.name)
+    desk = desk or DraftStore(home.charter_path, home.config.name)
     known = desk.read()
     if known.continues is None and not known.signatures and not known.awaited():
         with unwrapped():  # the member who invites may have freed a name
@@ -175,10 +173,10 @@ def change(
     has one open change: a new one takes the place of its earlier one. To add a member, or to replace a lost key, use
     p2pfl invite.
     """
-    from p2pfl.node.disk.change import is_too_late_to_move
-    from p2pfl.node.disk.drafts import Drafts
+    from p2pfl.node.charter.change import is_too_late_to_move
+    from p2pfl.node.charter.draft_exchange import awaits_signatures
+    from p2pfl.node.charter.drafts import Drafts
     from p2pfl.node.disk.home import change_settings, open_home, with_multiaddresses
-    from p2pfl.node.joining.exchange import awaits_signatures
 
     home = under_present_charter(open_home(folder))
     if not is_in_force(home):
@@ -227,15 +225,15 @@ def fetch(
     """
     import trio
 
+    from p2pfl.node.charter.draft_exchange import unwrapped
+    from p2pfl.node.charter.membership import own_membership
     from p2pfl.node.disk.charter_file import load_charter
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.membership import own_membership
     from p2pfl.node.disk.port_lock import RUNNING, has_peer, peers_turn
     from p2pfl.node.disk.store import exclusive, privately
-    from p2pfl.node.joining.exchange import unwrapped
-    from p2pfl.node.joining.result import offer_result, take_result
-    from p2pfl.node.joining.switch import save_last_average
+    from p2pfl.node.jobs.training.fetch import offer_result, take_result
     from p2pfl.node.monitoring.status import is_finished
+    from p2pfl.node.switch import save_last_average
 
     home = under_present_charter(open_home(folder))
     verify_key(home)
@@ -262,7 +260,7 @@ def fetch(
                 say(f"too few members name the same result: {', '.join(names) or 'nobody has answered with one'}")
                 raise typer.Exit(1)
             say(f"{home.run_path}: the model of {', '.join(names)}, after {counted(result.rounds, 'round')}")
-            from p2pfl.node.jobs.own_best import judge_fetched  # loads torch
+            from p2pfl.node.jobs.training.best_average import judge_fetched  # loads torch
 
             if warning := judge_fetched(home):
                 say(f"warning: {warning}")
@@ -271,7 +269,7 @@ def fetch(
 
 def _close(home: "Home", own: "Change | None", refuse: str | None, reason: str, wait: float) -> None:
     """Refuse the draft that an id or a proposer's name means; or else withdraw the own one."""
-    from p2pfl.node.disk.change import pending
+    from p2pfl.node.charter.change import pending
 
     if refuse is not None:
         close_change(home, _named(_open_changes(home), refuse, "--refuse"), "refuse", reason, wait)
@@ -284,9 +282,9 @@ def _close(home: "Home", own: "Change | None", refuse: str | None, reason: str, 
 
 def _open_changes(home: "Home") -> "list[Change]":
     """Return the open drafts, also those begun a moment ago or while this member's peer did not run."""
-    from p2pfl.node.disk.drafts import Drafts
+    from p2pfl.node.charter.drafts import Drafts
+    from p2pfl.node.charter.next_charter import PERIOD
     from p2pfl.node.disk.port_lock import has_peer
-    from p2pfl.node.joining.next_charter import PERIOD
 
     drafts = Drafts(home)
     if not has_peer(home):
@@ -309,11 +307,11 @@ def _named(changes: "Sequence[Change]", word: str, option: str) -> "Change":
     return found[0]
 
 
-def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftDesk | None":
+def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | None":
     """Return the draft of the change that this member means; None if there is none."""
     from p2pfl.commands.text.change import change_line, describe_change
     from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
-    from p2pfl.node.disk.drafts import Drafts
+    from p2pfl.node.charter.drafts import Drafts
 
     drafts, name = Drafts(home), home.config.name
     changes = _open_changes(home)
@@ -341,8 +339,8 @@ def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftDesk | No
 
 def _verify_may_join(folder: Path, draft: "BaseCharter") -> None:
     """End the command if a draft would take the place of a charter in force in a member's folder."""
+    from p2pfl.node.charter.drafts import draft_folder
     from p2pfl.node.disk.charter_file import CHARTER_FILE, load_any_charter
-    from p2pfl.node.disk.drafts import draft_folder
     from p2pfl.node.disk.home import CONFIG_FILE, open_home
 
     if not (folder / CONFIG_FILE).exists():
@@ -359,10 +357,10 @@ def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
     import trio
 
     from p2pfl.core.charter import Charter
-    from p2pfl.node.disk.charter_file import parse_any_charter, save_charter
-    from p2pfl.node.disk.draft_desk import files_of, is_plain_name
-    from p2pfl.node.joining.exchange import ask_inviter, unwrapped
-    from p2pfl.node.joining.protocol import NoSuchFile, fetch_draft, fetch_file
+    from p2pfl.node.charter.draft_exchange import ask_inviter, unwrapped
+    from p2pfl.node.charter.drafts import is_plain_name
+    from p2pfl.node.charter.protocol import NoSuchFile, fetch_draft, fetch_file
+    from p2pfl.node.disk.charter_file import files_of, parse_any_charter, save_charter
     from p2pfl.node.network.transport import DuplexStream
 
     async def receive(stream: DuplexStream) -> "BaseCharter":
@@ -385,12 +383,12 @@ def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
     return draft
 
 
-def _offer(invited: "Invitation", desk: "DraftDesk", wait: float) -> None:
+def _offer(invited: "Invitation", desk: "DraftStore", wait: float) -> None:
     """Ask the member who invites to add this member to the draft."""
     import trio
 
-    from p2pfl.node.joining.exchange import ask_inviter, unwrapped
-    from p2pfl.node.joining.protocol import exchange
+    from p2pfl.node.charter.draft_exchange import ask_inviter, unwrapped
+    from p2pfl.node.charter.protocol import exchange
     from p2pfl.node.network.transport import DuplexStream
 
     async def offer(stream: DuplexStream) -> bytes:

@@ -15,8 +15,8 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.node.jobs.training import Ended
-    from p2pfl.node.peer import Peer
+    from p2pfl.node.jobs.training.run import Ended
+    from p2pfl.node.jobs.training.setup import Peer
 
 member_app = typer.Typer()
 
@@ -99,8 +99,8 @@ def peer(
     tell = (lambda _: None) if quiet else say
     with as_peer(config, tell):
         # torch takes seconds to load, in which other commands must know of this peer already.
-        from p2pfl.node.jobs.training import run_charter
-        from p2pfl.node.peer import Peer
+        from p2pfl.node.jobs.training.run import run_charter
+        from p2pfl.node.jobs.training.setup import Peer
 
         while has_next_charter:
             home = begin_training(config, tell, absent)
@@ -122,7 +122,7 @@ def _run_shown(prepared: "Peer") -> "Ended":
 
     from p2pfl.commands.text.live import LiveView, following
     from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
-    from p2pfl.node.jobs.training import run_charter
+    from p2pfl.node.jobs.training.run import run_charter
 
     home, charter = prepared.home, prepared.federation.charter
     masked = charter.averaging.masks == "on"

@@ -18,7 +18,7 @@ def study_model(run: Path, job: "JobHandle | None", read: Sequence[str] = (), **
     Raises:
         InvalidConfig: the study has no model, or one of `options` is given, which only a training has.
     """
-    from p2pfl.node.jobs.kinds import KINDS
+    from p2pfl.node.jobs.kind import KINDS
 
     is_folder = (
         any((run / name).is_file() for name in ("answer.json", "model.json")) and not (run / "peer.toml").exists()

@@ -1,10 +1,10 @@
 """The contract between a study and whatever adds up its numbers.
 
-A study is a generator. It yields this member's numbers as an `Ask`, and receives their sum over all members. Studies
-call each other with `yield from`. Two rules keep the members in step:
+A study is a generator. It yields this member's numbers as a `SumRequest`, and receives their sum over all members.
+Studies call each other with `yield from`. Two rules keep the members in step:
 
-* Label, shape and type of an `Ask` follow from the terms and from earlier totals, never from a member's own rows.
-* Whatever decides the next `Ask` uses only + - * / and sqrt on totals. BLAS and `exp` differ between processors.
+* Label, shape and type of a request follow from the terms and from earlier totals, never from a member's own rows.
+* Whatever decides the next request uses only + - * / and sqrt on totals. BLAS and `exp` differ between processors.
 """
 
 import math
@@ -27,7 +27,7 @@ class NoAnswer(InvalidConfig):
     """The study has no answer. The reason follows from totals, so all members find it, and may know it."""
 
 
-class Ask(NamedTuple):
+class SumRequest(NamedTuple):
     """One sum. The values are int64, uint64 (whose sum wraps around) or float64."""
 
     label: str
@@ -35,7 +35,7 @@ class Ask(NamedTuple):
 
 
 Result = TypeVar("Result")
-Sums = Generator[Ask, Array, Result]
+Sums = Generator[SumRequest, Array, Result]
 """A study, or a part of one, with its result."""
 
 
@@ -44,7 +44,7 @@ def _silent(text: str, done: int = 0, total: int = 0) -> None:
 
 
 @dataclass(frozen=True)
-class Seat:
+class StudyMember:
     """What a study knows of its member.
 
     Attributes:

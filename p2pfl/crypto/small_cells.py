@@ -7,12 +7,12 @@ import math
 
 import numpy as np
 
-from p2pfl.core.study import Array, Ask, Seat, Sums
+from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
 
 PRIME = 2**31 - 1
 
 
-def few(seat: Seat, counts: Array, least: int | None = None) -> Sums[Array]:
+def few(seat: StudyMember, counts: Array, least: int | None = None) -> Sums[Array]:
     """Return for each cell whether some member, after taking off its own rows, would be left with 1 to `least` - 1.
 
     For each reader, the other members share a key. From it they draw, for each j below `least` and in a secret order, a
@@ -31,7 +31,7 @@ def few(seat: Seat, counts: Array, least: int | None = None) -> Sums[Array]:
     served = (me - 1) % members
     dealt[served, np.arange(members) != served] = seat.random(4)
     dealt[:, me] += pads  # A sum to which one member adds a pad is readable for that member only.
-    keys = (yield Ask("few/keys", dealt))[:, me] - pads
+    keys = (yield SumRequest("few/keys", dealt))[:, me] - pads
 
     shape = (counts.size, least - 1)
     tests, expected = np.zeros((members, 2, *shape), np.uint64), np.zeros(counts.size, np.uint64)
@@ -44,19 +44,19 @@ def few(seat: Seat, counts: Array, least: int | None = None) -> Sums[Array]:
         tests[reader] = np.stack([u, secret % PRIME * u % PRIME]) + PRIME * (seat.random(2, *shape) >> 38)
         expected += (secret % PRIME).sum(1)
     tests[me] = seat.random(2, *shape)
-    u, v = ((yield Ask("few/tests", tests))[me] - tests[me]) % PRIME
+    u, v = ((yield SumRequest("few/tests", tests))[me] - tests[me]) % PRIME
     is_open = (u != 0).all(1)
     for bit in range(31):  # v / u is v u^(PRIME - 2).
         v, u = (v * u % PRIME if PRIME - 2 >> bit & 1 else v), u * u % PRIME
-    shown = yield Ask("few/proofs", np.where(is_open, v.sum(1), seat.random(counts.size)))
+    shown = yield SumRequest("few/proofs", np.where(is_open, v.sum(1), seat.random(counts.size)))
     is_small: Array = ~is_open | (shown != expected + v.sum(1))
     # A cheater can make a cell open for one member only, whose counts would then be the next total. With the verdict in
     # a label, members whose verdicts differ end the study here.
-    yield Ask(f"few/{np.packbits(is_small).tobytes().hex()}", np.zeros(1, np.int64))
+    yield SumRequest(f"few/{np.packbits(is_small).tobytes().hex()}", np.zeros(1, np.int64))
     return is_small.reshape(counts.shape)
 
 
-def has_rows(seat: Seat, counts: Array) -> Sums[Array]:
+def has_rows(seat: StudyMember, counts: Array) -> Sums[Array]:
     """Return for each cell whether any member has rows in it. Each learns only whether the others have."""
-    total = yield Ask("any", np.where(counts > 0, seat.random(*counts.shape), np.uint64(0)))
+    total = yield SumRequest("any", np.where(counts > 0, seat.random(*counts.shape), np.uint64(0)))
     return np.asarray(total != 0)

@@ -30,16 +30,16 @@ from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.trace import Entry
 from p2pfl.crypto.charter.signatures import sign_charter
 from p2pfl.demo.scheduling import share_cores
+from p2pfl.node.charter.membership import join_charter
+from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
-from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.home import Home, create_home
-from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.run_files import HISTORY_BYTES, PEERS_FOLDER
 from p2pfl.node.disk.seed_file import keep_seed
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 
 PRELOADED = [
-    "p2pfl.node.jobs.training",
+    "p2pfl.node.jobs.training.run",
     "p2pfl.node.disk.federation",
     "sklearn.datasets",
     "sklearn.metrics",
@@ -368,8 +368,8 @@ def run_process(home: str, debug: bool, tell: Connection, lie: str = "") -> None
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     share_cores()
     from p2pfl.node.disk.home import open_home  # noqa: PLC0415 - after the fork
-    from p2pfl.node.jobs.training import run_peer  # noqa: PLC0415
-    from p2pfl.node.peer import Peer  # noqa: PLC0415 - needs torch and libp2p: not for the launcher itself
+    from p2pfl.node.jobs.training.run import run_peer  # noqa: PLC0415
+    from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - needs torch and libp2p: not for the launcher itself
 
     try:
         peer = Peer.prepare(open_home(Path(home)))

@@ -25,8 +25,8 @@ from p2pfl.core.trace import (
 )
 from p2pfl.demo.launcher import LocalFederation
 from p2pfl.demo.run import DemoSettings, prepare_demo, run_demo
+from p2pfl.node.charter.membership import reveal_salt
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
-from p2pfl.node.disk.membership import reveal_salt
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.salts import suiting

@@ -7,7 +7,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Vector
 from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.keyring import Keyring
-from p2pfl.node.peer import Peer, TrainingMachine
+from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.simulation.faults import Lie
 from p2pfl.simulation.liars import LyingMachine
 from p2pfl.simulation.matrix.cases import TO_HALF, TO_ONE

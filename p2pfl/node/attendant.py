@@ -10,15 +10,15 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import SPOKEN
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.disk.home import Home
-from p2pfl.node.doctor.messages import RELEASE, MemberInfo
-from p2pfl.node.doctor.protocol import PROTOCOL, DoctorServer
+from p2pfl.node.monitoring.doctor_messages import RELEASE, MemberInfo
+from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, DoctorServer
 from p2pfl.node.network.transport import PeerTransport
 
 
 class Attendant:
     """Answers doctors, stays reachable at relays and on the local network, and takes part in changes of the charter.
 
-    The arguments are those of `p2pfl.node.joining.next_charter.NextCharterWatcher`.
+    The arguments are those of `p2pfl.node.charter.next_charter.NextCharterWatcher`.
 
     Attributes:
         watcher: says in the end whether a next charter is in force.
@@ -34,7 +34,7 @@ class Attendant:
         stop: Callable[[], None],
         note: Callable[[str], None],
     ) -> None:
-        from p2pfl.node.joining.next_charter import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
+        from p2pfl.node.charter.next_charter import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
 
         self._home, self._charter, self._transport, self._note = home, charter.hash(), transport, note
         others = (member for member in charter.members if member.peer_id != signer.identity.peer_id)

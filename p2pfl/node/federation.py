@@ -1,11 +1,11 @@
 """Names that programs written for release 0.1.0 import from here; see `p2pfl.node.disk` for where they are defined."""
 
 from p2pfl.crypto.keyring import Signer  # noqa: F401
+from p2pfl.node.charter.membership import *  # noqa: F403
+from p2pfl.node.charter.new_charter import *  # noqa: F403
 from p2pfl.node.disk.addresses import *  # noqa: F403
 from p2pfl.node.disk.charter_check import *  # noqa: F403
 from p2pfl.node.disk.charter_file import *  # noqa: F403
-from p2pfl.node.disk.draft import *  # noqa: F403
 from p2pfl.node.disk.federation import *  # noqa: F403
 from p2pfl.node.disk.home import *  # noqa: F403
-from p2pfl.node.disk.membership import *  # noqa: F403
 from p2pfl.node.disk.run_files import *  # noqa: F403

@@ -19,12 +19,12 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.attendant import Attendant
 from p2pfl.node.consortium.decisions import charge_own_training
-from p2pfl.node.consortium.keeper import Keeper
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.metrics import StandingMetrics
 from p2pfl.node.consortium.neighbors import Neighbors
 from p2pfl.node.consortium.peer_state import SERVE_LOCK
 from p2pfl.node.consortium.process import FINAL, Work, run_process
+from p2pfl.node.consortium.scheduler import JobScheduler
 from p2pfl.node.consortium.switchboard import Switchboard
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
@@ -78,7 +78,7 @@ class _StandingPeer:
     def __init__(self, file: LedgerFile, tell: Tell) -> None:
         self._file, self._print, self._signer = file, tell, file.signer()
         self._board, self._neighbors = Switchboard(), Neighbors(file, self._on_refused)
-        self._keeper = Keeper(file, self._signer, self._neighbors, self._board, self._tell)
+        self._keeper = JobScheduler(file, self._signer, self._neighbors, self._board, self._tell)
         self._metrics, self._refusals = StandingMetrics(file, self._neighbors), Refusals()
         self._is_stopping, self._version_ends = False, trio.Event()
         self._between_versions = trio.CancelScope()

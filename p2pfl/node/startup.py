@@ -15,8 +15,8 @@ from p2pfl.node.consortium.policies import verify_policies
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.port_lock import peers_turn
 from p2pfl.node.disk.store import privately
-from p2pfl.node.joining.switch import begin_charter
 from p2pfl.node.monitoring.status import lost_key
+from p2pfl.node.switch import begin_charter
 
 Tell = Callable[[str], None]
 
@@ -37,7 +37,7 @@ def as_peer(config: Path, tell: Tell) -> Iterator[Home]:
 
 
 def take_up_version(config: Path, tell: Tell, absent: Collection[str]) -> Home:
-    """Return the member under the version that is in force now; see `p2pfl.node.joining.switch.begin_charter`."""
+    """Return the member under the version that is in force now; see `p2pfl.node.switch.begin_charter`."""
     return begin_charter(open_home(config), tell, absent)
 
 

@@ -9,12 +9,11 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.node.consortium.audit import audit
-from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, NotVerified, read_audit_file
+from p2pfl.node.consortium.audit import PASSPORT_SUFFIX, NotVerified, audit, read_audit_file
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import terms_in
 from p2pfl.node.disk.store import make_folder, privately, read_bytes, sha256_of
-from p2pfl.node.jobs.contributions.record import BASIS_FILE, FOLDER, MODEL_FILE, read_record
+from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, MODEL_FILE, read_record
 
 PASSPORT_FILE = f"job{PASSPORT_SUFFIX}"
 TOLERANCE = 1e-3
@@ -58,7 +57,7 @@ def check_evidence(folder: Path) -> CheckedValue:
         NotVerified: the model is not the one that was fixed before the sum, or has another value.
     """
     from p2pfl.learning.tasks.tabular import Tabular  # noqa: PLC0415 - loads torch
-    from p2pfl.node.jobs.contributions.estimate import value_of  # noqa: PLC0415 - loads torch
+    from p2pfl.node.jobs.training.contributions.estimate import value_of  # noqa: PLC0415 - loads torch
 
     path = folder / PASSPORT_FILE
     found, file = audit(path), read_audit_file(read_bytes(path, "the passport"), str(path))

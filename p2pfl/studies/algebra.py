@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 
 MAX_STEPS = 60
 
@@ -49,7 +49,7 @@ class Maximum(NamedTuple):
 
 
 def newton(
-    seat: Seat, evaluate: Callable[[Array], Sums[list[Array]]], names: Sequence[str], back: Array
+    seat: StudyMember, evaluate: Callable[[Array], Sums[list[Array]]], names: Sequence[str], back: Array
 ) -> Sums[Maximum]:
     """Maximize a concave function from 0.
 

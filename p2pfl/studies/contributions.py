@@ -6,14 +6,14 @@ rows, and each measures on them the model that it has trained alone.
 
 import numpy as np
 
-from p2pfl.core.study import Array, Ask, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.crypto.small_cells import few
 
 ROWS, SEED = 4000, 0
 """Of the made-up rows. Auditors draw them again, so neither may change."""
 
 
-def pooled_products(seat: Seat, inputs: Array, targets: Array, classes: int) -> Sums[Array]:
+def pooled_products(seat: StudyMember, inputs: Array, targets: Array, classes: int) -> Sums[Array]:
     """Return the sums of products over all members' rows, float64 [width, width]; 0 where few rows stand behind one.
 
     A row is a flag for each class and then its inputs. Without classes it is a 1, its inputs, and its target.
@@ -34,7 +34,7 @@ def pooled_products(seat: Seat, inputs: Array, targets: Array, classes: int) -> 
     upper, filled = np.triu_indices(rows.shape[1]), (rows != 0).astype(float)
     is_small = yield from few(seat, (filled.T @ filled)[upper].astype(np.int64))
     products = np.zeros((rows.shape[1],) * 2)
-    products[upper] = products.T[upper] = yield Ask("products", (rows.T @ rows)[upper] * ~is_small)
+    products[upper] = products.T[upper] = yield SumRequest("products", (rows.T @ rows)[upper] * ~is_small)
     if np.count_nonzero(products.diagonal()[: flags.shape[1]]) < (2 if classes else 1):
         raise NoAnswer("the members hold out too few rows" + " of all classes but one" * bool(classes))
     return products

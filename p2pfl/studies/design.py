@@ -10,7 +10,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, Ask, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.crypto.small_cells import few, has_rows
 from p2pfl.studies.additive import ENDLESS, Part
 from p2pfl.studies.algebra import margin, times, two_sided, whiten
@@ -116,7 +116,7 @@ class Columns(NamedTuple):
     notes: list[str]
 
 
-def columns_of(seat: Seat, model: Model, rows: Rows) -> Sums[Columns]:
+def columns_of(seat: StudyMember, model: Model, rows: Rows) -> Sums[Columns]:
     """Return the columns of a formula, with x as [columns, rows]. The first level with rows is the reference."""
     formula = model.parsed()
     levels = {each: found for each in formula.inputs() if (found := _levels(each, rows))}
@@ -155,14 +155,14 @@ def columns_of(seat: Seat, model: Model, rows: Rows) -> Sums[Columns]:
     return Columns(parts, x, tuple(unknown), notes)
 
 
-def center(seat: Seat, names: Sequence[str], x: Sequence[Array]) -> Sums[tuple[int, Array]]:
+def center(seat: StudyMember, names: Sequence[str], x: Sequence[Array]) -> Sums[tuple[int, Array]]:
     """Return the pooled number of rows and the columns' means, unless few rows would decide a column's sums."""
     own = len(x[0])
     if (yield from few(seat, np.array([own]), ROWS_PER_COLUMN * len(x) if seat.min_rows > 1 else 1))[0]:
         raise NoAnswer(f"too few rows for {len(x)} columns: each needs {ROWS_PER_COLUMN} rows of the other members")
 
     _refuse(names, (yield from few_differ(seat, x)))
-    (rows,) = (yield Ask("rows", np.array([own]))).tolist()
+    (rows,) = (yield SumRequest("rows", np.array([own]))).tolist()
     means = (yield from add_up("means", [each.sum() for each in x]))[0] / rows
     sides = [[np.count_nonzero(a > m), np.count_nonzero(a < m)] for a, m in zip(x, means, strict=True)]
     _refuse(names, (yield from few(seat, np.array(sides, np.int64))).any(1))
@@ -174,12 +174,12 @@ def _refuse(names: Sequence[str], is_small: Any) -> None:
         raise NoAnswer(f"too few rows differ from the others in {', '.join(itertools.compress(names, is_small))}")
 
 
-def verify_many_differ(seat: Seat, name: str, values: Array) -> Sums[None]:
+def verify_many_differ(seat: StudyMember, name: str, values: Array) -> Sums[None]:
     """Refuse a column in which few rows differ from the others."""
     _refuse([name], (yield from few_differ(seat, [values])))
 
 
-def verify_offset(seat: Seat, name: str, offset: Array, exponents: Array) -> Sums[None]:
+def verify_offset(seat: StudyMember, name: str, offset: Array, exponents: Array) -> Sums[None]:
     """Refuse an offset that singles out rows. Newton's method begins with the weights exp(`exponents`).
 
     If one row had most of the weight, the summed information would be that row.
@@ -206,7 +206,7 @@ class Design(NamedTuple):
     used: Array
 
 
-def whitened(seat: Seat, names: Sequence[str], x: Array, outcome: tuple[str, Array]) -> Sums[Design]:
+def whitened(seat: StudyMember, names: Sequence[str], x: Array, outcome: tuple[str, Array]) -> Sums[Design]:
     """Center and whiten x [columns, rows], which is overwritten. Then the columns' units cost no digits."""
     rows, means = yield from center(seat, [*names, outcome[0]], [*x, outcome[1]])
     means, squares = means[:-1], (outcome[1] - means[-1]) ** 2

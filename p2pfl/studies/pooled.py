@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Ask, Seat, Sums
+from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
 from p2pfl.crypto.small_cells import few, has_rows
 from p2pfl.studies.boosting.bins import cut_ranks, cuts_from
 
@@ -29,16 +29,16 @@ def joined(parts: Sequence[Array], kind: type = np.int64) -> Array:
 def add_up(label: str, *parts: Any, kind: type = float) -> Sums[list[Array]]:
     """Add up several arrays in one sum, as reals or with `kind=np.int64` as counts."""
     arrays = [np.asarray(part) for part in parts]
-    return split_like((yield Ask(label, joined(arrays, kind))), arrays)
+    return split_like((yield SumRequest(label, joined(arrays, kind))), arrays)
 
 
-def counts_shown(seat: Seat, counts: Array) -> Sums[Array]:
+def counts_shown(seat: StudyMember, counts: Array) -> Sums[Array]:
     """Return pooled counts, with -1 for small ones. These never enter a sum."""
     is_hidden = yield from few(seat, counts)
-    return np.where(is_hidden, -1, (yield Ask("counts", counts * ~is_hidden)))
+    return np.where(is_hidden, -1, (yield SumRequest("counts", counts * ~is_hidden)))
 
 
-def few_differ(seat: Seat, samples: Sequence[Array]) -> Sums[Array]:
+def few_differ(seat: StudyMember, samples: Sequence[Array]) -> Sums[Array]:
     """Return for each sample whether it has few rows, or few that differ from the others. No value enters a sum."""
 
     def counts(sample: Array) -> list[Any]:
@@ -51,7 +51,7 @@ def few_differ(seat: Seat, samples: Sequence[Array]) -> Sums[Array]:
     return np.asarray((yield from few(seat, np.array([*map(counts, samples)], np.int64).reshape(-1, 4))).any(1))
 
 
-def parts_hidden(seat: Seat, wholes: Sequence[Array], closed: Sequence[Array]) -> Sums[list[Array]]:
+def parts_hidden(seat: StudyMember, wholes: Sequence[Array], closed: Sequence[Array]) -> Sums[list[Array]]:
     """Return which parts of wholes to hide if their totals are known. `closed` parts are hidden, and not tested.
 
     The total gives away what is hidden together. So further parts are hidden until that is not small.
@@ -76,7 +76,7 @@ def sums_by(groups: Array, values: Array) -> Array:
     return sums
 
 
-def merge_until_enough(seat: Seat, tables: Sequence[Array]) -> Sums[list[Array]]:
+def merge_until_enough(seat: StudyMember, tables: Sequence[Array]) -> Sums[list[Array]]:
     """Join neighbors among the ordered cells of each table, int64 [cells, classes], and return each cell's group.
 
     No group is small, unless it is the only one. Cells are first joined by their rows alone: a cell that is small in
@@ -98,7 +98,7 @@ def merge_until_enough(seat: Seat, tables: Sequence[Array]) -> Sums[list[Array]]
     return groups
 
 
-def without_extremes(seat: Seat, values: Array) -> Array:
+def without_extremes(seat: StudyMember, values: Array) -> Array:
     """Return a member's values in order, with the `min_rows` - 1 outermost at each end set to the next one.
 
     Otherwise the totals of `at_ranks` would show single extreme rows. With too few values, all become their median.
@@ -121,11 +121,11 @@ def at_ranks(samples: Sequence[Array], ranks: Sequence[Array], bits: int = 64) -
     for bit in reversed(range(bits)):
         tried = found | (1 << bit)
         own = [each.searchsorted(tried[begin:end]) for each, begin, end in zip(keys, [0, *ends], ends, strict=False)]
-        found = np.where((yield Ask("ranks", joined(own))) <= wanted, tried, found)
+        found = np.where((yield SumRequest("ranks", joined(own))) <= wanted, tried, found)
     return split_like(np.where(found >= top, found ^ top, ~found).view(real), ranks)
 
 
-def quantile_cuts(seat: Seat, samples: Sequence[Array], rows: Array, bins: Any) -> Sums[list[Array]]:
+def quantile_cuts(seat: StudyMember, samples: Sequence[Array], rows: Array, bins: Any) -> Sums[list[Array]]:
     """Return cuts for at most `bins` bins of about equal size, for samples of so many pooled `rows`."""
     seat.tell("finds quantiles", 0, 0)
     sizes = np.broadcast_to(bins, len(samples))
@@ -133,7 +133,7 @@ def quantile_cuts(seat: Seat, samples: Sequence[Array], rows: Array, bins: Any) 
     return [*map(cuts_from, (yield from at_ranks([without_extremes(seat, each) for each in samples], ranks)))]
 
 
-def twice_ranks(seat: Seat, samples: Sequence[Array], rows: Array) -> Sums[list[tuple[Array, Array]]]:
+def twice_ranks(seat: StudyMember, samples: Sequence[Array], rows: Array) -> Sums[list[tuple[Array, Array]]]:
     """Return for each sample twice the pooled rank of each own row, and the pooled sizes of the ties.
 
     Rows tie if they share a bin of about 2 `min_rows` rows. The histogram of these bins holds no labels. Bins below
@@ -160,7 +160,9 @@ class Moments(NamedTuple):
     quantiles: Array
 
 
-def moments(seat: Seat, samples: Sequence[Array], shares: Sequence[float] = (), closed: Any = False) -> Sums[Moments]:
+def moments(
+    seat: StudyMember, samples: Sequence[Array], shares: Sequence[float] = (), closed: Any = False
+) -> Sums[Moments]:
     """Describe samples without missing values. Quantiles are interpolated as in pandas and R.
 
     The means and variances of `closed` samples are hidden, and not tested.

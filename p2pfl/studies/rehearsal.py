@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
-from p2pfl.core.study import Array, Ask, Seat, Sums
+from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.rows import OTHER, Rows
@@ -23,14 +23,14 @@ def _silent(text: str, done: int, total: int) -> None:
     """Show no progress."""
 
 
-def seats(names: Sequence[str], min_rows: int, tell: Tell = _silent) -> list[Seat]:
+def seats(names: Sequence[str], min_rows: int, tell: Tell = _silent) -> list[StudyMember]:
     """Return a seat for each member of a rehearsal. Only the first shows progress."""
 
     def expand(secret: bytes, length: int) -> bytes:
         return hashlib.shake_256(secret).digest(length)
 
     return [
-        Seat(name, place, len(names), min_rows, os.urandom, expand, _silent if place else tell)
+        StudyMember(name, place, len(names), min_rows, os.urandom, expand, _silent if place else tell)
         for place, name in enumerate(names)
     ]
 
@@ -39,7 +39,7 @@ def run_together(running: Sequence[Sums[Result]], see: Callable[[str, Array], No
     """Run each member's part of a study, and return their results. `see` gets the label and the total of each sum."""
     total: Array | None = None
     while True:
-        asks: list[Ask] = []
+        asks: list[SumRequest] = []
         results: list[Result] = []
         for each in running:
             try:
@@ -85,7 +85,7 @@ def rehearse(
         study: the question.
         tables: one for each member: the path of a file, a DataFrame, or a dict of columns.
         reading: how to read the files, as `reading` in `peer.toml` says it.
-        tell: shows progress; see `Seat`.
+        tell: shows progress; see `StudyMember`.
 
     Raises:
         InvalidConfig: a table does not fit, or the study has no answer.

@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, ValidationError, model_validator
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
-from p2pfl.core.study import MAX_MEMBERS, NoAnswer, Seat, Sums
+from p2pfl.core.study import MAX_MEMBERS, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
 from p2pfl.crypto.small_cells import few, has_rows
@@ -129,7 +129,7 @@ class Study(Settings):
         """Return what is asked, in a few words."""
 
     @abstractmethod
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the answer for this member's prepared rows. In a group it may have none."""
 
     def check(self, rows: Rows) -> None:
@@ -214,7 +214,7 @@ class Study(Settings):
         self.check(rows)
         return Prepared(rows, matching - count(rows))
 
-    def groups(self, seat: Seat, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:
+    def groups(self, seat: StudyMember, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:
         """Return the rows of each group of `by` that is large enough, and a note if others are not."""
         column = rows[self.by]
         # No size is summed: less the open cells of its group, it would be the hidden one.
@@ -226,7 +226,7 @@ class Study(Settings):
         small = ", ".join(itertools.compress(column.levels, is_small))
         return found, [f"Left out for too few rows: {self.by} = {small}."] * bool(small)
 
-    def run(self, seat: Seat, prepared: Prepared) -> Sums[Answer]:
+    def run(self, seat: StudyMember, prepared: Prepared) -> Sums[Answer]:
         """Return the answer.
 
         Raises:
@@ -243,7 +243,7 @@ class Study(Settings):
             notes.append(f"Rows that lack a value are left out: {'a few' if dropped < 0 else f'{dropped:,}'}.")
         return replace(answer, title=self.title(), notes=notes)
 
-    def _for_each_group(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def _for_each_group(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         # Which groups have rows with a rare value would show in their answers, and so the group of these rows.
         columns = [rows[name] for name in self.needs().names() if rows[name].levels and not self.detail()]
         counts, rare, is_kept = [each.counts() for each in columns], [], np.ones(count(rows), bool)

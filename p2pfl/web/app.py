@@ -29,11 +29,10 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.rules import State
-from p2pfl.node.consortium.audit_file import ledger_text
+from p2pfl.node.consortium.audit import ledger_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import open_job
-from p2pfl.node.jobs.kind import Checked, Job, OwnJob, Summary
-from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.jobs.kind import Checked, Job, OwnJob, Summary, kind_named
 from p2pfl.studies.answer import number_text
 from p2pfl.web import charts, content, forms
 from p2pfl.web.access import Access

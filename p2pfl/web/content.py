@@ -17,16 +17,16 @@ from p2pfl.core.ledger import TERMS_FILE, Sign
 from p2pfl.core.trace import Evaluated
 from p2pfl.gossip.consortium.rules import State, total_epsilon
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
+from p2pfl.node.consortium.audit import PASSPORT_SUFFIX, passport_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.decisions import spent_on
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
-from p2pfl.node.jobs.contributions.statement import Statement
 from p2pfl.node.jobs.kind import Job, OwnJob
-from p2pfl.node.jobs.training_job import RUN_FOLDER
+from p2pfl.node.jobs.training.contributions.statement import Statement
+from p2pfl.node.jobs.training.job import RUN_FOLDER
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.plots import Plot, Series
 

@@ -8,8 +8,8 @@ import pytest
 from p2pfl import cli
 from p2pfl.commands.agreeing import join_draft
 from p2pfl.demo.launcher import free_ports
-from p2pfl.node.disk.change import pending
-from p2pfl.node.disk.drafts import Drafts
+from p2pfl.node.charter.change import pending
+from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.disk.home import change_settings, open_home
 from p2pfl.node.disk.port_lock import peers_turn
 from tests.node.homes import Folders, make_folders, propose

@@ -7,12 +7,12 @@ from p2pfl.cli import app
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import flatten, load_model, save_model
+from p2pfl.node.charter.membership import join_charter, next_version
+from p2pfl.node.charter.new_charter import complete_draft
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.charter_file import load_charter, save_charter
-from p2pfl.node.disk.draft import complete_draft
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
-from p2pfl.node.disk.membership import join_charter, next_version
 from tests.node.homes import OWN_TASK, make_folders
 from tests.report.conftest import ROUNDS, kill
 

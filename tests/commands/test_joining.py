@@ -13,10 +13,10 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.demo.credit_tables import write_credits
 from p2pfl.demo.launcher import free_ports
+from p2pfl.node.charter.drafts import DraftStore
+from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_check import terms_faults
-from p2pfl.node.disk.draft_desk import DraftDesk
 from p2pfl.node.disk.home import create_home, open_home
-from p2pfl.node.disk.signing import sign_draft
 from tests.commands.test_change import NEW, run
 from tests.node.homes import make_folders
 
@@ -32,12 +32,12 @@ def addresses() -> tuple[str, ...]:
 
 
 @pytest.fixture
-def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DraftDesk:
+def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DraftStore:
     """Return the draft to which ant has invited. Those who join get it without a network."""
     monkeypatch.chdir(tmp_path)
     write_credits(tmp_path / "made", 4, 0.5, 0).banks[0].rename("credits.csv")
     run(*INVITE, "--data", "credits.csv", "--target", "default", *addresses(), code=1)
-    made = DraftDesk(Path("ant/charter-1/charter.toml"))
+    made = DraftStore(Path("ant/charter-1/charter.toml"))
 
     def receive(_invited: object, path: Path, _wait: float) -> Charter:
         shutil.copytree(made.path.parent, path.parent, dirs_exist_ok=True)
@@ -48,7 +48,7 @@ def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DraftDesk:
     return made
 
 
-def test_inviting_again_changes_the_draft_only_if_the_options_differ(desk: DraftDesk) -> None:
+def test_inviting_again_changes_the_draft_only_if_the_options_differ(desk: DraftStore) -> None:
     join_draft(create_home(Path("bee"), PeerConfig(name="bee", announce=addresses()[-1:]))[0], desk)
     draft, invitation = desk.read(), desk.invitation
     run(*INVITE, code=1)
@@ -61,7 +61,7 @@ def test_inviting_again_changes_the_draft_only_if_the_options_differ(desk: Draft
     assert desk.invitation == invitation
 
 
-def test_a_signed_draft_keeps_its_settings(desk: DraftDesk, capsys: Capture) -> None:
+def test_a_signed_draft_keeps_its_settings(desk: DraftStore, capsys: Capture) -> None:
     for name in ("bee", "cat"):
         join_draft(create_home(Path(name), PeerConfig(name=name, announce=addresses()[-1:]))[0], desk)
     signed = sign_draft(open_home(Path("bee")), desk.path, desk.read())
@@ -70,7 +70,7 @@ def test_a_signed_draft_keeps_its_settings(desk: DraftDesk, capsys: Capture) -> 
     assert (desk.read(), terms_faults(desk.path, signed)) == (signed, [])
 
 
-def test_a_corrected_address_is_in_the_invitation(desk: DraftDesk) -> None:
+def test_a_corrected_address_is_in_the_invitation(desk: DraftStore) -> None:
     new = addresses()
     run(*INVITE, *new, code=1)
     assert desk.invitation is not None
@@ -95,7 +95,7 @@ def test_an_operator_is_told_at_once(capsys: Capture, words: tuple[str, ...], co
     assert said in "".join(capsys.readouterr())
 
 
-def test_an_invitation_may_be_longer_than_the_name_of_a_file(desk: DraftDesk) -> None:
+def test_an_invitation_may_be_longer_than_the_name_of_a_file(desk: DraftStore) -> None:
     assert desk.invitation is not None
     line = str(replace(desk.invitation, addresses=desk.invitation.addresses * 4))
     run("join", line, "--name", "bee", "--data", "credits.csv", *addresses(), "--wait", "0", code=1)

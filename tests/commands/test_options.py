@@ -8,11 +8,11 @@ import pytest
 from p2pfl.commands.agreeing import join_draft
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.invitation import Invitation, read_invitation, text_of_mail
+from p2pfl.node.charter.drafts import DraftStore
+from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import load_any_charter, load_charter
-from p2pfl.node.disk.draft_desk import DraftDesk
 from p2pfl.node.disk.first_release import needs_new_release
 from p2pfl.node.disk.home import create_home, open_home
-from p2pfl.node.disk.signing import sign_draft
 from tests.commands.test_change import run
 from tests.commands.test_joining import addresses
 from tests.node.homes import make_folders
@@ -70,7 +70,7 @@ def test_two_members_without_a_task_are_told_what_the_other_learns(capsys):
     run("invite", "a", "--member", "b", *addresses(), "--wait", "0", code=1)
     assert "all members need p2pfl 0.2.0 or later for this charter: it has no task" in capsys.readouterr().out
     desk, other = (
-        DraftDesk(Path("a/charter-1/charter.toml")),
+        DraftStore(Path("a/charter-1/charter.toml")),
         create_home(Path("b"), PeerConfig(name="b", announce=addresses()[-1:]))[0],
     )
     join_draft(other, desk)

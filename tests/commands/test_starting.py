@@ -92,7 +92,8 @@ def test_a_member_needs_no_library_for_plots(folder: Path) -> None:
     ended = python(program, "doctor", "ant", folder=folder)
     assert "ok   training: " in ended.stdout, ended.stderr
     imports = (
-        "import p2pfl.node.peer, p2pfl.commands.text.live, p2pfl.learning.tasks.tabular, p2pfl.report.trained_model\n"
+        "import p2pfl.node.jobs.training.setup, p2pfl.commands.text.live\n"
+        "import p2pfl.learning.tasks.tabular, p2pfl.report.trained_model\n"
     )
     ended = python(program.replace("main(sys.argv[1:])", imports), folder=folder)
     assert ended.returncode == 0, ended.stderr

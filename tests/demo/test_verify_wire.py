@@ -96,7 +96,7 @@ def test_the_pcap_holds_the_encrypted_run(made: tuple[Path, Report]) -> None:
 def test_no_setting_makes_a_peer_talk_in_the_clear(made: tuple[Path, Report]) -> None:
     """The control's folder is one that the command `p2pfl peer` runs encrypted: nothing in it names a transport."""
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.peer import Peer
+    from p2pfl.node.jobs.training.setup import Peer
 
     folder, _ = made
     home = open_home(folder / "run" / "control" / "peers" / "peer-0")

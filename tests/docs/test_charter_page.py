@@ -12,7 +12,7 @@ SOURCES = (
     "core/charter.py", "core/config.py", "core/terms.py", "core/table_terms.py", "crypto/charter/signatures.py",
     "crypto/keyfile.py", "gossip/contribution.py", "gossip/group/feasibility.py", "learning/training_terms.py",
     "node/disk/addresses.py", "node/disk/charter_file.py", "node/disk/federation.py", "node/disk/home.py",
-    "node/disk/membership.py", "node/disk/store.py",
+    "node/charter/membership.py", "node/disk/store.py",
 )  # fmt: skip
 """The files whose messages concern the settings and keys of a member: all of them must be on the page."""
 

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 from p2pfl.core.wire import Part
-from p2pfl.node.jobs.kinds import KINDS
+from p2pfl.node.jobs.kind import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 SECTION = (ROOT / "docs/security.md").read_text("utf-8").split("\n## Every way out and in\n")[1].split("\n## ")[0]

@@ -19,7 +19,7 @@ from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.node.disk.charter_file import load_charter
-from p2pfl.node.peer import Peer
+from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.report.run_folder import open_run
 from p2pfl.simulation.hosts import PeerSpec, SimulatedKeyring, stream
 from p2pfl.simulation.simnet import Network

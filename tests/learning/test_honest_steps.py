@@ -8,7 +8,7 @@ from p2pfl.core.terms import TrainingTerms
 from p2pfl.demo.run import DemoSettings, prepare_demo
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.step_size import honest_step
-from p2pfl.node.peer import Peer
+from p2pfl.node.jobs.training.setup import Peer
 from tests.learning.test_devices import Mine
 from tests.pump import charter_for
 

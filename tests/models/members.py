@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 from p2pfl.demo.launcher import create_federation
-from p2pfl.node.peer import Peer
+from p2pfl.node.jobs.training.setup import Peer
 
 UNUSUAL = Path(__file__).with_name("unusual.py")
 EXAMPLES = Path(__file__).parents[2] / "examples"

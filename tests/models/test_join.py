@@ -18,12 +18,12 @@ from torch import nn
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Evaluated, PeerStarted
-from p2pfl.node.disk.draft import draft_charter
+from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
-from p2pfl.node.peer import Peer
+from p2pfl.node.jobs.training.script_channel import connect, listen
+from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.script import joined
-from p2pfl.node.script_channel import connect, listen
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
 from tests.living import living, make_consortium  # noqa: F401 - a fixture

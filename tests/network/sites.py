@@ -234,10 +234,10 @@ def make_federation(
     """Create the members' folders and a signed charter; return its path."""
     from p2pfl.core.config import PeerConfig
     from p2pfl.crypto.charter.signatures import sign_charter
+    from p2pfl.node.charter.membership import join_charter
+    from p2pfl.node.charter.new_charter import draft_charter
     from p2pfl.node.disk.charter_file import save_charter
-    from p2pfl.node.disk.draft import draft_charter
     from p2pfl.node.disk.home import create_home
-    from p2pfl.node.disk.membership import join_charter
 
     terms: dict[str, Any] = {
         "training": {"rounds": ROUNDS},

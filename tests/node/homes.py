@@ -7,12 +7,12 @@ from pathlib import Path
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.crypto.charter.signatures import sign_charter
-from p2pfl.node.disk.change import begin_change, draft_change
+from p2pfl.node.charter.change import begin_change, draft_change
+from p2pfl.node.charter.drafts import Drafts
+from p2pfl.node.charter.membership import join_charter
+from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
-from p2pfl.node.disk.draft import draft_charter
-from p2pfl.node.disk.drafts import Drafts
 from p2pfl.node.disk.home import Home, create_home
-from p2pfl.node.disk.membership import join_charter
 
 TASK = """
 import torch

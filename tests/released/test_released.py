@@ -51,7 +51,7 @@ RELEASES = {
     "1a3f03c": Release(8, ("program.py", "examples/lab.py", "examples/engine.py"), ("own_task.py:SmallCnn",)),
 }
 HERE = Path(__file__).parent
-RELEASED = sorted(path.parent for path in HERE.glob("*/commands.json"))
+RELEASED = [HERE / commit for commit in sorted(RELEASES)]
 ANSWERS = [
     pytest.param(released, command, expected, id=f"{released.name}-{command}")
     for released in RELEASED

@@ -21,8 +21,8 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.node.disk.change import with_settings
-from p2pfl.node.disk.membership import join_charter
+from p2pfl.node.charter.change import with_settings
+from p2pfl.node.charter.membership import join_charter
 from p2pfl.simulation import simnet, standard
 from p2pfl.simulation.faults import Crash, Cut, Freeze, Lie, Partition, Schedule
 from p2pfl.simulation.soak import PATIENCE

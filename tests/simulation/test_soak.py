@@ -19,7 +19,7 @@ from p2pfl.core.upload_log import Uploading, Voted
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.round import session
 from p2pfl.gossip.round.chunks import averaged
-from p2pfl.node.disk.draft import draft_charter
+from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.simulation import soak
 from p2pfl.simulation.faults import (
     Crash,

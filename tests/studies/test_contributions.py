@@ -17,10 +17,10 @@ from p2pfl.core.settings import validate
 from p2pfl.core.study import NoAnswer
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import own_job
-from p2pfl.node.jobs.contributions.record import FOLDER, note
-from p2pfl.node.jobs.contributions.statement import statement_of
 from p2pfl.node.jobs.kind import EarlierJob
-from p2pfl.node.jobs.training_job import KIND
+from p2pfl.node.jobs.training.contributions.record import FOLDER, note
+from p2pfl.node.jobs.training.contributions.statement import statement_of
+from p2pfl.node.jobs.training.job import KIND
 from p2pfl.studies.contributions import above_chance, made_up_rows, pooled_products
 from p2pfl.studies.rehearsal import run_together, seats
 from tests.living import BANKS, make_consortium

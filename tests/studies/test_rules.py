@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
-from p2pfl.core.study import Ask
+from p2pfl.core.study import SumRequest
 from p2pfl.crypto.small_cells import few
 from p2pfl.studies import HIDDEN, NoAnswer
 from p2pfl.studies.overlap import closest, digest_of, sketch_of
@@ -38,7 +38,7 @@ def test_a_cell_is_small_if_any_member_would_see_few_rows_of_others(members):
 
 def test_a_study_that_branches_on_its_own_rows_fails_in_a_rehearsal():
     with pytest.raises(OutOfTurn, match="branched"):
-        run_together([(each for each in [Ask("sum", np.zeros(size))]) for size in (1, 2)])
+        run_together([(each for each in [SumRequest("sum", np.zeros(size))]) for size in (1, 2)])
 
 
 def test_a_crosstab_hides_all_cells_of_a_small_level_and_has_no_margins():

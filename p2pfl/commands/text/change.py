@@ -6,7 +6,7 @@ from typing import Any
 
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.crypto.charter.diff import CharterDiff, Difference, compare
-from p2pfl.node.disk.drafts import SHORT_ID, Change
+from p2pfl.node.charter.drafts import SHORT_ID, Change
 
 
 def _lower(before: Any, after: Any) -> bool:

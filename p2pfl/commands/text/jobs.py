@@ -7,9 +7,9 @@ from p2pfl.commands.text.change import change_line
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.rules import State
+from p2pfl.node.charter.drafts import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.views import SHORT, JobView
-from p2pfl.node.disk.drafts import Change
 from p2pfl.node.jobs.kind import Summary
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")

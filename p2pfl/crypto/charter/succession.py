@@ -1,7 +1,7 @@
 """Which draft may follow a charter, and what members say about a draft.
 
-A draft has no key for who proposed it, and peers of release 0.1 refuse unknown keys. So members sign their `Stance`
-apart from the draft, and pass it on beside it.
+A draft has no key for who proposed it, and peers of release 0.1 refuse unknown keys. So members sign their
+`DraftResponse` apart from the draft, and pass it on beside it.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ Verb = Literal["propose", "withdraw", "refuse"]
 _DOMAIN = "p2pfl/stance/1"
 
 
-class Stance(NamedTuple):
+class DraftResponse(NamedTuple):
     """A member of the present charter has proposed, withdrawn or refused a draft. Signed with its Ed25519 key."""
 
     member: Annotated[str, Field(max_length=63)]
@@ -63,12 +63,12 @@ def draft_id(draft: BaseCharter, kept: Collection[str]) -> bytes:
     return hashlib.sha256(canonical(["p2pfl/draft/1", draft.terms() | {"members": sorted(kept)}])).digest()
 
 
-def take_stance(identity: Identity, member: str, draft: bytes, verb: Verb, reason: str = "") -> Stance:
+def take_stance(identity: Identity, member: str, draft: bytes, verb: Verb, reason: str = "") -> DraftResponse:
     """Sign what a member says about the draft with this id."""
-    return Stance(member, verb, reason, identity.sign(_DOMAIN, canonical([draft, verb, reason])).hex())
+    return DraftResponse(member, verb, reason, identity.sign(_DOMAIN, canonical([draft, verb, reason])).hex())
 
 
-def is_signed(stance: Stance, draft: bytes, present: BaseCharter) -> bool:
+def is_signed(stance: DraftResponse, draft: bytes, present: BaseCharter) -> bool:
     """Return whether a member of the present charter has signed this about the draft with this id."""
     member = present.member(stance.member)
     if member is None:

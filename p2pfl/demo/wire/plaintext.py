@@ -21,7 +21,8 @@ import trio
 from p2pfl.core.errors import P2pflError, StreamReset, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.node.disk.home import open_home
-from p2pfl.node.jobs.training import run_peer
+from p2pfl.node.jobs.training.run import run_peer
+from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.network.transport import (
     DuplexStream,
     LaneHandler,
@@ -30,7 +31,6 @@ from p2pfl.node.network.transport import (
     RefusalHandler,
     StreamHandler,
 )
-from p2pfl.node.peer import Peer
 
 MAX_LINE = 200
 READ_BYTES = 64 * 1024

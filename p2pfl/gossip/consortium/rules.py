@@ -57,7 +57,7 @@ class Duty(Enum):
 
 
 @dataclass(frozen=True)
-class Lineup:
+class Participants:
     """A valid start, and who has signed it.
 
     Attributes:
@@ -77,7 +77,7 @@ class Lineup:
 
 
 @dataclass(frozen=True)
-class Standing:
+class JobStatus:
     """A job as one member sees it.
 
     Attributes:
@@ -88,7 +88,7 @@ class Standing:
     """
 
     state: State
-    lineup: Lineup | None
+    lineup: Participants | None
     approved: tuple[str, ...]
     waits_for: tuple[str, ...]
 
@@ -100,7 +100,7 @@ def proposal_of(job: JobEntries) -> Propose:
     return job.proposal
 
 
-def lineups(ledger: Ledger, job: JobEntries) -> list[Lineup]:
+def lineups(ledger: Ledger, job: JobEntries) -> list[Participants]:
     """Return the valid starts of a job. Only a proposer that lies, or whose backup was restored, writes two."""
     proposal, found = proposal_of(job), []
     approvals = {entry.id: (entry.author, content) for entry, content in job.of(Approve)}
@@ -108,7 +108,7 @@ def lineups(ledger: Ledger, job: JobEntries) -> list[Lineup]:
         members = dict(approvals[each] for each in start.approvals if each in approvals)
         is_whole = len(members) == len(start.approvals) >= proposal.min_members
         if is_whole and job.proposer in members and members.keys() <= {*proposal.invited}:
-            found.append(Lineup(entry.id, members, _signs(ledger, job, entry.id, members)))
+            found.append(Participants(entry.id, members, _signs(ledger, job, entry.id, members)))
     return sorted(found, key=lambda each: each.start)
 
 
@@ -126,7 +126,7 @@ def _signs(ledger: Ledger, job: JobEntries, start: str, members: Mapping[str, Ap
     return max(by_charter.items(), key=lambda item: (len(item[1]), item[0]), default=("", {}))[1]
 
 
-def standing(ledger: Ledger, job: JobEntries, me: str) -> Standing:
+def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     """Return how far a job is for the member `me`; for an auditor, `me` is empty."""
     proposal, own_sign = proposal_of(job), job.first(Sign, me)
     ends = {entry.author: content for entry, content in job.of(End)}
@@ -157,7 +157,7 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> Standing:
         state = State.REFUSED
     if state.is_open and has_other_key(ledger, job.version, me):
         state = State.LAPSED
-    return Standing(state, lineup, approved, tuple(sorted(waits_for)) if state.is_open else ())
+    return JobStatus(state, lineup, approved, tuple(sorted(waits_for)) if state.is_open else ())
 
 
 def has_other_key(ledger: Ledger, version: str, me: str) -> bool:
@@ -172,7 +172,7 @@ def has_other_key(ledger: Ledger, version: str, me: str) -> bool:
     )
 
 
-def _outcome(lineup: Lineup, ends: Mapping[str, End], me: str) -> State:
+def _outcome(lineup: Participants, ends: Mapping[str, End], me: str) -> State:
     """Return the state of a job in force. A member outside it goes by the majority, because one may never come back."""
     if me in lineup.members:
         if me not in ends:
@@ -319,7 +319,7 @@ def verify_budget(spent: Iterable[Mapping[str, float]], cost: Mapping[str, float
         )
 
 
-def agreed_result(job: JobEntries, lineup: Lineup, me: str, colluders: int) -> tuple[End, tuple[str, ...]] | None:
+def agreed_result(job: JobEntries, lineup: Participants, me: str, colluders: int) -> tuple[End, tuple[str, ...]] | None:
     """Return the result that more than `colluders` other members name, or all of them, and who names it."""
     others = lineup.members.keys() - {me}
     named: dict[str, dict[str, End]] = {}

@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.ids import PeerId
-from p2pfl.core.study import MAX_SUM_BYTES, Array, Seat, Sums
+from p2pfl.core.study import MAX_SUM_BYTES, Array, StudyMember, Sums
 from p2pfl.core.wire import digest
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
 from p2pfl.crypto.masking.session_keys import pair_mask_key
@@ -50,7 +50,13 @@ class Attempt:
     """
 
     def __init__(
-        self, chain: bytes, me: PeerId, secrets: Mapping[PeerId, bytes], suite: Suite, seat: Seat, study: Sums[bytes]
+        self,
+        chain: bytes,
+        me: PeerId,
+        secrets: Mapping[PeerId, bytes],
+        suite: Suite,
+        seat: StudyMember,
+        study: Sums[bytes],
     ) -> None:
         self.id = chain[:ID_BYTES]
         self._chain, self._me, self._secrets = chain, me, dict(secrets)

@@ -16,7 +16,7 @@ from p2pfl.core import machine as m
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import Malformed, P2pflError, RoundFailed, WrongCharter
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.study import MAX_SUM_BYTES, Array, Seat, Sums
+from p2pfl.core.study import MAX_SUM_BYTES, Array, StudyMember, Sums
 from p2pfl.core.text import elapsed_text
 from p2pfl.core.trace import Note, Waiting
 from p2pfl.core.upload_log import Answered
@@ -59,7 +59,7 @@ class Party:
     Attributes:
         charter: the hash of the study's charter.
         names: of all members, in the order of the roster.
-        min_rows: see `Seat`.
+        min_rows: see `StudyMember`.
         start: how often this member has started the study before. That must be on its disk.
         table_bytes: the size of its table, so that the driver computes large ones in a thread.
         patience: the seconds that it waits for a part.
@@ -83,7 +83,7 @@ class StudyMachine:
         study: begins the study anew. Its result is this member's answer.
         entropy: returns so many secret random bytes.
         earlier: the answers that earlier starts have written. Other members may have agreed on one of them.
-        tell: see `Seat`.
+        tell: see `StudyMember`.
 
     Attributes:
         agreed: the answer, once all members have shown the same chain.
@@ -93,7 +93,7 @@ class StudyMachine:
         self,
         party: Party,
         suite: Suite,
-        study: Callable[[Seat], Sums[bytes]],
+        study: Callable[[StudyMember], Sums[bytes]],
         entropy: Callable[[int], bytes],
         earlier: Sequence[Answered] = (),
         tell: Callable[[str, int, int], None] = lambda *_: None,
@@ -103,7 +103,9 @@ class StudyMachine:
         self._roster, me = tuple(party.names), party.me
         self._others = tuple(peer for peer in self._roster if peer != me)
         place, members = self._roster.index(me), len(self._roster)
-        self._seat = Seat(party.names[me], place, members, party.min_rows, entropy, partial(_expand, suite), tell)
+        self._seat = StudyMember(
+            party.names[me], place, members, party.min_rows, entropy, partial(_expand, suite), tell
+        )
         self._pair = key_pair(suite.agreement, entropy(32))
         self._keys = {me: (party.start, self._pair.public)}
         self._secrets: dict[PeerId, bytes] = {}

@@ -15,19 +15,18 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import State, proposal_of
+from p2pfl.node.charter.drafts import Change, Drafts
 from p2pfl.node.consortium import decisions
-from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
+from p2pfl.node.consortium.audit import is_audit_file, ledger_text, passport_text
 from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
-from p2pfl.node.disk.drafts import Change, Drafts
 from p2pfl.node.disk.home import Home, open_home, upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.store import read_text, write_atomic
-from p2pfl.node.jobs.contributions.statement import Statement, statement_of
-from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary
-from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary, kind_named
+from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 
 LOOK = 0.1
 """Seconds between two looks at the ledger."""
@@ -194,7 +193,9 @@ class Consortium:
             values.setdefault("members", values.pop("invited"))
         common = validate(_Common, {key: values.pop(key) for key in _Common.model_fields if key in values}, where)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
-        wish = decisions.Wish(values=values, beside=beside, continues=earlier, options=options or {}, **dict(common))
+        wish = decisions.JobRequest(
+            values=values, beside=beside, continues=earlier, options=options or {}, **dict(common)
+        )
         return JobHandle(self, decisions.propose(self.file, self.signer, wish, tell, confirm or _telling(tell)))
 
 

@@ -29,8 +29,7 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.home import Dataset, Home
 from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
-from p2pfl.node.jobs.kind import Checked, OwnJob, Request
-from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.jobs.kind import Checked, OwnJob, Request, kind_named
 
 RESERVE = 100
 """Entries of a day that people cannot use up: the peer needs them for the jobs that are open."""
@@ -40,7 +39,7 @@ Confirm = Callable[[OwnJob[Any], Checked], None]
 
 
 @dataclass(frozen=True)
-class Wish:
+class JobRequest:
     """A job that a member wants to propose.
 
     Attributes:
@@ -68,7 +67,7 @@ class Wish:
     options: Mapping[str, Any] = field(default_factory=dict)
 
 
-def propose(file: LedgerFile, signer: Signer, wish: Wish, tell: Callable[[str], None], confirm: Confirm) -> str:
+def propose(file: LedgerFile, signer: Signer, wish: JobRequest, tell: Callable[[str], None], confirm: Confirm) -> str:
     """Propose a job, and approve it for this member; return its id. After an error, nothing has changed.
 
     Raises:

@@ -18,7 +18,7 @@ from p2pfl.gossip.consortium.rules import proposal_of, standing
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import store_failed
-from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.jobs.kind import kind_named
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream
 from p2pfl.node.network.requests import Hash, decode, encode, read_answer, write_frame
 from p2pfl.node.network.transport import DuplexStream

@@ -28,12 +28,11 @@ from p2pfl.core.settings import validate
 from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.gossip.consortium.entries import charter_values
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Lineup, proposal_of, standing
+from p2pfl.gossip.consortium.rules import Participants, proposal_of, standing
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Dataset, Home
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
-from p2pfl.node.jobs.kind import EarlierJob, Job, OwnJob, Result
-from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.jobs.kind import EarlierJob, Job, OwnJob, Result, kind_named
 from p2pfl.node.network.transport import DuplexStream
 
 JOBS_FOLDER = "jobs"
@@ -193,7 +192,9 @@ def terms_in(content: bytes) -> dict[str, Any]:
         raise InvalidConfig(f"{TERMS_FILE} of the proposal is not a table of terms; refuse the job") from error
 
 
-def job_charter(version: BaseCharter, job: JobEntries, terms: Mapping[str, Any], lineup: Lineup | None) -> BaseCharter:
+def job_charter(
+    version: BaseCharter, job: JobEntries, terms: Mapping[str, Any], lineup: Participants | None
+) -> BaseCharter:
     """Return a job's charter with the signatures so far; before the start, a draft with all who are invited.
 
     Raises:

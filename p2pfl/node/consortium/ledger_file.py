@@ -27,9 +27,9 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
 from p2pfl.gossip.consortium.rules import has_other_key
+from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, store_failed, write_all, write_atomic
 
 LEDGER_FOLDER, ENTRIES_FILE, VERSIONS_FOLDER, MARKER_FILE = "ledger", "entries", "versions", "not-restored"

@@ -11,8 +11,7 @@ from p2pfl.gossip.consortium.rules import DAY, proposal_of
 from p2pfl.node.consortium.job_folder import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.kind import Scope
-from p2pfl.node.jobs.kinds import KINDS, kind_named
+from p2pfl.node.jobs.kind import KINDS, Scope, kind_named
 
 
 def verify_policies(home: Home) -> None:

@@ -33,8 +33,7 @@ from p2pfl.node.consortium.policies import policy_for
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.store import exclusive
-from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Runtime
-from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Runtime, kind_named
 from p2pfl.node.network.transport import DuplexStream, StreamHandler
 
 FAILED, FINAL = 1, 3
@@ -154,8 +153,8 @@ def adopt() -> Signer:
 
 
 def _train(home: Home, signer: Signer) -> None:
-    from p2pfl.node.jobs.training import run_charter  # noqa: PLC0415 - loads torch
-    from p2pfl.node.peer import Peer  # noqa: PLC0415 - loads torch
+    from p2pfl.node.jobs.training.run import run_charter  # noqa: PLC0415 - loads torch
+    from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - loads torch
 
     run_charter(Peer.prepare(home, JobTransport(home, load_charter(home.charter_path)), signer))
 

@@ -10,11 +10,10 @@ from p2pfl.core.ledger import End, Refuse
 from p2pfl.core.settings import validate
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Lineup, agreed_result, is_stale
+from p2pfl.gossip.consortium.rules import Participants, agreed_result, is_stale
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.process import FAILED, FINAL, Work, run_process
-from p2pfl.node.jobs.kind import OwnJob, Result
-from p2pfl.node.jobs.kinds import kind_named
+from p2pfl.node.jobs.kind import OwnJob, Result, kind_named
 
 RESTARTS = 3
 """How often a job's process is started again after it has died, while the standing peer stays up."""
@@ -45,7 +44,7 @@ class Runner:
         self,
         job: OwnJob[Any],
         entries: JobEntries,
-        lineup: Lineup,
+        lineup: Participants,
         signer: Signer,
         members: Members,
         tell: Callable[[str], None],

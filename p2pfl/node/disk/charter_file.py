@@ -9,6 +9,7 @@ from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter, Member
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.crypto.identity import public_key
+from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.network.addresses import parse
@@ -118,3 +119,11 @@ def render_charter(charter: BaseCharter) -> str:
     if tomllib.loads(text).get("members", []) != members:
         raise InvalidConfig("this charter cannot be written as TOML")
     return text
+
+
+def files_of(draft: BaseCharter) -> dict[str, str]:
+    """Return the files that a draft refers to, with their SHA-256: the initial model, and the task's own file."""
+    if not isinstance(draft, Charter):
+        return {}
+    own = {} if draft.task.source in BUILT_IN else {draft.task.source.rpartition(":")[0]: draft.task.sha256}
+    return {draft.model.file: draft.model.sha256, **own}

@@ -7,8 +7,7 @@ from pathlib import Path
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.disk.charter_file import CHARTER_FILE, load_any_charter
-from p2pfl.node.disk.draft_desk import files_of
+from p2pfl.node.disk.charter_file import CHARTER_FILE, files_of, load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_owner import owner_of
 from p2pfl.node.disk.start_file import metadata_in

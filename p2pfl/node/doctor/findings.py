@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.wire import SPOKEN, Versions
-from p2pfl.node.doctor.messages import RELEASE
+from p2pfl.node.monitoring.doctor_messages import RELEASE
 from p2pfl.node.monitoring.status import free_bytes
 from p2pfl.node.network.interfaces import own_addresses
 

@@ -9,9 +9,9 @@ from p2pfl.core.errors import InvalidConfig, RemoteError, WrongCharter, WrongVer
 from p2pfl.core.text import printable, size_text
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.node.doctor.findings import Environment, Finding, Level
-from p2pfl.node.doctor.messages import DialResult, MemberInfo
 from p2pfl.node.doctor.probes import Visit
-from p2pfl.node.doctor.protocol import Answers
+from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo
+from p2pfl.node.monitoring.doctor_protocol import Answers
 from p2pfl.node.network.addresses import parse
 from p2pfl.node.network.proxies import ProxyRefused
 from p2pfl.node.network.racing import NO_ANSWER, NO_WAY, NoRoute

@@ -33,12 +33,12 @@ from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
+from p2pfl.node.charter.drafts import invited_step
+from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.disk.addresses import is_unspecified
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.checkpoints import KEEP
-from p2pfl.node.disk.draft_desk import invited_step
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.membership import own_membership
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.start_checks import folder_fault, trainer_findings

@@ -20,8 +20,8 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.doctor.findings import Finding, Level, failed
+from p2pfl.node.jobs.training.setup import trainer_of
 from p2pfl.node.monitoring.health import listen
-from p2pfl.node.peer import trainer_of
 
 
 def folder_fault(path: Path) -> Finding | None:

@@ -1,4 +1,4 @@
-"""The contract for a kind of job. A new kind is one file with a subclass of `Kind`, and a line in `kinds.KINDS`.
+"""The contract for a kind of job. A new kind is one file with a subclass of `Kind`, and a line in `KINDS`.
 
 | who calls | what |
 |---|---|
@@ -17,6 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol
 
@@ -356,3 +357,25 @@ def _lacks(job: Job[Any], what: str) -> InvalidConfig:
     return InvalidConfig(
         f"job {job.id[:8]} is of the kind {job.kind}, and has no {what}; `p2pfl jobs` shows its result"
     )
+
+
+KINDS = {
+    "training": "training.job",
+    "vertical": "vertical.job",
+    **dict.fromkeys(("describe", "crosstab", "compare", "correlation", "regression", "survival", "cox"), "study"),
+    **dict.fromkeys(("iv", "scorecard", "evaluate", "trees"), "study"),
+}
+"""The names in proposals and policies, each with the file in this folder whose `KIND` implements it.
+That file is imported only when a job needs it."""
+
+
+def kind_named(name: str) -> Kind[Any]:
+    """Return a kind of job.
+
+    Raises:
+        InvalidConfig: this release does not know it.
+    """
+    if name not in KINDS:
+        raise InvalidConfig(f"kind: {name!r} is not known to this release; the kinds are {', '.join(KINDS)}")
+    kind: Kind[Any] = import_module(f"p2pfl.node.jobs.{KINDS[name]}").KIND
+    return kind

@@ -12,7 +12,7 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ids import Round
 from p2pfl.core.settings import Settings, validate
-from p2pfl.core.study import NoAnswer, Seat, Sums
+from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.core.upload_log import Answered, Record
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.study.machine import MAX_STARTS, Party, StudyMachine
@@ -314,7 +314,7 @@ def _machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine:
     charter, study = job.charter, _at(job.charter.study, job.files)
     prepared, _ = _prepared(job, charter.study, charter.columns)
 
-    def answer(seat: Seat) -> Sums[bytes]:
+    def answer(seat: StudyMember) -> Sums[bytes]:
         try:
             found: dict[str, Any] = (yield from study.run(seat, prepared)).to_json(models=True)
         except NoAnswer as error:  # All members find it, and end in the usual way.

@@ -8,8 +8,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.home import Home
-from p2pfl.node.jobs.training_job import home_of
-from p2pfl.node.script_channel import Channel, connect
+from p2pfl.node.jobs.training.job import home_of
+from p2pfl.node.jobs.training.script_channel import Channel, connect
 
 POLL_SECONDS = 0.2
 

@@ -16,10 +16,10 @@ from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.store import make_folder
+from p2pfl.node.jobs.training.script_channel import Channel
 from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.matching import match, state_of_model
 from p2pfl.node.script.peer_process import PeerProcess
-from p2pfl.node.script_channel import Channel
 
 LOCK_FILE = "script.lock"
 """In the run folder."""

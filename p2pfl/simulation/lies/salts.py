@@ -22,7 +22,7 @@ class Signer:
         self._revealed: dict[int, str] = {}
 
     def signs(self, charter: Charter) -> bool:
-        """Return whether it signs a charter; `p2pfl.node.disk.membership.reveal_salt` is the same for real members."""
+        """Return whether it signs a charter; real members decide the same in `reveal_salt`."""
         return self._revealed.setdefault(charter.version, drawn_from(charter)) == drawn_from(charter)
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Ask, Sums
+from p2pfl.core.study import Array, SumRequest, Sums
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.forest import Node
 from p2pfl.studies.boosting.splits import FREE, Bounds, Rules, best_split, weight
@@ -65,7 +65,9 @@ def grow(
         if not leaves or level + 1 == depth:
             break
         # Only the child with fewer rows over all members is summed. The other is its parent less this one.
-        sums = yield Ask("level", np.stack([data.histogram(each.rows, slopes[each.kind]) for each in leaves[::2]]))
+        sums = yield SumRequest(
+            "level", np.stack([data.histogram(each.rows, slopes[each.kind]) for each in leaves[::2]])
+        )
         histograms = [each for part, whole in zip(sums, parents, strict=True) for each in (part, whole - part)]
     for kind, node, rows, *_ in leaves:
         margins[kind][rows] += node.value

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Self
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import Array, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import margin, special, two_sided
 from p2pfl.studies.answer import HIDDEN, Answer, Table, shown
 from p2pfl.studies.pooled import add_up, few_differ, moments, twice_ranks
@@ -42,7 +42,7 @@ class Compare(Study):
         for name in self.columns:
             rows[name].numbers()
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         groups, notes = yield from self.groups(seat, rows)
         if len(groups) < 2:

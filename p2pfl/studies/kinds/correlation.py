@@ -7,7 +7,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer, Seat, Sums
+from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.design import MAX_WIDTH, center
 from p2pfl.studies.pooled import add_up
@@ -42,7 +42,7 @@ class Correlation(Study):
         if len([rows[name].numbers() for name in self.columns]) < 2:
             raise InvalidConfig("a correlation needs at least two numbers; name them with --columns")
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         x = np.array([rows[name].numbers() for name in self.columns])
         total, means = yield from center(seat, self.columns, [*x])

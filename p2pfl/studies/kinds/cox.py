@@ -10,7 +10,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, Ask, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.studies.algebra import newton, special, times
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.design import Model, coefficients, columns_of, values_of, verify_offset, whitened
@@ -48,14 +48,14 @@ class Cox(Model):
         event.labels(self.positive)
         self.check_exponent(rows)
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         formula = self.parsed()
         time, outcome = (rows[each.column] for each in formula.outcome)
         parts, x, _, notes = yield from columns_of(seat, self, rows)
         event = outcome.labels(self.positive)
         made = yield from whitened(seat, [*parts], x, (outcome.name, event))
-        (events,) = (yield Ask("events", np.array([event.sum()], np.int64))).tolist()
+        (events,) = (yield SumRequest("events", np.array([event.sum()], np.int64))).tolist()
         if not events or not len(made.z):
             raise NoAnswer("no column of the formula varies" if events else f"no row has an event in {outcome.name!r}")
         z, offset = made.z, values_of(formula.offset, rows) if formula.offset else np.zeros(len(event))

@@ -6,7 +6,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer, Seat, Sums
+from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import few
 from p2pfl.studies.algebra import special
 from p2pfl.studies.answer import Answer, Table, shown
@@ -38,7 +38,7 @@ class Crosstab(Study):
         if len(rows[self.columns[0]].levels) * len(rows[self.columns[1]].levels) > MAX_CELLS:
             raise InvalidConfig(f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; merge values")
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         down, across = (rows[name] for name in self.columns)
         shape = len(down.levels), len(across.levels)

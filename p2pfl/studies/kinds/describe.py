@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import Array, Ask, Seat, Sums
+from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
 from p2pfl.crypto.small_cells import few
 from p2pfl.studies.answer import HIDDEN, Answer, Table, number_text, shown
 from p2pfl.studies.pooled import add_up, counts_shown, few_differ, moments, parts_hidden
@@ -38,7 +38,7 @@ class Describe(Study):
         """See `Study`."""
         return f"Description of {len(self.columns)} column{'s' * (len(self.columns) > 1)}"
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         groups, notes = (yield from self.groups(seat, rows)) if self.by else ({}, [])
         groups = {f"{self.by} = {level}": own for level, own in groups.items()}
@@ -58,7 +58,9 @@ class Describe(Study):
             wanted = {(name, ALL): rows for name in self.columns if name not in closed}
             found |= yield from self._describe(seat, wanted, rare, is_rare, flat)
             groups[ALL] = rows
-        sizes = dict(zip(groups, (yield Ask("rows", np.array([*map(count, groups.values())]))).tolist(), strict=True))
+        sizes = dict(
+            zip(groups, (yield SumRequest("rows", np.array([*map(count, groups.values())]))).tolist(), strict=True)
+        )
         numbers, levels = [], []
         for name, group in [(name, group) for name in self.columns for group in groups if (name, group) in found]:
             lines = found[name, group]
@@ -82,7 +84,7 @@ class Describe(Study):
 
     def _describe(
         self,
-        seat: Seat,
+        seat: StudyMember,
         wanted: dict[tuple[str, str], Rows],
         rare: dict[str, Array],
         is_rare: dict[str, bool],

@@ -9,7 +9,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.small_cells import has_rows
 from p2pfl.studies.answer import Answer, Table
@@ -87,7 +87,7 @@ class Evaluate(Study):
             raise InvalidConfig(f"only {count(rows)} rows can be scored; each member needs at least {self.min_rows}")
         return Prepared(rows, prepared.dropped + int((~is_known & is_used).sum()))
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         about = load_fitted(self.model).about if self.model else None
         classes = about.classes if about else rows[self.target].classes(self.positive)
@@ -126,7 +126,7 @@ def _of_others(truth: Array, scores: Array) -> Sums[Answer]:
     return Answer([_metrics(found | {"R squared": 1 - squares / spread if spread else None})])
 
 
-def _of_two_classes(seat: Seat, target: str, label: Array, score: Array) -> Sums[Answer]:
+def _of_two_classes(seat: StudyMember, target: str, label: Array, score: Array) -> Sums[Answer]:
     classes = yield from counts_shown(seat, np.bincount(label, minlength=2))
     if (classes <= 0).any():
         raise NoAnswer(f"too few rows have one of the two values of {target!r}; choose other rows")

@@ -9,7 +9,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows
 from p2pfl.studies.additive import ENDLESS, Finite, Part
 from p2pfl.studies.answer import Answer, Table
@@ -74,7 +74,7 @@ class InformationValue(Study):
         if texts := [name for name in self.cuts if rows[name].levels]:
             raise InvalidConfig(f"--cuts: column {texts[0]!r} is a category; remove its cuts")
 
-    def binned(self, seat: Seat, rows: Rows) -> Sums[dict[str, Bins]]:
+    def binned(self, seat: StudyMember, rows: Rows) -> Sums[dict[str, Bins]]:
         """Return the bins of each column, those with the highest information value first."""
         label = rows[self.target].labels(self.positive).astype(int)
         if ((yield from counts_shown(seat, np.bincount(label, minlength=2))) <= 0).any():
@@ -107,11 +107,11 @@ class InformationValue(Study):
         }
         return dict(sorted(bins.items(), key=lambda item: -round(item[1].value, 9)))
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         return self.answer_of(seat, rows, (yield from self.binned(seat, rows)))
 
-    def answer_of(self, seat: Seat, rows: Rows, found: dict[str, Bins]) -> Answer:
+    def answer_of(self, seat: StudyMember, rows: Rows, found: dict[str, Bins]) -> Answer:
         """Return the tables and the plot of bins."""
         lines, stability, series = [], [], []
         for name, (parts, counts, weights, _, slots) in found.items():

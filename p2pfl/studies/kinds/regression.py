@@ -8,7 +8,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows
 from p2pfl.studies.additive import Additive, Part, Term
 from p2pfl.studies.algebra import newton, times, whiten
@@ -88,7 +88,13 @@ class Fit(NamedTuple):
 
 
 def fit(
-    seat: Seat, names: Sequence[str], x: Array, outcome: tuple[str, Array], offset: Array, family: str, robust: bool
+    seat: StudyMember,
+    names: Sequence[str],
+    x: Array,
+    outcome: tuple[str, Array],
+    offset: Array,
+    family: str,
+    robust: bool,
 ) -> Sums[Fit]:
     """Fit a model to x [columns, rows], which is overwritten. `robust` gives sandwich errors (HC0)."""
     y, slopes = outcome[1], FAMILIES[family].slopes
@@ -189,7 +195,7 @@ class Regression(Model):
         (factor,) = self.parsed().outcome
         return rows[factor.column].labels(self.positive) if self.family == "logistic" else values_of(factor, rows)
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         formula, y = self.parsed(), self._outcome(rows)
         parts, x, unknown, notes = yield from columns_of(seat, self, rows)

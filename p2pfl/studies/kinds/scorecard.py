@@ -7,7 +7,7 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import NoAnswer, Seat, Sums
+from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.additive import Additive, Part, Term
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.design import MAX_WIDTH
@@ -32,7 +32,7 @@ class Scorecard(InformationValue):
         """See `Study`."""
         return f"Scorecard for {self.target}"
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         found = yield from self.binned(seat, rows)
         chosen = [(name, each) for name, each in found.items() if round(each.value, 9) >= max(self.min_iv, 1e-9)]

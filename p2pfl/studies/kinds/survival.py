@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import Array, NoAnswer, Seat, Sums
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import few
 from p2pfl.studies.algebra import margin, special, times, whiten
 from p2pfl.studies.answer import HIDDEN, Answer, Table, shown
@@ -52,7 +52,7 @@ class Survival(Study):
         verify_rows(rows[self.time].numbers() < 0, f"the time {self.time!r} is negative", "correct them")
         rows[self.event].labels(self.positive)
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         # With few events in all, "0, hidden" would show their group.
         too_few = NoAnswer(f"too few rows have an event in {self.event!r} for a curve; --every-event needs fewer")
@@ -107,7 +107,7 @@ class Survival(Study):
         return Answer(found, notes, [plot])
 
 
-def _every_event(_: Seat, samples: Sequence[Sample], events: Array) -> Sums[list[LifeTable]]:
+def _every_event(_: StudyMember, samples: Sequence[Sample], events: Array) -> Sums[list[LifeTable]]:
     found = yield from at_ranks([time[event] for time, event in samples], [np.arange(n) for n in events])
     distinct = [np.unique(each, return_counts=True) for each in found]
     own = [len(time) - np.sort(time).searchsorted(ends) for (time, _), (ends, _) in zip(samples, distinct, strict=True)]
@@ -115,7 +115,7 @@ def _every_event(_: Seat, samples: Sequence[Sample], events: Array) -> Sums[list
     return [(ends, died, rows) for (ends, died), rows in zip(distinct, at_risk, strict=True)]
 
 
-def _intervals(seat: Seat, samples: Sequence[Sample], events: Array) -> Sums[list[LifeTable]]:
+def _intervals(seat: StudyMember, samples: Sequence[Sample], events: Array) -> Sums[list[LifeTable]]:
     """Return life tables of intervals with about equally many events, and never few.
 
     A row that is censored within an interval is at risk for the part of it that it saw.

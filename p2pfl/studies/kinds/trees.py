@@ -8,7 +8,7 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import MAX_SUM_BYTES, Array, Ask, NoAnswer, Seat, Sums
+from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.studies.additive import Part
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.boosting.bins import MAX_BINS, Binned, cut_ranks, cuts_from
@@ -87,7 +87,7 @@ class Trees(Study):
         if 24 * bins * width * 2 ** max(0, self.depth - 2) >= MAX_SUM_BYTES:
             raise InvalidConfig("the histograms of a level would have more than 268 MB; lower --depth or --bins")
 
-    def compute(self, seat: Seat, rows: Rows) -> Sums[Answer]:
+    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
         """See `Study`."""
         share, columns = self.held_out or HELD_OUT * bool(self.patience), [rows[name] for name in self.columns]
         is_held = held_out([each.values for each in columns], share) if share else np.zeros(count(rows), bool)
@@ -125,17 +125,17 @@ class Trees(Study):
         )
         described = about("trees", rows, self.columns, Part(column=self.target), classes=classes, held_out=share)
         if not share:
-            losses[kept] = int((yield Ask("loss", np.array([train.loss()])))[0])
+            losses[kept] = int((yield SumRequest("loss", np.array([train.loss()])))[0])
         losses_shown = [goal.mean_loss(each, is_held=bool(share)) for each in losses]
         return self._answer(Fitted(described, forest), forest, goal, losses_shown, rules.leaf_rows)
 
-    def _binned(self, seat: Seat, rows: Rows, is_used: Array) -> Sums[Binned]:
+    def _binned(self, seat: StudyMember, rows: Rows, is_used: Array) -> Sums[Binned]:
         seat.tell("finds the bins", 0, 0)
         values = {name: rows[name].values if is_used.all() else rows[name].values[is_used] for name in self.columns}
         numbers = {
             name: each[~np.isnan(each)].astype(np.float32) for name, each in values.items() if not rows[name].levels
         }
-        present = yield Ask("present", np.array([len(each) for each in numbers.values()], np.int64))
+        present = yield SumRequest("present", np.array([len(each) for each in numbers.values()], np.int64))
         found = yield from at_ranks([*numbers.values()], [*cut_ranks(present, self.bins)], bits=32)
         cuts = dict(zip(numbers, map(cuts_from, found), strict=True))
         return Binned([*values.values()], [cuts.get(name, len(rows[name].levels)) for name in values])
@@ -204,14 +204,14 @@ def _power_of_two(size: float) -> float:
 
 
 def _goal(target: str, y: Array, weights: Array, is_held: Array, classes: int) -> Sums[_Goal]:
-    rows = (yield Ask("rows", np.bincount(is_held, minlength=2))).tolist()
+    rows = (yield SumRequest("rows", np.bincount(is_held, minlength=2))).tolist()
     (totals,) = yield from add_up("weights", np.bincount(is_held, weights, 2))
     if not totals[0] or (rows[1] and not totals[1]):
         raise NoAnswer("no training or no held-out row has a weight above 0; use more rows")
     y, weights, weight = y[~is_held], weights[~is_held], _power_of_two(totals[0] / rows[0])
     if classes:
         units = np.rint(weights / weight * UNIT).astype(np.int64)
-        sums = yield Ask("classes", np.array([units[y == each].sum() for each in range(classes)]))
+        sums = yield SumRequest("classes", np.array([units[y == each].sum() for each in range(classes)]))
         if np.count_nonzero(sums) < 2:
             raise NoAnswer(f"the target {target!r} is the same in all rows; choose other rows")
         shares = ((sums / UNIT + 0.5) / (sums.sum() / UNIT + 1)).clip(1e-7, 1 - 1e-7).astype(np.float32).astype(float)

@@ -14,7 +14,7 @@ from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.limits.measured_limit import OwnSteps
 from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.vectors import rough_distance, squared_distance
-from p2pfl.node.peer import Peer
+from p2pfl.node.jobs.training.setup import Peer
 from tests.pump import GroupPump, Pump
 
 ZERO = np.zeros(1, np.float32)

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.core import machine as m
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import MAX_MEMBERS, MAX_SUM_BYTES, Ask
+from p2pfl.core.study import MAX_MEMBERS, MAX_SUM_BYTES, SumRequest
 from p2pfl.core.wire import JobMessage
 from p2pfl.crypto.exact_sums import LARGEST_COUNT, LARGEST_REAL, add_words, from_words, to_words
 from p2pfl.crypto.small_cells import few
@@ -25,11 +25,11 @@ RIGHT = [10, 10 * 19_999, -2.5, 10 * 1999, [False, True, False]]
 
 def study(seat):
     own = seat.place + 1
-    (small,) = yield Ask("small", np.array([own]))
-    yield Ask("nothing", np.zeros(0))
-    large = yield Ask("large", np.arange(20_000) * own)
-    (real,) = yield Ask("real", np.array([-own / 4]))
-    reals = yield Ask("reals", np.arange(2000.0) * own)
+    (small,) = yield SumRequest("small", np.array([own]))
+    yield SumRequest("nothing", np.zeros(0))
+    large = yield SumRequest("large", np.arange(20_000) * own)
+    (real,) = yield SumRequest("real", np.array([-own / 4]))
+    reals = yield SumRequest("reals", np.arange(2000.0) * own)
     is_small = yield from few(seat, np.array([0, own == 2, 2]), 5)
     return json.dumps([int(small), int(large[-1]), round(real, 9), round(reals[-1]), is_small.tolist()]).encode()
 
@@ -150,7 +150,7 @@ def test_members_whose_verdicts_on_small_cells_differ_send_no_counts():
 
 def test_a_member_that_cannot_go_on_keeps_its_reason_and_the_others_name_it():
     def failing(seat):
-        yield Ask("too large", np.array([math.inf if seat.place == 3 else 1.0]))
+        yield SumRequest("too large", np.array([math.inf if seat.place == 3 else 1.0]))
 
     net, _ = network(failing)
     net.run(30)
@@ -193,7 +193,7 @@ def test_the_largest_values_of_the_most_members_do_not_overflow(sign):
 @pytest.mark.timeout(900)
 def test_a_hundred_members_get_the_sum_and_find_the_small_cells():
     def large(seat):
-        (total,) = yield Ask("sum", np.array([seat.place]))
+        (total,) = yield SumRequest("sum", np.array([seat.place]))
         is_small = yield from few(seat, np.array([0, seat.place < 3, 2]), 5)
         return json.dumps([int(total), is_small.tolist()]).encode()
 

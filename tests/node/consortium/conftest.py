@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from p2pfl import cli
-from p2pfl.node.jobs.kinds import KINDS
+from p2pfl.node.jobs.kind import KINDS
 from tests.living import BANKS, make_consortium
 from tests.node.consortium import offline
 

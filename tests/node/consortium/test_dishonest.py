@@ -14,12 +14,13 @@ from p2pfl.core.ledger import TERMS_FILE, Approve
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.crypto.charter.signatures import CHARTER_DOMAIN
 from p2pfl.gossip.consortium import rules
-from p2pfl.node.consortium import audit_file, files
+from p2pfl.node.consortium import audit as audit_module
+from p2pfl.node.consortium import files
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder, terms_in
-from p2pfl.node.consortium.keeper import Keeper
 from p2pfl.node.consortium.neighbors import Neighbors
 from p2pfl.node.consortium.process import Work, run_process
+from p2pfl.node.consortium.scheduler import JobScheduler
 from p2pfl.node.consortium.switchboard import Switchboard
 from tests.gossip.consortium.banks import proposal
 from tests.living import make_consortium
@@ -42,7 +43,7 @@ def lie(banks, name, *contents):
 def keeper_of(bank):
     """Return a keeper that only notes for which jobs it would begin some work."""
     neighbors = SimpleNamespace(linked={"bank-a"}, compared={"bank-a"}, spread=lambda: None)
-    keeper = Keeper(bank.file, bank.signer, neighbors, Switchboard(), lambda *_: None)
+    keeper = JobScheduler(bank.file, bank.signer, neighbors, Switchboard(), lambda *_: None)
     keeper.begun = set()
     keeper._begin = lambda job, _: keeper.begun.add(job.id)
     return keeper
@@ -118,7 +119,7 @@ def test_the_present_code_does_not_vouch_for_a_made_up_version(banks, p2pfl, tmp
     made_up = other["bank-a"].file
     other.run(other.propose(approvers=NAMES[1:]))
     versions = [made_up.charter, bank.file.charter]
-    path.write_bytes(audit_file._sealed(bank.file, bank.signer, versions, None, made_up.ledger.entries))
+    path.write_bytes(audit_module._sealed(bank.file, bank.signer, versions, None, made_up.ledger.entries))
     false, true = map(comparison_code, versions)
     assert "FINDING: no code that you gave vouches for version 7" in p2pfl("verify", path, "--code", true, code=1)
     assert p2pfl("verify", path, "--code", true, "--code", false).endswith("\nverified\n")

@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.training_job import KIND
+from p2pfl.node.jobs.training.job import KIND
 from tests.node.homes import TASK
 
 NOISE = {"training": {"clip_norm": 1.0, "rounds": 5}, "privacy": {"noise": 5.0, "epsilon": 4.0}}

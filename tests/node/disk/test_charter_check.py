@@ -6,9 +6,9 @@ import pytest
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk import federation
 from p2pfl.node.disk.charter_check import terms_faults
-from p2pfl.node.disk.draft import draft_charter
 
 
 @pytest.fixture

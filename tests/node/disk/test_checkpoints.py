@@ -19,11 +19,10 @@ from hypothesis import strategies as st
 from p2pfl.core.errors import InvalidConfig, OutOfTurn, StoreFailed
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.upload_log import Checkpoint, Resume, Stepped, Uploading, Voted
-from p2pfl.node.disk import checkpoint_file
+from p2pfl.node.disk import checkpoints as checkpoint_file
 from p2pfl.node.disk import checkpoints as module
 from p2pfl.node.disk import upload_log as ledger
-from p2pfl.node.disk.checkpoint_file import read_checkpoint
-from p2pfl.node.disk.checkpoints import Checkpoints, Opened
+from p2pfl.node.disk.checkpoints import Checkpoints, Opened, read_checkpoint
 from p2pfl.node.disk.state_file import Owner, Unusable
 from p2pfl.node.disk.upload_log import (
     LEDGER_BYTES,

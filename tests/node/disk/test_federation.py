@@ -24,14 +24,14 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.sm2 import curve as sm2_curve
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import flatten, initial, load_model, save_model
+from p2pfl.node.charter.membership import join_charter, own_membership
+from p2pfl.node.charter.new_charter import INITIAL_FILE, draft_charter, redraw_model, topology_terms
 from p2pfl.node.disk import home as home_module
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.charter_file import load_charter, render_charter, save_charter
-from p2pfl.node.disk.draft import INITIAL_FILE, draft_charter, redraw_model, topology_terms
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import Home, create_home, open_home, remember_charter, render_config
-from p2pfl.node.disk.membership import join_charter, own_membership
 from p2pfl.node.disk.store import PASSPHRASE_VARIABLE, sha256_of
 from tests.core.charters import charter_values
 from tests.node.homes import NAMES, OWN_TASK, TASK, Folders, make_folders

@@ -25,18 +25,18 @@ from p2pfl.core.wire import Versions
 from p2pfl.crypto.charter.signatures import sign_charter
 from p2pfl.demo.launcher import free_ports
 from p2pfl.learning.trainers import task_steps, trainer
+from p2pfl.node.charter.membership import join_charter
+from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charter
-from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.home import Home, create_home, open_home
-from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.doctor import own_checks
 from p2pfl.node.doctor.examine import Report, examine
 from p2pfl.node.doctor.findings import CHECKS, Environment, Finding, Level
 from p2pfl.node.doctor.member_checks import ROUND_BYTES, link_finding, member_findings
-from p2pfl.node.doctor.messages import DialResult, MemberInfo
 from p2pfl.node.doctor.probes import Visit
-from p2pfl.node.doctor.protocol import PROTOCOL, Answers, DoctorServer
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo
+from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, Answers, DoctorServer
 from p2pfl.node.monitoring.status import status_of
 from p2pfl.node.monitoring.status_file import STATUS_FILE
 from p2pfl.node.network.proxies import ProxyRefused

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from p2pfl.core.errors import Malformed, RemoteError, StreamReset, TooLarge, TransportError, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.wire import Versions
-from p2pfl.node.doctor import protocol as module
-from p2pfl.node.doctor.protocol import (
+from p2pfl.node.monitoring import doctor_protocol as module
+from p2pfl.node.monitoring.doctor_protocol import (
     MAX_ANSWER,
     MAX_QUESTIONS,
     MAX_TRANSFER,

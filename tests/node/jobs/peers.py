@@ -5,14 +5,14 @@ from p2pfl.core.trace import Note
 from p2pfl.crypto.charter.signatures import sign_charter
 from p2pfl.demo.credit_tables import write_credits
 from p2pfl.learning.credit import TABLE
+from p2pfl.node.charter.membership import join_charter
+from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
-from p2pfl.node.disk.draft import draft_charter
 from p2pfl.node.disk.home import create_home
-from p2pfl.node.disk.membership import join_charter
 from p2pfl.node.disk.store import make_folder
-from p2pfl.node.jobs.local_training import LocalTraining
-from p2pfl.node.jobs.own_best import OwnBest
-from p2pfl.node.peer import Peer
+from p2pfl.node.jobs.training.best_average import OwnBest
+from p2pfl.node.jobs.training.local_training import LocalTraining
+from p2pfl.node.jobs.training.setup import Peer
 from tests.pump import Pump
 
 

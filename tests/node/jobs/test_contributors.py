@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from p2pfl.core.trace import RoundEnded
-from p2pfl.node.jobs.contributors import Contributors
+from p2pfl.node.jobs.training.contributors import Contributors
 
 GOSSIP = RoundEnded(round=0, seconds=1.0, heard=("b",), absent={}, loss=1.0, spread=0.0, settling=False)
 

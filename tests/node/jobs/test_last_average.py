@@ -10,8 +10,8 @@ from p2pfl.core.machine import StopRequested
 from p2pfl.gossip.group.proven import verify_average
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.run_files import AVERAGE_FILE, PROOF_FILE, STATE_FOLDER
-from p2pfl.node.joining.last_average import save_average, shared_names, write_from_state, write_proven
-from p2pfl.node.peer import Peer
+from p2pfl.node.jobs.training.last_average import save_average, shared_names, write_from_state, write_proven
+from p2pfl.node.jobs.training.setup import Peer
 from tests.node.jobs.peers import Peers, found
 from tests.pump import GroupPump
 

@@ -10,7 +10,7 @@ from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.learning.tasks.tabular_2 import TargetScaling
 from p2pfl.node.disk.run_files import AVERAGE_FILE, START_FILE
 from p2pfl.node.disk.start_file import write_over
-from p2pfl.node.joining.last_average import save_average
+from p2pfl.node.jobs.training.last_average import save_average
 from tests.node.jobs.peers import Peers, found, found_banks
 
 NORMED = """

@@ -1,0 +1,188 @@
+"""A member drafts a change of the charter in force. Peers go on under the next version once all have signed it."""
+
+import tomllib
+from collections.abc import Collection, Mapping, Sequence
+from itertools import count
+from typing import Any
+
+from p2pfl.core.charter import AnyCharter, BaseCharter, Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import validate
+from p2pfl.core.terms import MAX_WITH_PATIENCE
+from p2pfl.crypto.charter.succession import continues, draft_id, kept_keys
+from p2pfl.crypto.identity import Identity
+from p2pfl.node.charter.drafts import Change, Drafts, DraftStore
+from p2pfl.node.charter.membership import unused_version
+from p2pfl.node.disk.home import Home
+
+
+def pending(home: Home) -> DraftStore | None:
+    """Return the draft that this member has last proposed, joined or signed; None if there is none."""
+    return DraftStore(home.path / home.config.next, home.config.name) if home.config.next else None
+
+
+def draft_change(
+    home: Home,
+    rounds: int | None = None,
+    invite: Collection[str] = (),
+    without: Collection[str] = (),
+    terms: Mapping[str, Any] = {},
+) -> BaseCharter:
+    """Return a draft of the next version of the charter in force. Nothing is written.
+
+    Args:
+        home: the member.
+        rounds: how many rounds of training follow; None for a charter without a task.
+        invite: who is to join. A member who is named joins with a new key.
+        without: who leaves.
+        terms: further settings at the top of the charter.
+
+    Raises:
+        InvalidConfig: a name or a setting is wrong, or too few stay.
+    """
+    drafts = Drafts(home)
+    present = drafts.present
+    unknown = sorted(set(without) - set(present.names()))
+    if unknown:
+        raise InvalidConfig(f"{unknown[0]} is not a member; the members are {', '.join(present.names())}")
+    staying = {*present.names(), *invite} - set(without)
+    if len(staying) < 2:
+        raise InvalidConfig("a federation needs at least two members; invite another one first, or stop the peers")
+    gone = {*without, *invite}
+    # Nobody keeps its commitment: each version needs new salts. The keys stay, so nobody can take another's name.
+    members = [member.model_dump() | {"salt_commitment": None} for member in present.members if member.name not in gone]
+    known = drafts.all()
+    own = [change.charter.version + 1 for change in known if drafts.name in change.proposers]
+    lowest = max(drafts.highest_signed(staying - gone) + 1, unused_version(home, present.name), *own)
+    taken = {change.charter.version for change in known}
+    values = present.model_dump() | {
+        "version": next(number for number in count(lowest) if number not in taken),
+        "continues": present.hash().hex(),
+        "invited": sorted(staying),
+        "members": members,
+        "signatures": {},
+        "salts": {},
+        **terms,
+    }
+    if rounds is not None:
+        values["training"] |= {"rounds": rounds}
+    return validate(type(present), values, "draft").grown(present.size)
+
+
+def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_rounds: bool = False) -> Change:
+    """Propose a draft, in the place of this member's earlier one; or take an open draft that says the same.
+
+    Args:
+        home: the member.
+        draft: from `draft_change`.
+        identity: the member's key.
+        any_rounds: whether the draft's rounds are only those that are left, so that an own earlier one may have others.
+
+    Raises:
+        InvalidConfig: the draft has another task, its members cannot average as it says, or a file cannot be written.
+    """
+    drafts = Drafts(home)
+    if not continues(draft, drafts.present) or draft.security != drafts.present.security:
+        raise InvalidConfig(
+            "a change keeps the name, the task, the initial model and [security]; for another task, run p2pfl propose"
+        )
+    verify_enough(draft)
+    found = None
+    for change in drafts.open():
+        is_own = drafts.name in change.proposers
+        can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.desk.path)
+        may_take = is_own or drafts.name in change.members  # only its own draft makes a member leave
+        may_take = may_take and not is_too_late_to_move(home, change)
+        if can_be_signed and may_take and _says_the_same(change, draft, drafts.present, any_rounds and is_own):
+            found = change
+    for change in drafts.open():
+        if drafts.name in change.proposers and (found is None or found.id != change.id):
+            drafts.say(change, identity, "withdraw")
+    found = found or drafts.propose(draft, identity)
+    drafts.choose(found)
+    return found
+
+
+def is_too_late_to_move(home: Home, change: Change) -> bool:
+    """Return whether somebody has signed a draft with other addresses of this member. It then keeps them."""
+    own = change.charter.member(home.config.name)
+    return bool(change.signed) and own is not None and tuple(own.addresses) != tuple(home.config.announce)
+
+
+def _says_the_same(change: Change, draft: BaseCharter, present: BaseCharter, any_rounds: bool) -> bool:
+    same: dict[str, Any] = {"version": change.charter.version}
+    if any_rounds and isinstance(draft, Charter) and isinstance(change.charter, Charter):
+        same["training"] = draft.training.model_copy(update={"rounds": change.charter.training.rounds})
+    return change.id == draft_id(draft.model_copy(update=same), kept_keys(draft, present)).hex()
+
+
+def with_settings(
+    draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str], *, may_drop_patience: bool = True
+) -> AnyCharter:
+    """Return a draft with other settings.
+
+    Args:
+        draft: the draft.
+        values: settings at the top of the charter, such as `name`.
+        changes: settings as `training.rounds=20`. One without a value is removed.
+        may_drop_patience: whether `training.patience` goes if the new settings do not allow it.
+
+    Raises:
+        InvalidConfig: there is no such setting, or a value is wrong.
+    """
+    changed = draft.model_dump() | dict(values)
+    for change in changes:
+        key, found, text = change.partition("=")
+        *tables, last = key.split(".")
+        table: Any = changed
+        for name in tables:
+            if isinstance(table, dict) and name in ("privacy", "examples") and table.get(name, ...) is None:
+                table[name] = {"examples": None} if name == "privacy" else {}
+            table = table.get(name) if isinstance(table, dict) else None
+        if not found or not isinstance(table, dict):
+            example = "training.rounds=20" if isinstance(draft, Charter) else "security.suite=sm4; it has no task"
+            raise InvalidConfig(f"--set {change}: the charter has no such setting; write KEY=VALUE, e.g. {example}")
+        table[last] = _value(text) if text else None
+    is_named = any(change.startswith("training.patience") for change in changes)
+    if may_drop_patience and "training" in changed and not is_named and not can_stop(changed):
+        changed["training"]["patience"] = None
+    result = validate(type(draft), changed, "draft")
+    is_chosen = any(change.startswith("averaging.combine_groups") for change in changes)
+    return result if is_chosen else result.grown(draft.size)
+
+
+def _value(text: str) -> Any:
+    """Return a value as TOML has it; a word without quotes is text."""
+    try:
+        return tomllib.loads(f"value = {text}")["value"]
+    except tomllib.TOMLDecodeError:
+        return text
+
+
+def can_stop(values: Mapping[str, Any]) -> bool:
+    """Return whether a charter with these settings can have `training.patience`."""
+    training, averaging = values.get("training", {}), values.get("averaging", {})
+    return (
+        training.get("algorithm", "d-psgd") == "d-psgd"
+        and (not isinstance(rounds := training.get("rounds", 0), int) or rounds <= MAX_WITH_PATIENCE)
+        and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
+        and not (averaging.get("defense") or values.get("privacy"))
+    )
+
+
+def verify_enough(draft: BaseCharter) -> None:
+    """Check that those who are invited to a draft can average as it says. Otherwise none of them could sign it.
+
+    Raises:
+        InvalidConfig: they cannot.
+    """
+    if isinstance(draft, Charter) and draft.averaging.topology == "groups":  # a graph is known when all have joined
+        from p2pfl.gossip.group.feasibility import averaging_faults  # noqa: PLC0415 - a standing peer needs no networkx
+
+        for fault in averaging_faults(len(draft.invited or ()), draft.averaging):
+            if len(draft.invited or ()) == 2 and draft.averaging.masks == "on":
+                raise InvalidConfig(
+                    f"{fault.partition('; ')[0]}; invite a third member, or add --set averaging.masks=off: each of the "
+                    "two then sees the other's updates"
+                )
+            raise InvalidConfig(fault)

@@ -1,0 +1,197 @@
+"""Members of a charter in force pass on the drafts of its next version, with what members have said about them.
+
+Peers of release 0.1 and new members know one draft only, and speak `p2pfl.node.charter.protocol`. `ChangeExchange`
+speaks that too, and chooses the draft that each of them means.
+"""
+
+import hashlib
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from p2pfl.core.canonical import canonical
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import InvalidConfig, RemoteError, TransportError, Unreachable
+from p2pfl.core.ids import PeerId
+from p2pfl.crypto.charter.guest_keys import seats
+from p2pfl.crypto.charter.merge import state_of
+from p2pfl.crypto.charter.succession import has_majority
+from p2pfl.node.charter.drafts import Change, Drafts, DraftStore
+from p2pfl.node.charter.messages import (
+    MAX_CHANGES,
+    ChangeCopy,
+    ChangeList,
+    ChangeRequest,
+    ChangesRequest,
+    Verdict,
+)
+from p2pfl.node.charter.protocol import (
+    BURST,
+    NOTHING,
+    OFFER_COST,
+    PROTOCOL,
+    QUESTION_SECONDS,
+    RATE,
+    ask,
+    fetch_draft,
+    next_question,
+    offer_draft,
+    send,
+)
+from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
+from p2pfl.node.network.budget import Allowance
+from p2pfl.node.network.transport import DuplexStream, PeerTransport
+
+CHANGES = "/p2pfl/changes/1"
+
+
+class ChangeExchange:
+    """Passes this member's drafts on, and takes those of the others.
+
+    Args:
+        drafts: returns this member's drafts.
+        tell: called with a line when a member sends a draft that does not fit.
+
+    Attributes:
+        states: the `state_of` each draft that a member was last known to have.
+    """
+
+    def __init__(self, drafts: Callable[[], Drafts], tell: Callable[[str], None]) -> None:
+        self._drafts, self._tell = drafts, tell
+        self._allowances: dict[PeerId, Allowance] = {}
+        self._held: dict[PeerId, str] = {}
+        self.states: dict[PeerId, set[bytes]] = {}
+
+    def guests(self) -> set[PeerId]:
+        """Return who may connect without being a member: to join an open draft, and for nothing else."""
+        drafts = self._drafts()
+        return {peer for change in drafts.open() for peer in _let_in(change)} - {*drafts.present.roster()}
+
+    def desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
+        """Return the one draft that a guest or a peer of release 0.1 means, whose copy is in the state `known`."""
+        drafts = self._drafts()
+        # Release 0.1 stops for any version that its members have signed, so it gets none that binds nobody.
+        binding = [
+            one for one in drafts.all() if drafts.name in one.signed or has_majority(one.charter, drafts.present)
+        ]
+        changes = [*drafts.open(), *(change for change in binding if change.state == "in force")]
+        if peer not in drafts.present.roster():
+            changes = [change for change in changes if peer in _let_in(change)]
+        held = self._held.get(peer) if known != NOTHING else None
+        best = max(
+            changes,
+            key=lambda one: (
+                state_of(one.charter) == known,
+                one.id == held,
+                drafts.name in one.signed,
+                one.record.arrived,
+            ),
+            default=None,
+        )
+        return None if best is None else best.desk
+
+    def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
+        """Add the copy of a guest or of a peer of release 0.1 to its draft, and return the result.
+
+        Raises:
+            InvalidConfig: it does not fit.
+        """
+        drafts = self._drafts()
+        if sender in drafts.present.roster():
+            change = drafts.take(theirs, sender)
+            self._held[sender] = change.id
+            return change.charter
+        desk = self.desk_for(sender)
+        if desk is None:
+            raise InvalidConfig("the change to which you were invited is withdrawn or refused")
+        return desk.take(theirs, sender)
+
+    async def serve(self, stream: DuplexStream) -> None:
+        """Answer a member's questions on one stream of `CHANGES`, until it ends."""
+        if stream.peer not in self._drafts().present.roster():
+            return
+        allowance = self._allowances.setdefault(stream.peer, Allowance(RATE, BURST))
+        while (
+            question := await next_question(stream, allowance, ChangesRequest, ChangeRequest, ChangeCopy)
+        ) is not None:
+            match question:
+                case ChangesRequest():
+                    await send(stream, ChangeList(tuple((key, _state(one)) for key, one in self._shown().items())))
+                case ChangeRequest(key):
+                    change = self._shown().get(key)
+                    await send(stream, ChangeCopy("", (), ()) if change is None else _copy(change))
+                case ChangeCopy():
+                    await allowance.spend(OFFER_COST)
+                    await self._take_copy(question, stream.peer)
+                    await send(stream, Verdict(""))
+
+    async def visit(self, transport: PeerTransport, peer: PeerId) -> None:
+        """Bring the drafts of a connected member and ours to the same state, as far as it answers in time."""
+        # Links break, and a member may answer slowly to hold up the visits to all others: the next look comes soon.
+        with suppress(RemoteError, TransportError), trio.move_on_after(QUESTION_SECONDS):
+            try:
+                stream, exchange = await transport.open_stream(peer, CHANGES), self._exchange_all
+            except Unreachable:
+                stream, exchange = await transport.open_stream(peer, PROTOCOL), self._exchange_one
+            try:
+                await exchange(stream)
+            except InvalidConfig as error:
+                self._refused(peer, error)
+            finally:
+                await stream.reset()
+
+    async def _exchange_all(self, stream: DuplexStream) -> None:
+        theirs = dict((await ask(stream, ChangesRequest(), ChangeList)).changes)
+        ours = {bytes.fromhex(change.id): _state(change) for change in self._drafts().all()}
+        for key, state in theirs.items():
+            if ours.get(key) != state and (copy := await ask(stream, ChangeRequest(key), ChangeCopy)).text:
+                await self._take_copy(copy, stream.peer)
+        shown = self._shown()
+        for key, change in shown.items():
+            if theirs.get(key) != _state(change):
+                await ask(stream, _copy(change), Verdict)
+        self.states[stream.peer] = {state_of(change.charter) for change in shown.values()}
+
+    async def _exchange_one(self, stream: DuplexStream) -> None:
+        """Visit a peer of release 0.1. If it has no draft, it fetches one itself."""
+        if text := await fetch_draft(stream):
+            theirs = parse_any_charter(text, "its copy")
+            ours = await trio.to_thread.run_sync(self.take, theirs, stream.peer)
+            if state_of(ours) != state_of(theirs):
+                await offer_draft(stream, render_charter(ours))
+            self.states[stream.peer] = {state_of(ours)}
+
+    async def _take_copy(self, copy: ChangeCopy, sender: PeerId) -> None:
+        try:
+            theirs = parse_any_charter(copy.text, "its copy")
+            await trio.to_thread.run_sync(self._drafts().take, theirs, sender, copy.kept, copy.stances)
+        except InvalidConfig as error:  # must not keep the other drafts from being passed on
+            self._refused(sender, error)
+
+    def _refused(self, sender: PeerId, error: InvalidConfig) -> None:
+        name = next((member.name for member in self._drafts().present.members if member.peer_id == sender), sender)
+        self._tell(f"next charter of {name}: {error}")
+
+    def _shown(self) -> dict[bytes, Change]:
+        """Return what is passed on: closed drafts too, for the word that closes them."""
+        drafts = self._drafts()
+        continued = drafts.present.hash().hex()
+        changes = [one for one in drafts.all() if one.state != "replaced" and one.charter.continues == continued]
+        # Attack: a member pushes the others' drafts out of the list with closed ones of high numbers.
+        changes.sort(key=lambda change: change.state in ("open", "in force"))
+        return {bytes.fromhex(change.id): change for change in changes[-MAX_CHANGES:]}
+
+
+def _let_in(change: Change) -> set[PeerId]:
+    invitation = change.desk.invitation
+    return {*change.charter.roster(), *(() if invitation is None else seats(invitation.secret))}
+
+
+def _state(change: Change) -> bytes:
+    said = [[stance.member, stance.verb] for stance in change.record.stances]
+    return hashlib.sha256(canonical([state_of(change.charter), said])).digest()
+
+
+def _copy(change: Change) -> ChangeCopy:
+    return ChangeCopy(render_charter(change.charter), change.record.kept, change.record.stances)

@@ -1,0 +1,211 @@
+"""Drafting a charter: its task, its initial model and its topology. Needs torch, to create the model."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from p2pfl.core.charter import AnyCharter, Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import validate
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES, ModelTerms, TaskTerms
+from p2pfl.gossip.overlay.topology import TOPOLOGIES
+from p2pfl.gossip.theory.graphs import parse
+from p2pfl.learning.constants import float_buffers, frozen_parameters, hold_constants, huge_buffers, mark
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.starting_point import STARTED, carried_by, start_from
+from p2pfl.learning.task import (
+    LoadedTask,
+    Task,
+    load_agreed_task,
+    load_task,
+    read_data,
+    with_learning_rate,
+)
+from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.trainers.make_trainer import verify_terms
+from p2pfl.learning.trainers.ranges import is_large
+from p2pfl.learning.trainers.trial import constant_buffers
+from p2pfl.learning.vector import flatten, layout, save_model, untrained
+from p2pfl.node.charter.change import can_stop, with_settings
+from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
+from p2pfl.node.disk.charter_file import CHARTER_FILE
+from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
+from p2pfl.tables.draft import PATIENCE, training_for
+
+INITIAL_FILE = "initial.safetensors"
+
+
+def draft_charter(
+    folder: Path,
+    name: str,
+    task_source: str,
+    terms: Mapping[str, Any],
+    seed: int = 0,
+    table: TableTerms | None = None,
+    data: Mapping[str, Any] | None = None,
+    *,
+    start: Path | None = None,
+    tell: Callable[[str], None] = lambda _: None,
+) -> Charter:
+    """Draft a charter without members, and write its initial model into `folder`.
+
+    Args:
+        folder: the folder of the charter, in which a task file is looked up.
+        name: the federation's name.
+        task_source: a built-in task or `file.py:ClassName`.
+        terms: more tables of the charter, such as `training`. What they leave open there suits the table, if there is
+            one; None keeps the charter's default.
+        seed: the seed of the initial model.
+        table: the columns that every member's table has, for a task that reads tables.
+        data: the `[data]` table of a member, whose data shows which buffers of the model training changes. Without it,
+            all buffers are averaged.
+        start: a checkpoint to start from, in place of the task's `starts_from`.
+        tell: is called with lines on how far a checkpoint fits the model.
+
+    Raises:
+        InvalidConfig: the task or a term cannot be used; then nothing is written.
+    """
+    loaded = load_task(task_source, folder, table=table)
+    start_from(loaded.task, start)
+    values = {
+        "name": name,
+        "task": TaskTerms(source=task_source, sha256=loaded.sha256, table=table).model_dump(),
+        "model": ModelTerms(file=INITIAL_FILE, sha256="0" * 64, parameters=1).model_dump(),
+        **terms,
+        "training": _training(terms, table),
+        # Said also where all have the same weight: who later sets `weights = "samples"` gets classes.
+        "deadlines": {"absent": ABSENT, **terms.get("deadlines", {})},
+        "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
+    }
+    draft = validate(Charter, values, "draft").grown()
+    task = with_learning_rate(loaded.task, draft.training.learning_rate)
+    verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
+    return _with_model(folder, draft, loaded, seed, data, tell)
+
+
+def _training(terms: Mapping[str, Any], table: TableTerms | None) -> dict[str, Any]:
+    """Return the settings of training, with those that suit the table where nobody chose others."""
+    given = dict(terms.get("training", {}))
+    if table is None:
+        return given
+    suited = training_for(table)
+    if not can_stop({**terms, "training": given}):
+        del suited["patience"]
+    return suited | given
+
+
+def redraw_model(
+    path: Path, charter: Charter, seed: int = 0, data: Mapping[str, Any] | None = None, *, start: Path | None = None,
+    tell: Callable[[str], None] = lambda _: None,
+) -> Charter:  # fmt: skip
+    """Create the initial model again, after the task changed; return the draft with its hash.
+
+    A change voids all signatures. A model from a checkpoint keeps its weights, unless a checkpoint is at hand.
+
+    Args:
+        path: the charter's file.
+        charter: its content.
+        seed: the seed of the initial model.
+        data: see `draft_charter`.
+        start: see `draft_charter`.
+        tell: see `draft_charter`.
+
+    Raises:
+        InvalidConfig: the task cannot be used.
+    """
+    loaded = load_agreed_task(charter, path.parent)
+    task = loaded.task
+    is_here = task.starts_from is not None and Path(task.starts_from).expanduser().exists()
+    if start is not None or is_here or STARTED not in carried_by(task):
+        start_from(task, start)
+    drawn = _with_model(path.parent, charter, loaded, seed, data, tell)
+    return charter if drawn.hash() == charter.hash() else drawn.model_copy(update={"signatures": {}})
+
+
+def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str]) -> AnyCharter:
+    """Return a draft with other settings. If its task changed, its initial model is created again.
+
+    Args:
+        folder: the draft's folder.
+        draft: without members.
+        values: settings at the top of the charter, such as `name`.
+        changes: settings as `training.rounds=20`.
+
+    Raises:
+        InvalidConfig: there is no such setting, or a value is wrong.
+    """
+    is_drafted = isinstance(draft, Charter) and draft.task.table is not None and draft.training.patience == PATIENCE
+    result = with_settings(draft, values, changes, may_drop_patience=is_drafted)
+    if isinstance(result, Charter) and isinstance(draft, Charter) and result.task != draft.task:
+        return result.model_copy(update={"model": redraw_model(folder / CHARTER_FILE, result).model})
+    return result
+
+
+def _with_model(
+    folder: Path, draft: Charter, loaded: LoadedTask, seed: int, data: Mapping[str, Any] | None,
+    tell: Callable[[str], None],
+) -> Charter:  # fmt: skip
+    """Write an initial model into `folder`; return the draft with its size and hash."""
+    model = untrained(loaded.task, seed, tell)
+    chosen = _averaged(draft, loaded.task, model, data)
+    hold_constants(loaded.task, model, draft.model.model_copy(update=chosen))
+    mark(loaded.task, model)
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / draft.model.file
+    size = layout(model).size
+    save_model(path, model, {"task": draft.task.source, CREATED_FOR: purpose_of(draft.task, size)})
+    sha256 = sha256_of(path, "the initial model")
+    written = draft.model.model_copy(update={"sha256": sha256, "parameters": size, **chosen})
+    return draft.model_copy(update={"model": written})
+
+
+def _averaged(draft: Charter, task: Task, model: nn.Module, data: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the terms that say which values of a model are averaged.
+
+    Charters that need none stay as older versions of p2pfl know them, and so do those of built-in tasks.
+    """
+    buffers = float_buffers(model)
+    is_plain = not (buffers or frozen_parameters(model) or is_large(flatten(model), draft.averaging))
+    if (draft.task.source in BUILT_IN and not isinstance(task, Script)) or is_plain:
+        return {"averaged": None, "constant": None}
+    constant = huge_buffers(model)
+    if buffers and data is not None:
+        with suppress(InvalidConfig):  # this member's data is not here: then nobody knows
+            constant = sorted({*constant, *constant_buffers(task, read_data(task, data))})
+    return {"averaged": "trained", "constant": tuple(constant) or None}
+
+
+def complete_draft(folder: Path, draft: Charter, task: LoadedTask) -> Charter:
+    """Copy the task's file to a draft whose initial model exists; return the draft with the hash of that model.
+
+    Raises:
+        InvalidConfig: a file cannot be read or written.
+    """
+    if draft.task.source not in BUILT_IN:
+        write_atomic(folder / task.path.name, task.path.read_bytes())
+    sha256 = sha256_of(folder / draft.model.file, "the initial model")
+    return draft.model_copy(update={"model": draft.model.model_copy(update={"sha256": sha256})})
+
+
+def topology_terms(topology: str) -> dict[str, Any]:
+    """Return the `[averaging]` settings for a topology.
+
+    Args:
+        topology: its name; or a file with a graph of members' names, as GraphML or as two names per line.
+
+    Raises:
+        InvalidConfig: the file has no such graph.
+    """
+    path = Path(topology)
+    if topology in TOPOLOGIES or not path.is_file():
+        return {"topology": topology}
+    try:
+        graph, names = parse(read_text(path, "a graph"), graphml=path.suffix.lower() == ".graphml", max_nodes=None)
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{path}: neither GraphML (.graphml) nor two names a line: {error}") from error
+    edges = sorted(tuple(sorted((names[one], names[other]))) for one, other in graph.edges if one != other)
+    return {"topology": "edges", "edges": edges}

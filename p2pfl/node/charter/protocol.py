@@ -1,0 +1,303 @@
+"""Both sides of the protocol with which members pass a draft on, over an authenticated stream.
+
+Two copies become one: the asking member takes over what the other one has, and gives it what it lacks. So every join
+and every signature reaches all members, whoever can reach whom.
+"""
+
+import hashlib
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Protocol
+
+import trio
+
+from p2pfl.core.charter import BaseCharter
+from p2pfl.core.errors import InvalidConfig, StreamReset, TooLarge, TransportError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.text import printable
+from p2pfl.crypto.charter.merge import state_of
+from p2pfl.node.charter.averages import Averages
+from p2pfl.node.charter.drafts import DraftStore
+from p2pfl.node.charter.messages import (
+    LENGTH_BYTES,
+    LONGEST_REASON,
+    MAX_FILE,
+    MAX_FRAME,
+    QUESTIONS,
+    STATE_BYTES,
+    DraftOffer,
+    DraftRequest,
+    DraftText,
+    FileRequest,
+    FileSize,
+    ResultRequest,
+    StartAnswer,
+    StartRequest,
+    Verdict,
+)
+from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
+from p2pfl.node.disk.run_files import AVERAGE_FILE, START_FILE
+from p2pfl.node.disk.start_file import Start, start_in
+from p2pfl.node.network.budget import Allowance
+from p2pfl.node.network.requests import M, Message, decode, encode, read_answer, read_frame, write_frame
+from p2pfl.node.network.transport import DuplexStream
+
+PROTOCOL = "/p2pfl/draft/1.0.0"
+NOTHING = bytes(STATE_BYTES)
+"""The state of a member that has no draft yet."""
+STREAM_SECONDS = 600.0
+"""Longest time that a stream is served. A guess: 100 MB at 1.5 Mbit/s."""
+QUESTION_SECONDS = 30.0
+"""Longest time for an answer without a file. A guess."""
+RATE, BURST = 1.0, 200.0
+"""The work that a member may cause per second on average, and at once. A question costs 1, an offer `OFFER_COST`, and
+`PIECE_BYTES` of a file `PIECE_COST`. Guesses."""
+OFFER_COST, PIECE_COST = 5.0, 0.01
+PIECE_BYTES = 1 << 18
+
+
+class NoSuchFile(InvalidConfig):
+    """The member does not have a file, or does not give it out."""
+
+
+class Desks(Protocol):
+    """The drafts of a member: one `DraftStore`, or all of a `p2pfl.node.charter.change_exchange.ChangeExchange`."""
+
+    def desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
+        """Return the draft that is meant by a peer whose copy is in the state `known`; None if it may have none."""
+
+    def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
+        """Add a copy to its draft, and return the result."""
+
+
+class DraftServer:
+    """Answers questions about a draft on this member's disk, and about its averages.
+
+    Args:
+        desks: the drafts; None if this member passes none on now.
+        averages: None if it has no charter with a training in force.
+        in_force: the charter under which this member's peer runs, for members who lack its last signatures.
+
+    Attributes:
+        states: the state in which each member's draft was last known to be; see `state_of`.
+        know_start: the members who were told with which model this one begins.
+        were_sent: the members who were sent an average or its proof.
+    """
+
+    def __init__(
+        self, desks: Desks | None, averages: Averages | None = None, in_force: BaseCharter | None = None
+    ) -> None:
+        self._desks, self._averages, self._in_force = desks, averages, in_force
+        self._hash = None if in_force is None else in_force.hash()  # Every member asks for it every few seconds.
+        self._allowances: dict[PeerId, Allowance] = {}
+        self.states: dict[PeerId, bytes] = {}
+        self.know_start: set[PeerId] = set()
+        self.were_sent: set[PeerId] = set()
+
+    async def serve(self, stream: DuplexStream) -> None:
+        """Answer the questions on one stream until it ends.
+
+        Raises:
+            RemoteError: the member sent something other than questions.
+            TransportError: the stream broke.
+        """
+        allowance = self._allowances.setdefault(stream.peer, Allowance(RATE, BURST))
+        with trio.move_on_after(STREAM_SECONDS):
+            while (question := await next_question(stream, allowance, *QUESTIONS)) is not None:
+                await self._answer(stream, question, allowance)
+
+    async def _answer(self, stream: DuplexStream, question: Message, allowance: Allowance) -> None:
+        peer, charter = stream.peer, self._in_force
+        match question:
+            case DraftRequest(known) if charter and known == self._hash and peer in charter.roster():
+                await send(stream, DraftText(render_charter(charter)))
+            case DraftRequest(known):
+                self.states[peer] = known
+                desk = self._desk_for(peer, known)
+                draft = None if desk is None else desk.read()
+                await send(
+                    stream, DraftText("" if draft is None or state_of(draft) == known else render_charter(draft))
+                )
+            case DraftOffer(text):
+                await allowance.spend(OFFER_COST)
+                reason = await trio.to_thread.run_sync(self._take, text, peer)
+                await send(stream, Verdict(reason[:LONGEST_REASON]))
+            case FileRequest(name):
+                average, desk = self._average(name, peer), self._desk_for(peer)
+                await _send_file(stream, average or (None if desk is None else desk.file_for(name, peer)), allowance)
+                self.were_sent |= {peer} if average else set()
+            case StartRequest():
+                await send(
+                    stream, StartAnswer(await trio.to_thread.run_sync(start_in, self._average(START_FILE, peer)))
+                )
+                self.know_start.add(peer)
+            case ResultRequest():
+                await send(
+                    stream, StartAnswer(await trio.to_thread.run_sync(start_in, self._average(AVERAGE_FILE, peer)))
+                )
+
+    def _desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
+        return None if self._desks is None else self._desks.desk_for(peer, known)
+
+    def _average(self, name: str, peer: PeerId) -> Path | None:
+        return None if self._averages is None else self._averages.file_for(name, peer)
+
+    def _take(self, text: str, sender: PeerId) -> str:
+        """Add a copy to its draft; return why that was refused, or an empty text."""
+        desk = self._desk_for(sender)
+        if self._desks is None:
+            return "there is no draft here"
+        try:
+            self._desks.take(parse_any_charter(text, f"the copy of {sender}"), sender)
+        except InvalidConfig as error:
+            reason = str(error).replace(f"the copy of {sender}", "ours")
+            return reason if desk is None else reason.replace(f"{desk.path}", "their copy")
+        return ""
+
+
+async def next_question(stream: DuplexStream, allowance: Allowance, *expected: type[Message]) -> Message | None:
+    """Return the next question on a stream, once the member may cause more work; None if the stream has ended."""
+    body = await read_frame(stream, MAX_FRAME, LENGTH_BYTES)
+    if body is None:
+        return None
+    await allowance.spend(1.0)
+    return decode(body, stream.peer, *expected)
+
+
+async def _send_file(stream: DuplexStream, path: Path | None, allowance: Allowance) -> None:
+    if path is None:
+        await send(stream, FileSize(-1))
+        return
+    with path.open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        await send(stream, FileSize(size))
+        while size > 0:
+            piece = file.read(min(size, PIECE_BYTES))
+            if not piece:
+                raise StreamReset(f"{path}: became shorter while it was sent")
+            await stream.write(piece)
+            await allowance.spend(PIECE_COST)
+            size -= len(piece)
+
+
+# Asking
+
+
+async def fetch_draft(stream: DuplexStream, known: bytes = NOTHING) -> str:
+    """Ask a member for its draft, as TOML; empty if it is in the state `known`, or if the member has none.
+
+    Raises:
+        RemoteError: the member sent an invalid answer.
+        TransportError: it did not answer in time.
+    """
+    return (await ask(stream, DraftRequest(known), DraftText)).text
+
+
+async def offer_draft(stream: DuplexStream, text: str) -> None:
+    """Give a member a copy of the draft, to add to its own.
+
+    Raises:
+        InvalidConfig: it refuses the copy, with its reason.
+        RemoteError: the member sent an invalid answer.
+        TransportError: it did not answer in time.
+    """
+    reason = (await ask(stream, DraftOffer(text), Verdict)).reason
+    if reason:
+        raise InvalidConfig(printable(reason))
+
+
+async def fetch_start(stream: DuplexStream) -> Start:
+    """Ask a member with which model it begins.
+
+    Raises:
+        RemoteError: the member sent an invalid answer.
+        TransportError: it did not answer in time.
+    """
+    return (await ask(stream, StartRequest(), StartAnswer)).start
+
+
+async def fetch_result(stream: DuplexStream) -> Start:
+    """Ask a member with which average its training ended; see `fetch_start`."""
+    return (await ask(stream, ResultRequest(), StartAnswer)).start
+
+
+async def exchange(stream: DuplexStream, desk: DraftStore) -> bytes:
+    """Bring a member's copy of the draft and ours to the same state, and return that state.
+
+    Raises:
+        InvalidConfig: the copies do not fit together.
+        RemoteError: the member sent an invalid answer.
+        TransportError: it did not answer in time.
+    """
+    state = state_of(desk.read())
+    text = await fetch_draft(stream, state)
+    if text:
+        theirs = parse_any_charter(text, f"the copy of {stream.peer}")
+        ours = await trio.to_thread.run_sync(desk.take, theirs, stream.peer)
+        state = state_of(ours)
+        if state != state_of(theirs):
+            await offer_draft(stream, render_charter(ours))
+    return state
+
+
+async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | None, largest: int = MAX_FILE) -> None:
+    """Copy a file beside a member's draft to `path`.
+
+    Args:
+        stream: to the member.
+        name: the file's name.
+        path: where to write it.
+        sha256: the hash that it must have, in hexadecimal; None if it is checked in another way.
+        largest: the most bytes that it can have.
+
+    Raises:
+        InvalidConfig: the member does not have the file, or it has another hash.
+        RemoteError: the member sent an invalid answer.
+        TransportError: it did not answer in time, or the stream broke.
+    """
+    size = (await ask(stream, FileRequest(name), FileSize)).size
+    if size < 0:
+        raise NoSuchFile(f"{name}: the member who invites does not have this file; ask for the draft's folder")
+    if size > largest:
+        raise TooLarge(f"announced {size} bytes of {name}; at most {largest} are possible", stream.peer)
+    digest, temporary = hashlib.sha256(), path.with_name(f".{path.name}.part")
+    try:
+        with temporary.open("wb") as file:
+            while size > 0:
+                piece = bytearray(min(size, PIECE_BYTES))
+                with _in_time():
+                    if not await stream.read_into(memoryview(piece)):
+                        raise StreamReset(f"{stream.peer}: the stream ended in the middle of {name}")
+                file.write(piece)
+                digest.update(piece)
+                size -= len(piece)
+        if sha256 not in (None, digest.hexdigest()):
+            raise InvalidConfig(f"{name}: arrived with another SHA-256 than the draft gives; ask for the file again")
+        temporary.replace(path)
+    except OSError as error:
+        raise InvalidConfig(f"{path}: cannot be written: {error.strerror}") from error
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+async def send(stream: DuplexStream, message: Message) -> None:
+    """Send a question or an answer."""
+    await write_frame(stream, encode(message), LENGTH_BYTES)
+
+
+async def ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:
+    """Send a question, and return its answer."""
+    with _in_time():
+        await send(stream, question)
+        return decode(await read_answer(stream, MAX_FRAME, LENGTH_BYTES), stream.peer, answer)
+
+
+@contextmanager
+def _in_time() -> Iterator[None]:
+    try:
+        with trio.fail_after(QUESTION_SECONDS):
+            yield
+    except trio.TooSlowError as error:
+        raise TransportError(f"did not answer in {QUESTION_SECONDS:.3g} s") from error

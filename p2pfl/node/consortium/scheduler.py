@@ -1,0 +1,314 @@
+"""Does what the ledger asks of a standing peer: fetch files, apply policies, start, sign, run and end jobs."""
+
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import trio
+
+from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.ledger import Approve, End, Refuse, Sign
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import Duty, JobStatus, State, proposal_of
+from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium.job_folder import JobFolder, job_in_force
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.neighbors import Neighbors
+from p2pfl.node.consortium.peer_state import PeerState, read_peer_state, write_peer_state
+from p2pfl.node.consortium.policies import policy_for, verify_policies
+from p2pfl.node.consortium.process import Work, run_process
+from p2pfl.node.consortium.runner import Runner
+from p2pfl.node.consortium.switchboard import Switchboard
+from p2pfl.node.disk.home import open_home
+from p2pfl.node.jobs.kind import OwnJob, kind_named
+
+LOOK, REVIEW = 0.1, 2.0
+"""Seconds between two looks at the ledger's size, and between two reviews of the open jobs if nothing happens."""
+RETRY = 5.0
+"""Seconds before a step that has failed is tried again."""
+CHECK_SECONDS, CHECK_AGAIN = 3600.0, 600.0
+"""The longest time for a policy's check of the data, and the time before one that has failed is repeated."""
+
+Tell = Callable[[str, int], None]
+"""Prints and logs a line, at a level of `logging`."""
+
+
+class JobScheduler:
+    """Looks after the jobs. No fault of one job reaches another, or the peer."""
+
+    def __init__(self, file: LedgerFile, signer: Signer, neighbors: Neighbors, board: Switchboard, tell: Tell) -> None:
+        self._file, self._signer, self._neighbors, self._board, self._tell = file, signer, neighbors, board, tell
+        self._open: dict[str, State | None] = {}
+        """The jobs that may need something, each with the state that was last told."""
+        self._put_off: defaultdict[str, list[str]] = defaultdict(list)
+        """By proposer, its proposals beyond the limits. A review looks at one of them, however many there are."""
+        self._read, self._has_news, self._is_stopping = 0, True, False
+        self._busy: dict[str, trio.CancelScope] = {}
+        self._not_before: dict[str, float] = {}
+        self._runners: dict[str, Runner] = {}
+        self._answering: dict[str, OwnJob[Any]] = {}
+        self._checking = trio.Lock()
+        self._settings, self._held = (file.home.path / file.home.file).read_bytes(), False
+        self._state = PeerState(received=read_peer_state(file).received)
+        write_peer_state(file, self._state)  # a peer that was killed has left its links there
+        self._nursery: trio.Nursery
+
+    async def keep(self) -> None:
+        """Look after the jobs until cancelled."""
+        reviewed, is_first = 0.0, True
+        async with trio.open_nursery() as self._nursery:
+            while True:
+                self._file.refresh()
+                if self._take_new_entries(is_first) or self._has_news or trio.current_time() - reviewed > REVIEW:
+                    self._has_news, reviewed, is_first = False, trio.current_time(), False
+                    self._review()
+                    self._take_new_entries(is_first)
+                self._write_state()
+                await trio.sleep(LOOK)
+
+    async def stop(self) -> None:
+        """Let the jobs' processes stop at a good moment, and wait for that."""
+        self._is_stopping = True
+        for runner in self._runners.values():
+            runner.stopping = True
+        while self._runners:
+            await trio.sleep(LOOK)
+        self._take_new_entries(is_first=False)
+
+    def _take_new_entries(self, is_first: bool) -> bool:
+        entries = self._file.ledger.entries
+        new, self._read = entries[self._read :], len(entries)
+        for entry in new:
+            job = self._file.ledger.job(entry.job)
+            if entry.author == self._file.me:  # a person has approved what a policy would not
+                self._not_before.pop(entry.job, None)
+            if job is not None and job.proposal is not None and job.id not in self._open:
+                is_known = is_first or entry.id != job.id
+                self._open[job.id] = rules.standing(self._file.ledger, job, self._file.me).state if is_known else None
+        if new:
+            self._neighbors.spread()
+            self._has_news = True
+        return bool(new)
+
+    def _review(self) -> None:
+        self._read_settings()
+        was_held, self._held = self._held, self._file.is_restored
+        if self._held and not was_held:
+            self._tell(
+                "this folder seems restored: no job is signed or run until `p2pfl ledger --confirm`", logging.WARNING
+            )
+        for waiting in filter(None, self._put_off.values()):
+            self._open.setdefault(waiting.pop(0), State.WAITING)
+        proposals: dict[str, list[JobEntries]] = {}
+        for job in [self._file.ledger.job(each) for each in self._open]:
+            if job is not None and not self._is_stopping:
+                with self._guarded(job):
+                    self._look_after(job, proposals)
+
+    def _read_settings(self) -> None:
+        """Take changed data sets and policies from `peer.toml`. All other settings need a restart."""
+        home = self._file.home
+        try:
+            content = (home.path / home.file).read_bytes()
+            if content != self._settings:
+                self._settings, changed = content, open_home(home.path / home.file)
+                verify_policies(changed)
+                self._file.use_data_of(changed)
+                self._not_before.clear()
+        except (P2pflError, OSError) as error:
+            self._tell(f"{error}; the earlier data sets and policies stay", logging.ERROR)
+
+    @contextmanager
+    def _guarded(self, job: JobEntries) -> Iterator[None]:
+        """Note an error as the job's problem, and try again later."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - a proposer chooses the terms, and must not end this peer by them
+            text = str(error) if isinstance(error, P2pflError) else f"{type(error).__name__}: {error}"
+            if job.id in self._open:  # one that is put off waits for its turn instead
+                self._not_before[job.id] = trio.current_time() + RETRY
+            try:
+                is_news = JobFolder.of(self._file.home, job.id).note_problem(text)
+            except (P2pflError, OSError):  # the disk is full
+                is_news = True
+            if is_news:
+                self._say(job, text, logging.WARNING)
+
+    def _say(self, job: JobEntries, text: str, level: int = logging.INFO) -> None:
+        self._tell(f"job {job.id[:8]}: {text}", level)
+
+    def _look_after(self, job: JobEntries, proposals: dict[str, list[JobEntries]]) -> None:
+        file, me, folder = self._file, self._file.me, JobFolder.of(self._file.home, job.id)
+        seen = rules.standing(file.ledger, job, me)
+        if self._open[job.id] is None:
+            self._say(job, f"{job.proposer} proposes {proposal_of(job).kind}: {proposal_of(job).title}")
+        elif seen.state is not self._open[job.id]:
+            self._say(job, seen.state.value)
+        self._open[job.id] = seen.state
+        has_signed = job.first(Sign, me) is not None
+        if job.id in self._busy:
+            if job.id not in self._runners and (not seen.state.is_open if not has_signed else job.first(Refuse, me)):
+                self._busy[job.id].cancel()
+            return
+        if (
+            trio.current_time() < self._not_before.get(job.id, 0.0)
+            and job.first(Approve, me) is None
+            and seen.state.is_open
+        ):
+            return
+        duty = rules.duty(file.ledger, job, me, time.time(), has_begun=folder.has_begun)
+        is_in = me in (proposal_of(job).invited if seen.lineup is None else seen.lineup.members)
+        if is_in and (seen.state.is_open or duty is Duty.RUN) and folder.missing(proposal_of(job)):
+            self._fetch(job, proposals)
+        elif duty is not None:
+            # A copy of the folder with its marker cannot be told from the original, until a member has answered.
+            if not self._held and self._neighbors.compared and trio.current_time() >= self._not_before.get(job.id, 0.0):
+                self._do(duty, job, seen)
+        elif seen.state is State.WAITING and me in seen.waits_for and job.first(Approve, me) is None:
+            if not self._held and policy_for(file, job, reads_terms=False) is not None:
+                self._begin(job, partial(self._apply_policy, job))
+        elif not seen.state.is_open or not is_in:
+            self._settle(job, seen, has_signed)
+
+    def _settle(self, job: JobEntries, seen: JobStatus, has_signed: bool) -> None:
+        """Leave a job alone until another entry about it arrives."""
+        del self._open[job.id]
+        self._not_before.pop(job.id, None)
+        if has_signed:
+            self._offer_answers(job, seen)
+        else:
+            JobFolder.of(self._file.home, job.id).discard_files()
+
+    def _offer_answers(self, job: JobEntries, seen: JobStatus) -> None:
+        """Take requests for a job that is done, unless this member has refused it since."""
+        kind, has_refused = proposal_of(job).kind, job.first(Refuse, self._file.me) is not None
+        if has_refused and job.id in self._answering:
+            self._board.remove(self._answering.pop(job.id).charter)
+        elif (
+            seen.state is State.DONE and job.id not in self._answering and not has_refused and kind_named(kind).answers
+        ):
+            own = self._answering[job.id] = job_in_force(self._file, job)
+            self._board.add(own.charter, wake=partial(self._wake, job))
+
+    def _begin(self, job: JobEntries, work: Callable[[], Awaitable[None]]) -> None:
+        """Do something for a job in a task of its own. Meanwhile, nothing else is done for that job."""
+
+        async def run(scope: trio.CancelScope) -> None:
+            try:
+                with scope, self._guarded(job):
+                    await work()
+            finally:
+                del self._busy[job.id]
+                self._has_news = True
+
+        self._busy[job.id] = trio.CancelScope()
+        self._nursery.start_soon(run, self._busy[job.id])
+
+    def _fetch(self, job: JobEntries, proposals: dict[str, list[JobEntries]]) -> None:
+        """Fetch a job's files. `proposals` has, for this review, each member's open ones that take room on the disk."""
+        folder = JobFolder.of(self._file.home, job.id)
+        if job.first(Approve, self._file.me) is None and not folder.files.exists():
+            if job.proposer not in proposals:
+                proposals[job.proposer] = [*self._stored(job.proposer)]
+            try:
+                rules.verify_room(proposals[job.proposer], proposal_of(job), job.proposer)
+            except InvalidConfig:  # only a proposer that runs another program has more; its files would fill the disk
+                del self._open[job.id]
+                self._put_off[job.proposer].append(job.id)
+                raise
+            proposals[job.proposer].append(job)
+
+        async def fetch() -> None:
+            await self._neighbors.fetch_files(job)
+            if folder.missing(proposal_of(job)):
+                await trio.sleep(1)
+            else:
+                folder.note_problem("")
+
+        if self._neighbors.linked:
+            folder.create()
+            self._begin(job, fetch)
+
+    def _stored(self, proposer: str) -> Iterator[JobEntries]:
+        ledger, home = self._file.ledger, self._file.home
+        for job in filter(None, map(ledger.job, self._open)):
+            is_stored = job.proposer == proposer and JobFolder.of(home, job.id).files.exists()
+            if is_stored and rules.standing(ledger, job, self._file.me).state in (State.WAITING, State.SIGNING):
+                yield job
+
+    async def _apply_policy(self, job: JobEntries) -> None:
+        """Let a process check the data and approve: that loads the table, and maybe torch."""
+        async with self._checking:  # one at a time, so that `per_day` holds
+            if len(rules.open_jobs(self._file.ledger, self._file.me)) >= rules.MAX_OPEN_JOBS:
+                raise InvalidConfig(f"its policy waits, because {self._file.me} has {rules.MAX_OPEN_JOBS} open jobs")
+            with trio.move_on_after(CHECK_SECONDS):
+                await run_process(Work.APPROVE, self._file.home, job.id, self._signer, trio.Event(), 0.0)
+            self._file.refresh()
+        if job.first(Approve, self._file.me) is None:
+            self._not_before[job.id] = trio.current_time() + CHECK_AGAIN
+            self._say(job, "waits for a person; `p2pfl jobs` says why no policy approved it", logging.WARNING)
+        else:
+            self._say(job, "approved by a policy")
+
+    def _do(self, duty: Duty, job: JobEntries, seen: JobStatus) -> None:
+        file, signer = self._file, self._signer
+        if duty is Duty.START:
+            decisions.start(file, signer, job)
+        elif duty is Duty.SIGN:
+            decisions.sign(file, signer, job)
+            JobFolder.of(file.home, job.id).note_problem("")
+        elif duty in (Duty.RUN, Duty.GIVE_UP) and seen.lineup is not None:  # who is too late may still fetch a result
+            own = job_in_force(file, job)
+            runner = Runner(own, job, seen.lineup, signer, self._neighbors, partial(self._say, job))
+            self._runners[job.id] = runner
+            self._begin(job, partial(self._run, job, own, runner))
+        else:
+            decisions.end(file, signer, job, End(job=job.id, outcome="left" if duty is Duty.LEAVE else "lapsed"))
+
+    async def _run(self, job: JobEntries, own: OwnJob[Any], runner: Runner) -> None:
+        self._board.add(own.charter)
+        try:
+            end = await runner.run()
+            if end is not None:
+                decisions.end(self._file, self._signer, job, end)
+        finally:
+            self._board.remove(own.charter)
+            del self._runners[job.id]
+        # At once, because a program that waits for the end asks before the next review.
+        self._offer_answers(job, rules.standing(self._file.ledger, job, self._file.me))
+
+    def _wake(self, job: JobEntries) -> None:
+        """Start the process that answers requests for a finished job, unless it runs."""
+
+        async def answer() -> None:
+            JobFolder.of(self._file.home, job.id).note_problem("")
+            if await run_process(Work.ANSWER, self._file.home, job.id, self._signer, trio.Event(), 0.0):
+                self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
+                await trio.sleep(RETRY)
+
+        if job.id not in self._busy and not self._is_stopping and not self._held:
+            self._begin(job, answer)
+
+    def _write_state(self) -> None:
+        neighbors, before = self._neighbors, self._state
+        received = {
+            job: tuple(sorted({*before.received.get(job, ()), *neighbors.holders(job)}))
+            for job, state in self._open.items()
+            if state is State.WAITING
+        }
+        names = (tuple(sorted(each)) for each in (neighbors.linked, neighbors.without_jobs, neighbors.compared))
+        linked, without_jobs, compared = names
+        state = PeerState(linked=linked, without_jobs=without_jobs, compared=compared, received=received)
+        if state == before:
+            return
+        for name in () if self._is_stopping else sorted({*linked} ^ {*before.linked}):
+            is_up = name in linked
+            self._tell(f"connected to {name}" if is_up else f"lost {name}", logging.INFO if is_up else logging.WARNING)
+        self._state, self._has_news = state, self._has_news or (linked, compared) != (before.linked, before.compared)
+        write_peer_state(self._file, state)

@@ -1,0 +1,158 @@
+"""Keeps the average that was best on a member's held-out data, and ends with it if that data rejects the last one.
+
+Among three to eight members no median and no norm check stops a liar, and one lie in the last round can ruin a model.
+This needs no message, so it holds under every charter. It finds no backdoor.
+"""
+
+import math
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from safetensors import SafetensorError, safe_open
+from safetensors.numpy import save
+
+from p2pfl.core.errors import P2pflError
+from p2pfl.core.machine import Vector
+from p2pfl.learning.baselines import Training, alone_models
+from p2pfl.learning.loop_task import LoopTask
+from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
+from p2pfl.learning.task import make_model
+from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
+from p2pfl.node.disk.start_file import metadata_in
+from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.jobs.training.setup import Peer
+
+SPACING = 1.1
+"""By which factor the rounds of two judgments differ at least: each may cost a pass over the data, and a file."""
+SETTLED = 5
+"""From this round on, an average's bias is the federation's, and not that of the initial model."""
+ALONE_PARAMETERS, ALONE_STEPS, ALONE_SECONDS = 10**6, 1000, 10.0
+"""The most that a peer spends on a model of its own data alone. `p2pfl alone` has no such limits."""
+
+REPLACED = (
+    "this member's held-out data clearly rejects the last average, so its model is the average after {rounds} rounds"
+    "{of}, the best that it saw; a member may have cheated, or training went on too long: tell the others"
+)
+WORSE_THAN_ALONE = (
+    "on this member's held-out data, the model is clearly worse than one trained on its own data alone; a member may "
+    "have cheated, or the members' data differ widely: compare them with p2pfl alone and p2pfl evaluate"
+)
+
+
+class Chosen(NamedTuple):
+    """The model that a member ends with, float32 [size]; its rounds if it is an earlier one; and what to warn of."""
+
+    model: Vector
+    earlier: int | None
+    warnings: tuple[str, ...]
+
+
+class OwnBest:
+    """Judges the models of a peer. The best one is on the disk only, where it also survives a restart."""
+
+    def __init__(self, peer: Peer) -> None:
+        self._peer, self._path = peer, peer.home.run_path / BEST_FILE
+        self._best: Losses | None = None
+        self._rounds = self._next = 0
+        self._is_carried = self._is_stale = False
+        self.last_round = peer.plan.rounds - 1
+        with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
+            about = file.metadata() or {}
+            if file.get_slice("model").get_shape() == [peer.trainer.size]:
+                # That of the earlier version counts too. Else removing a liar would bring its last average back.
+                self._is_carried = self._is_stale = about["charter"] != peer.started.charter
+                self._rounds = int(about["rounds"])
+                self._best = Losses(file.get_tensor("own"), file.get_tensor("blank"))
+
+    def see(self, rounds: int, model: Vector, loss: float | None) -> None:
+        """Judge the model after so many rounds, given its mean held-out loss, if that is due.
+
+        Raises:
+            StoreFailed: it is the best, and cannot be written.
+        """
+        if rounds < min(self._next, self.last_round):
+            return
+        self._next = math.floor(SPACING * rounds) + 1
+        self._judge_again()
+        losses = self._losses(model, loss)
+        if losses is None or self._rejects(losses) or (self._best is not None and not losses.are_as_low_as(self._best)):
+            return
+        self._best, self._rounds, self._is_carried = losses, rounds, False
+        tensors = {"model": model, "own": losses.own.numpy(), "blank": losses.blank.numpy()}
+        replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
+
+    def choose(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
+        """Return what this member ends with, given the last model and its mean held-out loss."""
+        self._judge_again()
+        chosen, losses = Chosen(last, None, ()), self._losses(last, loss)
+        if losses is not None and self._rejects(losses):
+            warning = REPLACED.format(rounds=self._rounds, of=" of an earlier version" * self._is_carried)
+            chosen = Chosen(self._stored(), 0 if self._is_carried else self._rounds, (warning,))
+            losses = self._best
+        alone = self._alone() if is_done and losses is not None else None
+        if losses is not None and alone is not None and losses.are_clearly_above(alone, counts_bias=False):
+            return chosen._replace(warnings=(*chosen.warnings, WORSE_THAN_ALONE))
+        return chosen
+
+    def _stored(self) -> Vector:
+        with safe_open(self._path, "numpy") as file:
+            model: Vector = file.get_tensor("model")
+        return model
+
+    def _judge_again(self) -> None:
+        """Measure the best model of an earlier version on the held-out data of today."""
+        if self._is_stale:
+            model, self._is_stale = self._stored(), False
+            self._best = self._losses(model, self._peer.trainer.evaluate(model).get("loss"))
+
+    def _rejects(self, losses: Losses) -> bool:
+        return self._best is not None and losses.are_clearly_above(self._best, counts_bias=self._rounds >= SETTLED)
+
+    def _losses(self, model: Vector, loss: float | None) -> Losses | None:
+        peer = self._peer
+        assign(peer.trainer.model, model)
+        losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
+        return losses if losses is not None or loss is None else losses_of_mean(loss, self._best)
+
+    def _alone(self) -> Losses | None:
+        """Return the losses of a model trained on this member's data alone; None if that is too costly, or diverges.
+
+        Noise costs accuracy on purpose, so a model with noise is not compared. A user's own loop may do anything, so it
+        does not run unasked.
+        """
+        peer, federation = self._peer, self._peer.federation
+        terms, task = federation.charter.training, federation.task.task
+        is_costly = peer.trainer.size > ALONE_PARAMETERS or isinstance(task, LoopTask)
+        if is_costly or federation.charter.privacy is not None or not terms.rounds:
+            return None
+        rounds, until = min(terms.rounds, math.ceil(ALONE_STEPS / terms.local_steps)), time.monotonic() + ALONE_SECONDS
+        training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.seed)
+        try:
+            model = make_model(task)
+            load_model(federation.model_path, model)
+            for vector in alone_models(task, peer.data, flatten(model), rounds, training):  # noqa: B007 - the last
+                if time.monotonic() > until:
+                    break
+            return self._losses(vector, peer.trainer.evaluate(vector).get("loss"))
+        except P2pflError:
+            return None
+
+
+def judge_fetched(home: Home) -> str:
+    """Judge a fetched model as a peer judges its last average, and write the verdict into it; return the warning."""
+    path = home.run_path / MODEL_FILE
+    try:
+        peer = Peer.prepare(home, trains=False)
+        load_model(path, peer.trainer.model)
+        fetched = flatten(peer.trainer.model)
+        chosen = OwnBest(peer).choose(fetched, peer.trainer.evaluate(fetched).get("loss"), is_done=True)
+    except P2pflError as error:
+        return f"this member's held-out data has not checked the model: {error}"
+    if warning := "; ".join(chosen.warnings):
+        about = {"warning": warning} | ({} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)})
+        assign(peer.trainer.model, chosen.model)
+        save_model(path, peer.trainer.model, metadata_in(path) | about)
+    return warning

@@ -1,0 +1,117 @@
+"""Finds a member's value, before the training begins. Needs torch."""
+
+import hashlib
+import json
+import math
+import os
+import secrets
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import RoundFailed
+from p2pfl.core.study import NoAnswer, StudyMember, SumRequest, Sums
+from p2pfl.crypto.suite import suite
+from p2pfl.gossip.study.machine import MAX_STARTS, Party, StudyMachine
+from p2pfl.learning.baselines import Training, alone_models
+from p2pfl.learning.task import Data, Task, make_model, read_data
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.disk.federation import open_federation
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.store import KEY_MODE, make_folder, privately, sha256_of, write_atomic
+from p2pfl.node.jobs.kind import OwnJob, Runtime
+from p2pfl.node.jobs.machine_job import run_machine
+from p2pfl.node.jobs.study import endings_in, keep_ending
+from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, MODEL_FILE, note, read_record
+from p2pfl.studies.contributions import above_chance, made_up_rows, pooled_products
+
+
+def estimate(job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) -> None:
+    """Note this member's value in its record, or else why it has none. The training goes on in both cases."""
+    record, folder = read_record(job.folder), job.folder / FOLDER
+    if record.value is not None or record.problem:
+        return
+    make_folder(folder)
+    torch.set_num_threads(1)
+    task = open_federation(home.charter_path).of_member(home.data).task.task
+    data = read_data(task, home.data)
+    if not record.rows:
+        _train_alone(job, task, data, runtime)
+    try:
+        if not (folder / BASIS_FILE).exists():
+            _add_up(job, task, data, runtime, min_rows)
+        note(job.folder, value=value_of(task, folder / MODEL_FILE, json.loads((folder / BASIS_FILE).read_bytes())))
+    except (RoundFailed, NoAnswer) as error:
+        note(job.folder, problem=str(error))
+
+
+def value_of(task: Task, model_file: Path, basis: dict[str, object]) -> float:
+    """Return the value of a model on the rows that are made up from the pooled sums. Auditors call this, too."""
+    inputs, targets = made_up_rows(np.array(basis["products"], float), len(task.classes))
+    model = make_model(task)
+    load_model(model_file, model)
+    with torch.no_grad():
+        outputs = model.eval()(torch.from_numpy(inputs)).double().numpy()
+    return round(max(0.0, above_chance(outputs, targets)), 6)
+
+
+def _digest(data: Data) -> str:
+    return hashlib.sha256(data.test.inputs.numpy().tobytes() + data.test.targets.numpy().tobytes()).hexdigest()
+
+
+def _train_alone(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime) -> None:
+    terms, rounds, model = job.charter.training, job.charter.rounds, make_model(task)
+    load_model(job.files / job.charter.model.file, model)
+    training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, secrets.randbits(63), terms.patience or 0)
+    vector = flatten(model)
+    try:
+        for number, vector in enumerate(alone_models(task, data, flatten(model), rounds, training)):  # noqa: B007
+            runtime.progress("training alone, to compare", number + 1, rounds)
+    except RoundFailed:  # It diverges. The others need this member's sums all the same.
+        vector = flatten(model)
+    assign(model, vector)
+    with privately():
+        save_model(job.folder / FOLDER / MODEL_FILE, model, {"member": job.member})
+    metrics = Trainer(task, data, local_steps=1, batch_size=terms.batch_size, clip_norm=0.0, seed=0).evaluate(vector)
+    note(job.folder, alone={key: each for key, each in metrics.items() if math.isfinite(each)}, rows=_digest(data))
+
+
+def _add_up(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime, min_rows: int) -> None:
+    """Agree with all members on the basis, and write it."""
+    charter, record, folder = job.charter, read_record(job.folder), job.folder / FOLDER
+    if record.rows != _digest(data):
+        raise RoundFailed("the rows have changed since the job began, and two sums would show the change")
+    if record.starts >= MAX_STARTS:
+        raise RoundFailed(f"the sum has started {MAX_STARTS} times")
+    note(job.folder, starts=record.starts + 1)
+    own = np.frombuffer(bytes.fromhex(sha256_of(folder / MODEL_FILE, "the own model")), "<u8")
+    inputs, targets = data.test.inputs.double().numpy(), data.test.targets.numpy()
+
+    def basis(seat: StudyMember) -> Sums[bytes]:
+        # The hashes come first. A free rider could else train on the made-up rows.
+        hashes = yield SumRequest("models", own * (np.arange(seat.members) == seat.place)[:, None].astype(np.uint64))
+        models = {name: each.astype("<u8").tobytes().hex() for name, each in zip(charter.names(), hashes, strict=True)}
+        try:
+            products = yield from pooled_products(seat, inputs, targets, len(task.classes))
+        except NoAnswer as error:  # All members find it, and end in the usual way.
+            return json.dumps({"no_answer": str(error)}).encode()
+        return json.dumps({"format": 1, "job": job.id, "models": models, "products": products.tolist()}).encode()
+
+    names, me = dict(zip(charter.roster(), charter.names(), strict=True)), charter.names().index(job.member)
+    party = Party(charter.hash(), charter.roster()[me], names, min_rows, record.starts, 16 * inputs.nbytes)
+    machine = StudyMachine(
+        party, suite(charter.security.suite), basis, os.urandom, endings_in(folder), runtime.progress
+    )
+    runtime.progress("waits for the other members")
+    # On lanes of its own: members that are done here already begin to train.
+    apart = replace(runtime, transport=runtime.second_transport or runtime.transport)
+    run_machine(job, apart, machine, lambda ending: keep_ending(folder, ending))
+    if machine.agreed is None:
+        raise RoundFailed("the members have not agreed on the sum")
+    if why := json.loads(machine.agreed.answer).get("no_answer"):
+        raise NoAnswer(why)
+    write_atomic(folder / BASIS_FILE, machine.agreed.answer, KEY_MODE)

@@ -1,0 +1,113 @@
+"""What each member has given, and what it gets or pays: from the terms and the members' signed ends."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.contribution_terms import settle
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import End
+from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.training.contributions.record import read_record
+from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
+
+LIMITS = (
+    "A value says how much better than guessing a member's own model is, on made-up rows like those of all members.",
+    "Shares are estimates. They show whose data is poor, but small differences mean little.",
+    "Do not use them where members specialize: data that helps only together with the others' is undervalued.",
+    "Each member reports its own figures. An auditor can check each value. No money moves.",
+)
+
+
+@dataclass(frozen=True)
+class Part:
+    """One member's line.
+
+    Attributes:
+        value: from 0 to 1; None if it has reported none.
+        rounds: those in which it was in a sum.
+        share: of all members' value, from 0 to 1.
+        cost, fee, payment: in the members' currency. It receives a positive payment.
+        sent_bytes, processor_seconds: of the training's last process there. They are not paid for.
+    """
+
+    value: float | None
+    rounds: int
+    share: float
+    cost: float
+    fee: float
+    payment: float
+    sent_bytes: float | None
+    processor_seconds: float | None
+
+
+@dataclass(frozen=True)
+class Statement:
+    """The contributions of a training, as one member sees them.
+
+    Attributes:
+        members: the same at all members, once all have ended. Empty if nobody has a value.
+        waits_for: the members that have not ended. Until they have, all shares and payments are provisional.
+        metric: `auc`, `accuracy` or `r2`.
+        together, alone: that metric of the common model and of this member's own, on its held-out rows.
+        benefit: their difference. These three stay with this member.
+        warnings: what is unusual in this job.
+        limits: what the figures mean, and where they should not be used.
+    """
+
+    members: dict[str, Part]
+    waits_for: tuple[str, ...]
+    metric: str
+    together: float | None
+    alone: float | None
+    benefit: float | None
+    warnings: tuple[str, ...]
+    limits: tuple[str, ...] = LIMITS
+
+
+def statement_of(job: OwnJob[Charter], run: Path, ends: Mapping[str, End]) -> Statement:
+    """Return the statement of a training that is done here. `run` is its run folder.
+
+    Raises:
+        InvalidConfig: the job has no contributions.
+    """
+    terms = job.charter.contributions if isinstance(job.charter, Charter) else None
+    if terms is None or job.charter.task.table is None:
+        raise InvalidConfig(
+            f"job {job.id[:8]} has no contributions; propose a training on a table with --contributions"
+        )
+    charter, record, names = job.charter, read_record(job.folder), job.charter.names()
+    figures = {name: ends[name].figures if name in ends else {} for name in names}
+    # Each figure is a member's claim, so none may exceed what an honest member can have.
+    classes = len(job.charter.task.table.target.classes or ())
+    best = 0.5 if classes == 2 else 1.0
+    values = {name: min(max(each["value"], 0.0), best) for name, each in figures.items() if "value" in each}
+    rounds = {name: int(min(max(each.get("summed", 0), 0), charter.rounds)) for name, each in figures.items()}
+    accounts = settle({name: values.get(name, 0.0) for name in names}, rounds, terms.fees_of(names), terms.price)
+    members = {
+        name: Part(
+            values.get(name), rounds[name], each.share, each.cost / 100, each.fee / 100, each.payment / 100,
+            figures[name].get("sent"), figures[name].get("seconds"),
+        )
+        for name, each in accounts.items()
+        if values
+    }  # fmt: skip
+
+    waits_for = tuple(name for name in names if name not in ends)
+    warnings = [f"This member has no value: {record.problem}."] * bool(record.problem)
+    warnings += [f"Provisional until {', '.join(waits_for)} has ended."] * bool(waits_for)
+    warnings += ["No member's model is better than guessing, so nobody has a share."] * ({*values.values()} == {0.0})
+    for name in (name for name in members if name in ends):
+        if name not in values:
+            warnings.append(f"{name} has reported no value, and so has no share.")
+        elif job.member in values and ends[name].digests != ends[job.member].digests:
+            warnings.append(f"{name} has signed other pooled sums than this member; ask for an audit.")
+        if rounds[name] + record.absent.get(name, 0) > charter.rounds:
+            warnings.append(f"{name} claims {rounds[name]} rounds, but was absent in {record.absent[name]}.")
+
+    metric, progress = {0: "r2", 2: "auc"}.get(classes, "accuracy"), read_progress(run / STATUS_FILE)
+    together = progress.metrics.get(metric) if progress is not None and progress.outcome == "done" else None
+    alone = record.alone.get(metric)
+    benefit = None if together is None or alone is None else together - alone
+    return Statement(members, waits_for, metric, together, alone, benefit, tuple(warnings))

@@ -1,0 +1,107 @@
+"""What a training with contributions reveals, which ones a member may sign, and what it publishes at the end."""
+
+import json
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from itertools import accumulate
+from pathlib import Path
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.contribution_terms import ContributionTerms, hundredths
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import TERMS_FILE
+from p2pfl.core.trace import RoundEnded
+from p2pfl.node.disk.store import sha256_of
+from p2pfl.node.disk.tracefile import TraceReader
+from p2pfl.node.jobs.kind import Job, OwnJob, Result, Summary
+from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, note, read_record
+
+MAX_MEMBERS = 64
+
+MAX_WIDTH, MAX_TESTS = 256, 1 << 23
+"""The most inputs and classes, and the most tests for small cells; both keep one sum below its limit."""
+
+
+def with_contributions(summary: Summary, job: Job[Charter], terms: ContributionTerms) -> Summary:
+    """Return a training's six lines with what contributions add to them."""
+    fees = terms.fees_of(job.charter.names())
+    listed = ", ".join(f"{name} {fee:,.2f}" for name, fee in fees.items())
+    money = f"; fees: {listed}; each round in a sum earns {terms.price:g}, and the rest is divided by shares"
+    return summary._replace(
+        sends=f"{summary.sends}; for contributions, masked sums over your held-out rows",
+        others_learn=f"{summary.others_learn}; the exact means and covariances of all members' held-out rows, by "
+        f"class; sums over fewer than {terms.min_rows} rows of others are left out, but differences can show them; "
+        "HOW GOOD YOUR DATA IS, as one number that the whole consortium sees, with your rounds, bytes and processor "
+        "time",
+        members=summary.members + money * any(fees.values()),
+    )
+
+
+def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
+    """Check that contributions can be computed for any members with which the job may run.
+
+    Raises:
+        InvalidConfig: they cannot, or the fees may not cover the costs.
+    """
+    from p2pfl.tables.input_layout import InputLayout  # noqa: PLC0415 - a standing peer reads no tables
+
+    charter, table, names = job.charter, job.charter.task.table, job.charter.names()
+    fewest = max(1, charter.averaging.colluders) + 2
+    if job.min_members < fewest or len(names) > MAX_MEMBERS:
+        raise InvalidConfig(
+            f"contributions need {fewest} to {MAX_MEMBERS} members; with fewer, each learns the others' sums"
+        )
+    if job.continues is not None:
+        raise InvalidConfig("contributions do not apply with --continue: all members would begin with a good model")
+    width = 0 if table is None else InputLayout.of(table).width + (len(table.target.classes or ()) or 2)
+    if width > MAX_WIDTH or width * (width + 1) // 2 * len(names) * (terms.min_rows - 1) > MAX_TESTS:
+        raise InvalidConfig(
+            f"the model has {width} inputs and classes, too many for contributions; name fewer --columns"
+        )
+    if terms.min_rows < (floor := job.dataset.limits.min_rows):
+        raise InvalidConfig(f"the data set {job.dataset.name} needs contributions.min_rows = {floor}; propose it so")
+    for name in sorted(terms.fees.keys() - {*names}):
+        raise InvalidConfig(f"contributions.fees: {name} is not invited; the invited are {', '.join(names)}")
+    most = terms.price * charter.rounds
+    spare = sorted(hundredths(fee) - hundredths(most) for fee in terms.fees_of(names).values())
+    if min([*accumulate(spare)][job.min_members - 1 :]) < 0:
+        raise InvalidConfig(
+            f"the fees may not cover the costs of {most:,.2f} for each member; raise the fees, or lower the price"
+        )
+
+
+def verify_members(job: OwnJob[Charter]) -> None:
+    """Raise `InvalidConfig` if this sum and earlier ones over other members would give away one member's sums."""
+    from p2pfl.node.jobs.study_history import exposed_members  # noqa: PLC0415 - loads all studies
+
+    colluders = max(1, job.charter.averaging.colluders)
+    if names := exposed_members(job, colluders, lambda earlier: _has_contributions(earlier.folder)):
+        raise InvalidConfig(
+            f"an earlier training with contributions had other members, so the difference would expose the sums of "
+            f"{' and '.join(names)}; propose it with the same members, or without contributions"
+        )
+
+
+def _has_contributions(job: Path) -> bool:
+    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):  # only the invited have a job's terms
+        return "contributions" in json.loads((job / "files" / TERMS_FILE).read_bytes())["terms"]
+    return False
+
+
+def published(job: OwnJob[Charter], trace: Path, result: Result, **costs: float) -> Result:
+    """Return a training's result; with contributions, also this member's value, its rounds, and the basis's hash."""
+    if job.charter.contributions is None:
+        return result
+    summed: dict[int, RoundEnded] = {}
+    for entry in TraceReader(trace).read_new():
+        if not isinstance(ended := entry.event, RoundEnded) or ended.round >= job.charter.rounds or ended.settling:
+            continue
+        # On a fixed graph without masks, a round has no outcome.
+        if ended.outcome in ("full", "partial") or (not ended.outcome and ended.heard):
+            summed[ended.round] = ended
+    if (value := read_record(job.folder).value) is None:
+        return replace(result, figures={"summed": len(summed), **costs})
+    note(job.folder, absent=dict(Counter(name for ended in summed.values() for name in ended.absent)))
+    basis = sha256_of(job.folder / FOLDER / BASIS_FILE, "the basis of the contributions")
+    return replace(result, figures={"value": value, "summed": len(summed), **costs}, digests={"basis": basis})

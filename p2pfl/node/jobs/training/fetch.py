@@ -1,0 +1,95 @@
+"""A member that has missed the end of a training fetches its result: the average that enough of the others name."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig, RemoteError, TransportError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.trace import Note, PeerFinished
+from p2pfl.crypto.identity import Identity
+from p2pfl.node.charter.averages import Averages
+from p2pfl.node.charter.draft_exchange import RETRY, ignore_lane, ignore_refusal, transport_under
+from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, fetch_file, fetch_result
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, FETCHED, FINISHED_FILE, MODEL_FILE
+from p2pfl.node.disk.start_file import Start, write_over
+from p2pfl.node.disk.store import make_folder, write_atomic
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.jobs.training.start_model import PROOF_BYTES, named_by_enough, stream_to
+from p2pfl.node.monitoring.status_file import STATUS_FILE
+
+
+async def offer_result(
+    home: Home, charter: Charter, identity: Identity, wait: float, tell: Callable[[str], None]
+) -> None:
+    """Answer members who ask for the result, for `wait` seconds. `tell` is called with each who has fetched it."""
+    transport, server = transport_under(home, charter, identity), DraftServer(None, Averages(home, charter), charter)
+    told = set[PeerId]()
+    async with transport.run(home.config.listen, ignore_lane, ignore_refusal), trio.open_nursery() as nursery:
+        transport.set_stream_handler(PROTOCOL, server.serve)
+        nursery.start_soon(transport.keep_reachable, home.config.announce)
+        nursery.cancel_scope.deadline = trio.current_time() + wait
+        while True:
+            await trio.sleep(RETRY)
+            for member in charter.members:
+                if member.peer_id in server.were_sent - told:
+                    told.add(PeerId(member.peer_id))
+                    tell(f"{member.name} has fetched the model")
+
+
+async def take_result(home: Home, charter: Charter, identity: Identity, wait: float) -> tuple[Start, list[str]]:
+    """Ask the others for `wait` seconds, and save the result as this member's model.
+
+    Returns:
+        The result, and who has named it; or `Start()`, and who has named any.
+
+    Raises:
+        P2pflError: a file cannot be written, or the network cannot be used at all.
+    """
+    others = {PeerId(member.peer_id): member for member in charter.members if member.peer_id != identity.peer_id}
+    transport, until = transport_under(home, charter, identity), trio.current_time() + wait
+    named, received = dict[PeerId, Start](), home.run_path / "received.safetensors"
+    initial, result = home.charter_path.parent / charter.model.file, Start()
+
+    async def ask(peer: PeerId) -> None:
+        with suppress(RemoteError, TransportError):  # it does not run
+            async with stream_to(transport, others[peer]) as stream:
+                named[peer] = await fetch_result(stream)
+
+    make_folder(home.run_path)
+    async with transport.run((), ignore_lane, ignore_refusal):
+        while True:
+            async with trio.open_nursery() as nursery:
+                for peer in others:
+                    nursery.start_soon(ask, peer)
+            chosen = named_by_enough(charter, Start(), named)
+            for peer in [peer for peer, start in named.items() if start == chosen != Start()]:
+                with suppress(RemoteError, TransportError, InvalidConfig):  # another one has it too
+                    async with stream_to(transport, others[peer]) as stream:
+                        await fetch_file(
+                            stream, AVERAGE_FILE, received, chosen.sha256, initial.stat().st_size + PROOF_BYTES
+                        )
+                    result = chosen
+                    break
+            if result != Start() or trio.current_time() >= until:
+                break
+            await trio.sleep(RETRY)
+    names = sorted(
+        others[peer].name for peer, start in named.items() if Start() != start and result in (Start(), start)
+    )
+    if result != Start():
+        run = home.run_path
+        own = next(path for path in (run / MODEL_FILE, run / CARRIED_FILE, initial) if path.exists())
+        about = {"charter": charter.hash().hex(), "member": home.config.name, "rounds": str(result.rounds)}
+        write_over(own, received, run / MODEL_FILE, about)
+        received.replace(run / AVERAGE_FILE)
+        trace = TraceWriter(run / TRACE_FILE, lambda: (0, 0), home.config.logging.trace_bytes)
+        trace.write(Note(f"fetched the result that {', '.join(names)} name"))
+        trace.write(PeerFinished("done", result.rounds, agreed=True, reason=FETCHED))
+        trace.close()
+        (run / STATUS_FILE).unlink(missing_ok=True)  # of a peer that came too late
+        write_atomic(run / FINISHED_FILE, f"{about['charter']}\n".encode())
+    return result, names

@@ -1,0 +1,318 @@
+"""A training as a job. It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder."""
+
+import codecs
+import os
+import re
+import time
+import tokenize
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
+from p2pfl.core.terms import AveragingTerms
+from p2pfl.core.text import quoted
+from p2pfl.core.trace import Event, Note, PeerFinished, PeerStarted, RoundEnded, Waiting
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.disk.charter_file import render_charter
+from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
+from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
+from p2pfl.node.disk.run_owner import has_finished
+from p2pfl.node.disk.start_file import metadata_in, write_over
+from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
+from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
+from p2pfl.node.jobs.training.contributions import terms as contributions
+from p2pfl.node.jobs.training.summary import SCRIPT, summarize
+from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
+
+RUN_FOLDER = "run"
+SHOWN_FAULTS = 3
+DELTA = 1e-5
+"""The largest delta at which a job is charged. Else a proposer could buy a small epsilon with a large delta."""
+
+
+class Training(Kind[Charter]):
+    """See `p2pfl.node.jobs.kind.Kind`."""
+
+    charter_type = Charter
+    can_continue = True
+    # Never the model's own file, which can have a member's unsent update and its personal tensors.
+    shared_result = f"{RUN_FOLDER}/{AVERAGE_FILE}"
+
+    def draft(self, request: Request) -> tuple[str, Values]:
+        """Draft the terms, and write the initial model and the task's file."""
+        from p2pfl.node.jobs.training.draft import draft_training  # noqa: PLC0415 - loads torch
+
+        return draft_training(request)
+
+    def name_of(self, charter: Charter) -> str:  # noqa: ARG002
+        """Return `training`."""
+        return "training"
+
+    def summary(self, job: Job[Charter]) -> Summary:
+        """Return the six lines."""
+        terms = job.charter.contributions
+        return summarize(job) if terms is None else contributions.with_contributions(summarize(job), job, terms)
+
+    def scope(self, job: Job[Charter]) -> Scope:
+        """Return the columns of a built-in task's table, or the hash of another task's file, which can read all."""
+        task, table = job.charter.task, job.charter.task.table
+        unmasked = "it sends this member's model without masks" if job.charter.averaging.masks == "off" else ""
+        if not unmasked and not job.charter.averaging.colluders:
+            unmasked = "with colluders = 0, its masks promise nothing against one dishonest member"
+        if job.charter.contributions is not None:
+            return Scope(needs_person="it tells all members how good this member's data is")
+        if task.source == SCRIPT:
+            return Scope(needs_person="somebody has to run a script for it")
+        if task.source not in BUILT_IN:
+            return Scope(tasks=(task.sha256,), needs_person=unmasked)
+        is_table = task.source == "tabular" and table is not None
+        return Scope((*table.columns, table.target.column) if is_table and table else None, needs_person=unmasked)
+
+    def cost(self, charter: Charter) -> Mapping[str, float]:
+        """Return the epsilon of all its rounds."""
+        budget, examples, cost = charter.budget, charter.example_budget, {}
+        if budget is not None:
+            budget = replace(budget, delta=min(DELTA, budget.delta))
+            cost["member"] = budget.spent(charter.rounds * budget.rho) if charter.rounds else 0.0
+        if examples is not None:
+            examples = replace(examples, delta=min(DELTA, examples.delta))
+            cost["example"] = examples.spent(charter.rounds * examples.steps)
+        return cost
+
+    def colluders(self, charter: Charter) -> int:
+        """Return the charter's own number, but at least one: else a single member could hand out a false model."""
+        return max(1, charter.averaging.colluders)
+
+    def check(self, job: OwnJob[Charter]) -> Checked:
+        """Check the files, the topology for each possible number of members, and this member's data."""
+        from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415
+        from p2pfl.node.disk.charter_check import terms_faults  # noqa: PLC0415
+
+        charter = job.charter
+        _verify_files(job)
+        if charter.averaging.topology == "edges" and job.min_members < len(charter.members):
+            raise InvalidConfig("averaging.edges names all members, so all must take part; remove min_members")
+        for count in range(job.min_members, len(charter.members)):
+            for fault in topology_faults(charter.model_copy(update={"members": charter.members[:count]})):
+                raise InvalidConfig(f"with {count} members, which min_members allows: {fault}")
+        for fault in terms_faults(job.files / RESERVED_FILE, charter):
+            raise InvalidConfig(fault)
+        if charter.contributions is not None:
+            contributions.verify(job, charter.contributions)
+        examples, notes = _examples(job)
+        return Checked(notes, (*_full_batches(charter, examples), *_small_weights(charter), *_unknown_start(job)))
+
+    def verify_members(self, job: OwnJob[Charter]) -> None:
+        """Check that the sum for contributions has the members of earlier ones."""
+        if job.charter.contributions is not None:
+            contributions.verify_members(job)
+
+    def run(self, job: OwnJob[Charter], runtime: Runtime) -> Result:
+        """Train, from the checkpoint if there is one."""
+        home, charter = home_of(job), job.charter
+
+        def watch(event: Event) -> None:
+            if isinstance(event, PeerStarted):
+                runtime.progress("connecting")
+            elif isinstance(event, Waiting):
+                runtime.progress(f"waits for {', '.join(event.missing)}")
+            elif isinstance(event, RoundEnded) and event.round < charter.rounds:
+                runtime.progress("training", event.round + 1, charter.rounds)
+            elif isinstance(event, RoundEnded):
+                runtime.progress("averaging without training")
+
+        if not has_finished(home.run_path, charter):
+            runtime.progress("loading the data")
+            from p2pfl.node.jobs.training.run import run_charter  # noqa: PLC0415 - loads torch
+            from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - loads torch
+
+            if charter.contributions is not None:
+                from p2pfl.node.jobs.training.contributions.estimate import estimate  # noqa: PLC0415 - loads torch
+
+                estimate(job, home, runtime, charter.contributions.min_rows)
+            run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch)
+        progress = read_progress(home.run_path / STATUS_FILE)
+        if not has_finished(home.run_path, charter):
+            raise RoundFailed("the training was stopped")
+        if not (average := home.run_path / AVERAGE_FILE).exists():
+            raise RoundFailed("no round of the training has given an average")
+        result = Result(tensors_digest(average), charter.rounds if progress is None else progress.rounds)
+        costs = {"sent": runtime.transport.bytes_out, "seconds": round(time.process_time())}
+        return contributions.published(job, home.run_path / TRACE_FILE, result, **costs)
+
+    def digest_of(self, path: Path) -> str:
+        """Return the hash of a file's tensors: each member's file has its own metadata."""
+        return tensors_digest(path)
+
+    def fetched(self, job: OwnJob[Charter], result: Result) -> Result:
+        """Write the model, and end the trace, so that the commands for a run's model work."""
+        home = home_of(job)
+        model = home.run_path / MODEL_FILE  # from a stop, it has this member's personal tensors
+        base = model if model.exists() else job.files / job.charter.model.file
+        write_over(base, home.run_path / AVERAGE_FILE, model, metadata_in(base))
+        trace = TraceWriter(home.run_path / TRACE_FILE, lambda: (0, 0))
+        trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
+        trace.write(PeerFinished("done", result.rounds, agreed=True))
+        trace.close()
+        return contributions.published(job, home.run_path / TRACE_FILE, result)
+
+    def result(self, job: OwnJob[Charter]) -> Any:
+        """Return the trained `torch.nn.Module`, in evaluation mode."""
+        from p2pfl.learning.task import make_model  # noqa: PLC0415 - loads torch
+        from p2pfl.learning.vector import load_model  # noqa: PLC0415 - loads torch
+        from p2pfl.node.disk.federation import open_federation  # noqa: PLC0415 - loads torch
+
+        home = home_of(job)
+        model = make_model(open_federation(home.charter_path).of_member(home.data).task.task)
+        load_model(home.run_path / MODEL_FILE, model)
+        return model.eval()
+
+    def describe(self, job: OwnJob[Charter]) -> list[str]:
+        """Return the model's metrics on this member's held-out data, and where it is."""
+        run = job.folder / RUN_FOLDER
+        progress = read_progress(run / STATUS_FILE)
+        metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
+        figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
+        measured = [f"on this member's held-out data: {figures}"] if figures else []
+        if job.charter.contributions is not None:
+            measured.append(f"each member's share: p2pfl contributions {quoted(job.home.path)} {job.id[:8]}")
+        return [*measured, f"next: p2pfl evaluate {quoted(job.home.path)} --job {job.id[:8]}"]
+
+
+KIND = Training()
+
+
+def home_of(job: OwnJob[Charter]) -> Home:
+    """Write the charter and a `peer.toml` into the folder of a job in force, and return it as a member's folder."""
+    path, config = job.folder / CONFIG_FILE, job.home.config
+    seed = 0  # a secret one for each job, whatever the member has set; see `p2pfl.node.disk.seed_file`
+    log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
+    values = {
+        "charter": f"files/{RESERVED_FILE}", "next": "", "run": RUN_FOLDER, "seed": seed, "logging": log,
+        "identity": os.path.relpath(job.home.identity_path, job.folder), "announce": (), "mdns": False,
+        "datasets": {}, "approve": (), "data": job.dataset.data,
+    }  # fmt: skip
+    own = config.model_copy(update=values)
+    for target, text in ((job.files / RESERVED_FILE, render_charter(job.charter)), (path, render_config(own))):
+        if not target.exists() or target.read_bytes() != text.encode():
+            write_atomic(target, text.encode(), KEY_MODE)
+    return Home(job.folder, own, run=job.folder / RUN_FOLDER)
+
+
+def _verify_files(job: Job[Charter]) -> None:
+    """Check that the proposal has the charter's files and no other: a task could import one that nobody has read."""
+    task, model = job.charter.task, job.charter.model
+    hashes = {model.file: model.sha256} | (
+        {} if task.source in BUILT_IN else {task.source.rpartition(":")[0]: task.sha256}
+    )
+    found = {path.name for path in job.files.iterdir() if path.is_file()} - {TERMS_FILE}
+    for name in sorted(found ^ hashes.keys()):
+        raise InvalidConfig(f"the proposal's files are not those that its terms name: {name}; refuse it")
+    for name, sha256 in hashes.items():
+        if sha256_of(job.files / name, "a file of the proposal") != sha256:
+            raise InvalidConfig(f"the proposal's file {name} is not the one that its terms name; refuse it")
+    if task.source not in BUILT_IN and not _is_utf8(job.files / (name := task.source.rpartition(":")[0])):
+        raise InvalidConfig(
+            f"{name}: Python would not read it as UTF-8, so it may run other code than people see; its proposer must "
+            "save it as UTF-8, with LF or CRLF, and without a line that names another coding"
+        )
+
+
+def _is_utf8(path: Path) -> bool:
+    """Under `# coding: utf-7`, a comment can hold a line break and code."""
+    # Python ends a line at a lone CR. `tokenize` would miss a coding after it, and a terminal hides the code before it.
+    if re.search(rb"\r(?!\n)", path.read_bytes()):
+        return False
+    with suppress(SyntaxError), path.open("rb") as opened:
+        return codecs.lookup(tokenize.detect_encoding(opened.readline)[0]).name in ("utf-8", "utf-8-sig", "ascii")
+    return False
+
+
+def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
+    """Read this member's data as the training will; return the number of training examples, and lines about them."""
+    charter, data = job.charter, job.dataset.data
+    private = None if charter.privacy is None else charter.privacy.examples
+    if charter.task.source == "tabular" and charter.task.table is not None and private is None:
+        return _rows(job)
+    if charter.task.source == SCRIPT:
+        return 0, ("this job trains in a script of yours, which calls p2pfl.join with its id once you have approved",)
+    from p2pfl.learning.loading.members import task_of_member  # noqa: PLC0415 - loads torch
+    from p2pfl.learning.task import load_agreed_task, read_data  # noqa: PLC0415 - loads torch
+
+    examples = len(read_data(task_of_member(load_agreed_task(charter, job.files).task, charter, data), data).train)
+    if not examples:  # a task with its own loop need not tell
+        return 0, (f"the task has opened the data set {job.dataset.name}",)
+    if private is not None and examples < private.samples_min:
+        raise InvalidConfig(
+            f"the data set {job.dataset.name} has {examples} training examples, fewer than "
+            f"privacy.examples.samples_min = {private.samples_min}, so the noise would not protect them; refuse the job"
+        )
+    return examples, (f"the data set {job.dataset.name} has {examples} training examples",)
+
+
+def _rows(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
+    """Check a table without torch."""
+    from p2pfl.tables.check import check_table  # noqa: PLC0415
+    from p2pfl.tables.ranges import WIDEN  # noqa: PLC0415
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    data, table, rows = job.dataset.data, job.charter.task.table, []
+    remarks: list[str] = []
+    if not isinstance(data.get("path"), str) or table is None:
+        raise InvalidConfig(f"the data set {job.dataset.name} names no table; give it a path in peer.toml")
+    for path in (data[key] for key in ("path", "test_path") if key in data):
+        found = check_table(Path(path), table, options_of(data), with_inputs=False)
+        if found.faults:
+            # Several at once, since each may cost a new proposal. Nobody can edit the terms of a job.
+            shown = ". Also: ".join(map(str, found.faults[:SHOWN_FAULTS]))
+            shown = shown.replace(WIDEN, "have the job proposed again with a wider range")
+            more = f" (and {len(found.faults) - SHOWN_FAULTS} more)" if len(found.faults) > SHOWN_FAULTS else ""
+            raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {shown}{more}")
+        rows.append(found.rows)
+        remarks += [f"read: {note}" for note in found.notes]
+        remarks += [f"check this: {line}" for profile in found.profiles for line in profile.warnings]
+    notes = (f"the data set {job.dataset.name} fits: {data['path']}, {rows[0]} rows", *remarks)
+    return rows[0] if len(rows) > 1 else rows[0] - rows[0] // 5, notes
+
+
+def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
+    if charter.privacy is not None or charter.training.batch_size < examples or not examples:
+        return ()
+    return (
+        f"a batch has all {examples} training examples of this member, so its update has no randomness: two such "
+        "trainings from one model, with and without this member, reveal its first update; a lower training.batch_size "
+        "prevents that",
+    )
+
+
+def _small_weights(charter: Charter) -> tuple[str, ...]:
+    averaging = charter.averaging
+    if averaging.weights != "samples" or averaging.alpha_min >= AveragingTerms().alpha_min:
+        return ()
+    return (
+        f"other members' weights may be as small as {averaging.alpha_min:g}, so a masked sum may nearly equal this "
+        "member's update; a higher averaging.alpha_min prevents that",
+    )
+
+
+def _unknown_start(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Check that the initial model is the result of the job that the proposal names, and say who gets it anew."""
+    if job.continues is None:
+        return ()
+    earlier = next((each for each in job.earlier() if each.id == job.continues), None)
+    average = None if earlier is None else earlier.folder / RUN_FOLDER / AVERAGE_FILE
+    if earlier is None or average is None or not average.exists():
+        return (
+            f"this member has no result of job {job.continues[:8]}, and cannot tell whether this one begins with it",
+        )
+    if tensors_digest(job.files / job.charter.model.file, tensors_in(average)) != earlier.result:
+        return (f"the initial model is not this member's result of job {job.continues[:8]}",)
+    new = ", ".join(name for name in job.charter.names() if name not in earlier.datasets)
+    return (f"{new} took no part in job {job.continues[:8]}, and with this proposal gets its model",) if new else ()

@@ -1,0 +1,125 @@
+"""The files with a peer's last average, which are all of its model that may leave the member.
+
+Its `model.safetensors` must not: that can have its own unsent update, and has its personal tensors.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import save
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import Malformed
+from p2pfl.core.machine import Vector
+from p2pfl.core.upload_log import Checkpoint
+from p2pfl.crypto.keyring import Keyring
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.group.proven import verify_average
+from p2pfl.gossip.last_average import LastAverage
+from p2pfl.learning.algorithms import PartialSharing
+from p2pfl.learning.task import Task, make_model
+from p2pfl.learning.training_terms import algorithm_of
+from p2pfl.learning.vector import assign, layout, save_model
+from p2pfl.node.disk.checkpoints import read_checkpoint
+from p2pfl.node.disk.run_files import AVERAGE_FILE, PROOF_FILE, STATE_FOLDER
+from p2pfl.node.disk.state_file import Owner, Unusable, checkpoint_paths
+from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.jobs.training.setup import Peer
+
+
+def shared_names(charter: Charter, task: Task) -> set[str]:
+    """Return the names of the tensors that members average: no personal ones, constants or integer buffers."""
+    algorithm, names = algorithm_of(charter.training, charter.averaging), layout(make_model(task)).names
+    return {name for name in names if not (isinstance(algorithm, PartialSharing) and algorithm.stays(name))}
+
+
+def save_average(peer: Peer, last: LastAverage | None) -> None:
+    """Write `AVERAGE_FILE`, and `PROOF_FILE` if there is a proof. A proof of an earlier average stays true, and stays.
+
+    Raises:
+        P2pflError: a file cannot be written.
+    """
+    if last is None:
+        return
+    _write(peer, last.rounds, last.vector, peer.home.run_path / AVERAGE_FILE)
+    if last.proof:
+        pieces = [each if isinstance(each, bytes) else each.data.cast("B") for each in last.proof]
+        replace_durably(peer.home.run_path / PROOF_FILE, pieces)
+
+
+def write_from_state(peer: Peer) -> None:
+    """Write `AVERAGE_FILE` from the checkpoints of a peer that left none, because it was killed or is of release 0.1.
+
+    Args:
+        peer: freshly prepared under the charter of that run.
+    """
+    charter = peer.federation.charter
+    for checkpoint in _checkpoints(peer):
+        # Peers on a fixed graph name no round of release. Their vector can be their own steps alone, unless it was
+        # just mixed, or comes from stars.
+        is_mixed = checkpoint.mixed or (charter.averaging.masks == "on" and checkpoint.round > charter.rounds)
+        is_gossiped = charter.averaging.topology != "groups" and is_mixed
+        if checkpoint.released >= 0 or is_gossiped:
+            rounds = checkpoint.released + 1 if checkpoint.released >= 0 else checkpoint.round
+            save_average(peer, LastAverage(rounds, checkpoint.base))
+            return
+
+
+def write_proven(peer: Peer, content: bytes, path: Path) -> int:
+    """Check another member's `PROOF_FILE`, and write what its `AVERAGE_FILE` has; return the number of its rounds.
+
+    Args:
+        peer: freshly prepared under the charter of that run. It serves one call.
+        content: of the file.
+        path: where to write.
+
+    Raises:
+        RemoteError: the content proves no average, or one beyond the step limit around this peer's last average.
+    """
+    plan, masks = peer.plan, peer.masks()
+    if not isinstance(plan, GroupPlan):
+        raise Malformed("sent the proof of an average, but this charter has none")
+    round, average = verify_average(plan, Keyring(peer.signer, peer.federation.charter), masks, content)
+    initial, own = peer.initial.take(), next(_checkpoints(peer), None)
+    bounds = Bounds(plan, initial, masks, peer.weight)
+    if own is not None:
+        bounds.steps.resume(initial, own)
+    # A liar can prove the far average that it has caused, and that all others have moved back.
+    if bounds.step(average, round, Carried(initial) if own is None else Carried.from_checkpoint(own))[1] > 1:
+        raise Malformed("sent an average that is farther from this member's last one than the norm bound allows")
+    _write(peer, round + 1, average, path)
+    return round + 1
+
+
+def write_median(initial: Path, averages: Sequence[Path], path: Path) -> None:
+    """Write the median of each floating-point value in some models. Where it is not finite, the initial value stays."""
+    medians = {}
+    with ExitStack() as files:
+        first, *others = (files.enter_context(safe_open(each, "pt")) for each in (initial, *averages))
+        for name in first.keys():  # noqa: SIM118 - no dict
+            if (own := first.get_tensor(name)).is_floating_point():
+                ordered = torch.stack([each.get_tensor(name) for each in others]).sort(0).values
+                middle = ordered[(len(others) - 1) // 2] / 2 + ordered[len(others) // 2] / 2
+                medians[name] = torch.where(middle.isfinite(), middle, own)
+    replace_durably(path, [save(medians)])
+
+
+def _checkpoints(peer: Peer) -> Iterator[Checkpoint]:
+    """Yield the intact checkpoints, the newest first."""
+    owner = Owner(peer.started.charter, peer.started.peer)
+    for number, path in checkpoint_paths(peer.home.run_path / STATE_FOLDER):
+        with suppress(Unusable):
+            yield read_checkpoint(path, owner, peer.initial.size, number)[0]
+
+
+def _write(peer: Peer, rounds: int, vector: Vector, path: Path) -> None:
+    charter, task = peer.federation.charter, peer.federation.task.task
+    model = make_model(task)
+    # Not as a mixed one: an algorithm would apply its own state to that.
+    assign(model, peer.trainer.model_after(vector, False))
+    save_model(path, model, {"charter": peer.started.charter, "rounds": str(rounds)}, only=shared_names(charter, task))

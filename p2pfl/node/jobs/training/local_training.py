@@ -1,0 +1,104 @@
+"""Local training for the driver: evaluates the model when it is time, pays the privacy budget, and makes the steps."""
+
+import math
+from collections.abc import Callable, Sequence
+
+import torch
+
+from p2pfl.core.example_privacy import ExampleBudget
+from p2pfl.core.ids import Round
+from p2pfl.core.machine import Trained, Vector
+from p2pfl.core.trace import Evaluated, Event, Note
+from p2pfl.core.upload_log import Stepped
+from p2pfl.learning.trainers.ranges import MaskedTrainer
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.node.disk.checkpoints import Checkpoints
+from p2pfl.node.jobs.training.best_average import OwnBest
+from p2pfl.node.memory import keeping_blocks
+
+SPENT = (
+    "the privacy budget for examples is spent, because rounds that were repeated after a restart count twice: this "
+    "member makes no more local steps, and averages what the others learn"
+)
+
+
+class LocalTraining:
+    """The `p2pfl.node.driver.Worker` of a peer.
+
+    Args:
+        trainer: makes the local steps.
+        evaluate_every: the number of rounds between two evaluations.
+        state: the trainer's state from the checkpoint that the peer resumed from.
+        pay: charges the privacy budget for a round's steps before they are made, and returns whether the budget allowed
+            them; see `pay_for_steps`. None without noise in the gradients.
+        threads: the number of torch's threads. Set in each call, because torch and its libraries keep the number per
+            calling thread.
+        best: is shown the models that are evaluated, and the one before the last round.
+    """
+
+    def __init__(
+        self,
+        trainer: Trainer | MaskedTrainer,
+        evaluate_every: int,
+        state: bytes | None = None,
+        pay: Callable[[Round], bool] | None = None,
+        threads: int = 1,
+        best: OwnBest | None = None,
+    ) -> None:
+        self._threads, self._best = threads, best
+        self._states: tuple[tuple[int, Callable[[], bytes | None]], ...] = ((-1, lambda: state),)
+        """The trainer's state after each of the last two rounds with training. It leaves a GPU while peers average."""
+        self._trainer = trainer
+        self._evaluate_every = evaluate_every
+        self._pay = pay
+        self._reported_spent = False
+
+    def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
+        """Make a round's local steps; see `p2pfl.node.driver.Worker`.
+
+        With noise in the gradients the loss is left out, because it is computed without noise.
+        """
+        torch.set_num_threads(self._threads)
+        with keeping_blocks():
+            return self._train(round, vector, seconds, mixed)
+
+    def _train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
+        events: list[Event] = []
+        is_due = not round % self._evaluate_every
+        if is_due or (self._best is not None and round == self._best.last_round):
+            model = self._trainer.model_after(vector, mixed)
+            metrics = self._trainer.evaluate(model)
+            events += [Evaluated(round, metrics)] if is_due else []
+            if self._best is not None:
+                self._best.see(round, model, metrics.get("loss"))
+            del model  # before the steps, which need the most memory
+        if self._pay is not None and not self._pay(round):
+            events += [] if self._reported_spent else [Note(SPENT)]
+            self._reported_spent = True
+            return Trained(round, vector.copy(), None, 0), events
+        trained = self._trainer.train(vector, round, seconds, mixed)
+        events += [Note(trained.note)] if trained.note else []
+        self._states[-1][1]()  # so that only one state is in pinned memory
+        # One assignment, because `state_before` runs in another thread.
+        self._states = (*self._states[-1:], (round, self._trainer.begin_state()))
+        loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
+        return Trained(round, trained.vector, loss, trained.steps, trained.ended_in), events
+
+    def state_before(self, round: int) -> bytes | None:
+        """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""
+        states = self._states
+        return next((state for trained, state in reversed(states) if trained < round), states[0][1])()
+
+
+def pay_for_steps(budget: ExampleBudget, checkpoints: Checkpoints, round: Round) -> bool:
+    """Record a round's local steps in the ledger, if the privacy budget allows them; return whether it does.
+
+    Called before the steps are made, so that a crash cannot leave steps that were not counted.
+
+    Raises:
+        StoreFailed: the ledger cannot be written.
+    """
+    if not budget.allows(checkpoints.steps + budget.steps):
+        return False
+    checkpoints.persist(Stepped(round, budget.steps))
+    return True

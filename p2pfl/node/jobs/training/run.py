@@ -1,0 +1,404 @@
+"""One run of a peer, from its start or restart until the last round, a signal, or an error."""
+
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+import trio
+
+from p2pfl.core.errors import InvalidConfig, StoreFailed
+from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.machine import Vector
+from p2pfl.core.trace import Evaluated, Event, Note, PeerFinished, Refused, RoundEnded, State, Waiting
+from p2pfl.core.upload_log import Checkpoint, Record
+from p2pfl.core.wire import VERSION
+from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.learning.task import make_model
+from p2pfl.learning.vector import assign, notes, save_model, share_the_rest
+from p2pfl.node.attendant import Attendant
+from p2pfl.node.disk.checkpoints import Checkpoints, MappedCheckpoint
+from p2pfl.node.disk.port_lock import RUNNING
+from p2pfl.node.disk.run_files import CONTRIBUTORS_FILE, FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
+from p2pfl.node.disk.seed_file import keep_seed
+from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, write_atomic, write_quickly
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.driver import Driver, Hooks
+from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
+from p2pfl.node.jobs.training.contributors import Contributors
+from p2pfl.node.jobs.training.last_average import save_average
+from p2pfl.node.jobs.training.local_training import LocalTraining, pay_for_steps
+from p2pfl.node.jobs.training.model_keeper import ModelKeeper, open_history
+from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
+from p2pfl.node.memory import mapped, return_large_blocks, reusing_chunks
+from p2pfl.node.monitoring.doctor_messages import RELEASE
+from p2pfl.node.monitoring.health import Endpoint, listen
+from p2pfl.node.monitoring.logs import log_event, logging_to
+from p2pfl.node.monitoring.metrics import Metrics, Sources, pages
+from p2pfl.node.monitoring.status import bytes_in, free_bytes
+from p2pfl.node.monitoring.status_file import METRICS_FILE, STATUS_FILE, StatusWriter
+from p2pfl.node.network.discovery import address_signer
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+METRICS_SECONDS = 2.0
+
+
+class Ended(NamedTuple):
+    """How a run ended.
+
+    Attributes:
+        is_training: whether a thread still makes local steps, because the peer was stopped in the middle of them. The
+            caller should end the process rather than wait for it.
+        has_next_charter: whether the peer was stopped to go on under the next charter.
+        absent: who was away then.
+    """
+
+    is_training: bool
+    has_next_charter: bool
+    absent: frozenset[str]
+
+
+def run_peer(peer: Peer) -> bool:
+    """Run a peer; return `is_training` of `run_charter`."""
+    return run_charter(peer).is_training
+
+
+def run_charter(peer: Peer, watch: Callable[[Event], None] = lambda _: None) -> Ended:
+    """Run a peer until the charter's last round, until the next charter, or until one of `STOP_SIGNALS` arrives.
+
+    `watch` is called with each event of its trace.
+
+    Raises:
+        P2pflError: the run failed.
+    """
+    home = peer.home
+    torch.set_num_threads(home.config.threads)
+    return_large_blocks()
+    # Sums of changes need most memory after their uploads are gone, so idle chunks would add to the peak.
+    sums_changes = peer.federation.charter.averaging.bits in (8, 16)
+    with (
+        _private(home.run_path),
+        _restoring_signal_handlers(),
+        exclusive(home.run_path, RUNNING),
+        logging_to(home.config.logging, home.path),
+        reusing_chunks(0 if sums_changes else peer.initial.size),
+        ExitStack() as files,
+    ):
+        _verify_unfinished(home.run_path / FINISHED_FILE, peer.plan.charter)
+        run = _Run.begin(peer, files)
+        run.watch = watch
+        is_training = bool(trio.run(run.run))
+        return Ended(is_training, run.has_next_charter, run.absent)
+
+
+def _verify_unfinished(path: Path, charter: bytes) -> None:
+    if path.exists() and read_text(path, "what this peer has finished").strip() == charter.hex():
+        raise InvalidConfig(
+            f"{path}: this peer has completed all rounds of this charter; its model is {MODEL_FILE} beside it. "
+            "Agree on a new charter to train on, or remove this folder to take part anew"
+        )
+
+
+@dataclass
+class _Run:
+    """The open files and the state of one run.
+
+    Attributes:
+        peer: the peer that runs.
+        checkpoints: its state folder.
+        machine: its protocol.
+        keeper: its latest model.
+        trainer_state: the trainer's state from the checkpoint that it resumed from.
+        trace: the trace file.
+        status: the status file.
+        metrics: the values for monitoring.
+        resumed_at: the first round of this run.
+        notes: what was noticed while the files were opened, for the trace.
+        best: judges its models.
+        contributors: whose data is in them.
+        finished: the protocol's last event.
+        has_next_charter, absent: see `Ended`.
+        watch: see `run_charter`.
+    """
+
+    peer: Peer
+    checkpoints: Checkpoints
+    machine: TrainingMachine
+    keeper: ModelKeeper
+    trainer_state: bytes | None
+    trace: TraceWriter
+    status: StatusWriter
+    metrics: Metrics
+    resumed_at: Round
+    notes: tuple[str, ...]
+    best: OwnBest
+    contributors: Contributors
+    finished: PeerFinished | None = None
+    has_next_charter: bool = False
+    absent: frozenset[str] = frozenset()
+    watch: Callable[[Event], None] = lambda _: None
+
+    @classmethod
+    def begin(cls, peer: Peer, files: ExitStack) -> "_Run":
+        """Open the files of a run, and find out where it starts.
+
+        After this, only the machine and the keeper hold vectors of the model's size.
+        """
+        run_path, config = peer.home.run_path, peer.home.config
+        initial = mapped(peer.initial.take(), run_path)
+        charter = peer.federation.charter
+        budget, examples = charter.budget, charter.example_budget
+        found = keep_seed(run_path, peer.seed, config.seed)  # before there is a ledger; see `seed_for`
+        opened = Checkpoints.open(
+            run_path / STATE_FOLDER,
+            peer.plan.charter,
+            PeerId(peer.started.peer),
+            initial,
+            rho=0.0 if budget is None else budget.rho,
+            steps=0 if examples is None else examples.steps,
+        )
+        files.callback(opened.checkpoints.close)
+        trace = TraceWriter(run_path / TRACE_FILE, partial(_traffic, peer), config.logging.trace_bytes)
+        files.callback(trace.close)
+        found += opened.notes
+        if opened.trainer is not None:
+            found += peer.trainer.restore(opened.trainer)
+        checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
+        vector = checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
+        model = peer.trainer.model_after(vector, checkpoint.mixed)
+        every = config.history_every
+        history = files.enter_context(open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
+        status = StatusWriter(run_path / STATUS_FILE)
+        return cls(
+            peer,
+            opened.checkpoints,
+            peer.machine(initial, opened.resume),
+            ModelKeeper(model, checkpoint.round, history, every),
+            opened.trainer,
+            trace,
+            status,
+            _metrics_of(peer, status, opened.checkpoints),
+            checkpoint.round,
+            tuple(found),
+            OwnBest(peer),
+            Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member),
+        )
+
+    async def run(self) -> bool:
+        """Run to the end, and save the model; return whether a thread still makes local steps."""
+        peer, keeper = self.peer, self.keeper
+        self.record(replace(peer.started, resumed_at=self.resumed_at))
+        for text in (*(f"read: {line}" for line in peer.notes), *notes(peer.trainer.model), *self.notes):
+            self.record(Note(text))
+        is_training = await self._take_part()
+        if (finished := self.finished) is None:
+            raise RuntimeError("the protocol ended without a PeerFinished event")
+        chosen = Chosen(keeper.vector, None, ())
+        if not is_training:
+            metrics = peer.trainer.evaluate(keeper.vector)
+            chosen = self.best.choose(keeper.vector, metrics.get("loss"), is_done=finished.outcome == "done")
+            self.record(
+                Evaluated(keeper.rounds, metrics if chosen.earlier is None else peer.trainer.evaluate(chosen.model))
+            )
+        warning = "; ".join(filter(None, (finished.reason, *chosen.warnings)))
+        self._save_model(chosen, warning)
+        save_average(peer, self.machine.last_average)
+        if finished.outcome == "done":
+            write_atomic(peer.home.run_path / FINISHED_FILE, f"{peer.plan.charter.hex()}\n".encode())
+        self.record(replace(finished, agreed=finished.agreed and chosen.earlier is None, reason=warning))
+        return is_training
+
+    def record(self, event: Event) -> None:
+        """Add an event to the trace and the log, and update the status file and the metrics.
+
+        Raises:
+            StoreFailed: the trace cannot be written.
+        """
+        self.trace.write(event)
+        self.status.note(event)
+        self.metrics.note(event, time.time())
+        log_event(event)
+        if isinstance(event, RoundEnded):
+            self.contributors.note(event)
+        self.watch(event)
+        if isinstance(event, PeerFinished):
+            self.status.write()
+
+    async def _take_part(self) -> bool:
+        """Connect the protocol to training and files, and drive it; return whether a thread still makes local steps."""
+        peer, keeper = self.peer, self.keeper
+        charter, config = peer.federation.charter, peer.home.config
+        names = {PeerId(member.peer_id): member.name for member in charter.members}
+
+        def emit(event: Event) -> None:
+            if isinstance(event, PeerFinished):
+                self.finished = event  # Recorded after the model is saved, so readers of the event find the model.
+            elif isinstance(event, Refused):
+                self.record(replace(event, who=names.get(PeerId(event.who), event.who)))
+            else:
+                self.record(event)
+
+        budget = charter.example_budget
+        pay = None if budget is None else partial(pay_for_steps, budget, self.checkpoints)
+        worker = LocalTraining(peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best)
+
+        def persist(record: Record) -> MappedCheckpoint | None:
+            state = worker.state_before(record.round) if isinstance(record, Checkpoint) else None
+            return self.checkpoints.persist(record, state)
+
+        def adopt(round: Round, vector: Vector, mixed: bool) -> None:
+            keeper.adopt(round, peer.trainer.model_after(vector, mixed))
+
+        try:
+            return await self._drive(worker, Hooks(emit, adopt, persist, self.metrics.refused))
+        except Exception as error:
+            with suppress(StoreFailed):  # `error` says why already
+                self.record(self.finished or PeerFinished("failed", keeper.rounds, agreed=False, reason=str(error)))
+            raise
+
+    async def _drive(self, worker: LocalTraining, hooks: Hooks) -> bool:
+        """Run the driver, and beside it all that answers other members, doctors, monitoring and signals."""
+        peer, config = self.peer, self.peer.home.config
+        addresses, plan = peer.chartered_addresses(), peer.plan
+        sought = plan.weights if isinstance(plan, Plan) else {plan.roster[place] for place in plan.neighbors}
+        driver = Driver(
+            self.machine,
+            peer.transport,
+            addresses,
+            plan.charter,
+            worker,
+            hooks,
+            sought,
+            address_signer(peer.federation.charter, peer.signer.identity, config.announce),
+            int(time.time()),
+        )
+        attendant, pages_at = None, config.metrics
+        if not peer.is_served:
+            charter, note = peer.federation.charter, lambda text: self.record(Note(text))
+            attendant = Attendant(peer.home, charter, peer.signer, peer.transport, sought, driver.stop, note)
+        failure: Exception | None = None
+        stop_asked = trio.Event()
+        listeners = await listen(pages_at.address, pages_at.port) if pages_at.port and not peer.is_served else []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_stop_on_signal, driver, config.stop_seconds, stop_asked)
+            if listeners:
+                endpoint = Endpoint(pages(self.metrics), pages_at.address, pages_at.names)
+                nursery.start_soon(endpoint.serve, listeners)
+            elif pages_at.port:
+                nursery.start_soon(self._write_metrics)
+
+            def ready(bound: Sequence[str]) -> None:
+                self.status.listens(tuple(bound))
+                nursery.start_soon(self.status.keep)
+                nursery.start_soon(self._tell_whom_it_awaits)
+                if attendant is not None:
+                    attendant.start(nursery, bound, driver.hint)
+
+            try:
+                await driver.run(config.listen, ready)
+            except Exception as error:  # noqa: BLE001 - raised below: the nursery would wrap it in an exception group
+                failure = error
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+        if attendant is not None:
+            self.has_next_charter = attendant.watcher.has_next_charter and not stop_asked.is_set()
+            self.absent = attendant.watcher.absent
+        return driver.is_training
+
+    async def _write_metrics(self) -> None:
+        """Keep the metrics in a file, from which the standing peer serves them."""
+        while True:
+            write_quickly(self.peer.home.run_path / METRICS_FILE, self.metrics.render())
+            await trio.sleep(METRICS_SECONDS)
+
+    async def _tell_whom_it_awaits(self) -> None:
+        """Say who is missing if this peer cannot begin soon after its start."""
+        plan = self.peer.plan
+        await trio.sleep(plan.deadlines.heartbeat)
+        progress = self.status.progress
+        missing = tuple(name for name in self.peer.started.neighbors if progress.members.get(name) != "reachable")
+        is_alone = len(missing) == len(self.peer.started.neighbors)
+        left = (plan.deadlines.start if is_alone else min(plan.deadlines.start, plan.gather)) - plan.deadlines.heartbeat
+        if progress.state == State.LINKING and missing and left > 0:
+            self.record(Waiting(self.resumed_at, missing, 0, left))
+
+    def _save_model(self, chosen: Chosen, warning: str) -> None:
+        peer, keeper = self.peer, self.keeper
+        model = make_model(peer.federation.task.task)
+        share_the_rest(peer.trainer.model, model)
+        assign(model, chosen.model)
+        metadata = {"charter": peer.plan.charter.hex(), "member": peer.started.member, "rounds": str(keeper.rounds)}
+        metadata["contributors"] = ",".join(
+            self.contributors.before(keeper.rounds if chosen.earlier is None else chosen.earlier)
+        )
+        metadata |= {"warning": warning} if warning else {}
+        metadata |= {} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)}
+        save_model(peer.home.run_path / MODEL_FILE, model, metadata)
+
+
+def _traffic(peer: Peer) -> tuple[int, int]:
+    """Return the bytes received and sent so far."""
+    return peer.transport.bytes_in, peer.transport.bytes_out
+
+
+def _metrics_of(peer: Peer, status: StatusWriter, checkpoints: Checkpoints) -> Metrics:
+    charter, run = peer.federation.charter, peer.home.run_path
+    return Metrics(
+        Sources(
+            member=peer.started.member,
+            release=RELEASE,
+            wire=VERSION,
+            charter=peer.started.charter,
+            others=tuple(name for name in charter.names() if name != peer.started.member),
+            rounds=charter.rounds,
+            parameters=peer.started.parameters,
+            progress=lambda: status.progress,
+            traffic=partial(_traffic, peer),
+            disk=lambda: (free_bytes(run), bytes_in(run)),
+            budget=charter.budget,
+            rho=lambda: checkpoints.rho,
+        )
+    )
+
+
+async def _stop_on_signal(driver: Driver, patience: float, asked: trio.Event) -> None:
+    """Let the peer leave at the end of its round; at a second signal, or after `patience` seconds, at once."""
+    try:
+        with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
+            await anext(signals)
+            asked.set()
+            driver.stop()
+            with trio.move_on_after(patience):
+                await anext(signals)
+            driver.stop()
+            await trio.sleep_forever()
+    finally:
+        # The model is saved next, and a signal must not interrupt that.
+        for each in STOP_SIGNALS:
+            signal.signal(each, signal.SIG_IGN)
+
+
+@contextmanager
+def _private(run: Path) -> Iterator[None]:
+    """Write all files so that only their owner can read them: traces and models tell something about the data."""
+    with privately():
+        if run.is_dir() and run.stat().st_mode & 0o077:  # of an earlier release
+            with suppress(PermissionError):  # it belongs to another user, who lets this one write there
+                run.chmod(FOLDER_MODE)
+        yield
+
+
+@contextmanager
+def _restoring_signal_handlers() -> Iterator[None]:
+    before = {each: signal.getsignal(each) for each in STOP_SIGNALS}
+    try:
+        yield
+    finally:
+        for each, handler in before.items():
+            signal.signal(each, handler)

@@ -1,0 +1,178 @@
+"""The peer's side of `p2pfl.join`: a task whose loop runs in a script."""
+
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.constants import OWN_SHAPES, constants_of, tensors_of
+from p2pfl.learning.task import LoopTask, Task
+from p2pfl.learning.tasks.script import Script
+from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.trainers.make_trainer import verify_terms
+from p2pfl.node.disk.run_owner import has_finished
+from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
+from p2pfl.node.jobs.training.script_channel import SCRIPT, SOCKET_FILE, Channel, listen
+
+HELLO_FILE = "script.state"
+"""In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""
+_WATCH_SECONDS = 0.2
+
+
+def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Task:
+    """Return the task that a peer trains. If a script makes its steps, wait until that has connected.
+
+    Args:
+        task: the charter's task.
+        charter: the charter.
+        run: the peer's run folder.
+        trains: False if the peer only reads its state. Then it needs no script.
+
+    Raises:
+        InvalidConfig: a script cannot train under this charter.
+    """
+    joined, parent = JoinedScript(task), os.environ.get(SCRIPT)
+    if not trains:
+        if not (run / HELLO_FILE).exists():
+            return task
+        joined.take(decode(read_bytes(run / HELLO_FILE, "what the script has told")))
+        return joined
+    if parent is None and not isinstance(task, Script):
+        return task
+    if type(task).measure is not Task.measure:
+        raise InvalidConfig(
+            f"the task {charter.task.source} measures its data before it trains, which no script does; run p2pfl peer"
+        )
+    verify_terms(joined, charter.training, charter.averaging, charter.example_budget is not None)
+    if is_held(run) or has_finished(run, charter):
+        return task  # The run will refuse to begin, and say why.
+    if parent is None:
+        sys.stderr.write("waiting for a script that calls p2pfl.join\n")
+    else:
+        threading.Thread(target=_end_with, args=(int(parent),), daemon=True).start()
+    make_folder(run)
+    link = _Link(run)
+    write_atomic(run / HELLO_FILE, encode(link.hello, "the script's model"), KEY_MODE)
+    joined.take(link.hello, link)
+    return joined
+
+
+def _end_with(parent: int) -> None:
+    """End the process when the script was killed, so that its next start finds the folder and the port free."""
+    while os.getppid() == parent:
+        time.sleep(_WATCH_SECONDS)
+    os._exit(1)  # as in a crash, for which all is on the disk
+
+
+class _Link:
+    """The connection to a script. If the script ends, the next one takes its place.
+
+    Attributes:
+        hello: the script's first message: `examples`, `evaluates`, and `own`, its tensors with shapes of their own.
+        is_new: whether this script has not got the constants yet.
+        lacks_state: whether it has not got back what its predecessor kept.
+    """
+
+    def __init__(self, run: Path) -> None:
+        self._listener = listen(run)
+        weakref.finalize(self, self._listener.close)
+        weakref.finalize(self, (run / SOCKET_FILE).unlink, missing_ok=True)  # programs for backups stumble over it
+        self._channel: Channel | None = None
+        self.wait()
+
+    def wait(self) -> None:
+        """Return when a script is connected."""
+        while self._channel is None:
+            channel = Channel(self._listener.accept()[0])
+            try:
+                self.hello = channel.receive()
+            except OSError:
+                channel.close()
+            else:
+                self._channel, self.is_new, self.lacks_state = channel, True, True
+
+    def ask(self, request: dict[str, object]) -> dict[str, Any] | None:
+        """Return the script's answer; None if it is gone."""
+        if self._channel is None:
+            return None
+        try:
+            self._channel.send(request)
+            self.is_new = False
+            return self._channel.receive()
+        except OSError:
+            self._channel.close()
+            self._channel = None
+            return None
+
+
+class JoinedScript(LoopTask):
+    """Has the model of another task, and lets a script train and evaluate it."""
+
+    def __init__(self, task: Task) -> None:
+        # Copies of a task share the attributes with these names: its constants, and here the link.
+        vars(self).update({name: value for name, value in vars(task).items() if name.startswith("_p2pfl")})
+        self._p2pfl_task = task
+        self._own: dict[str, Tensor] = {}
+        self._kept: dict[str, object] = {}
+
+    def take(self, hello: Mapping[str, Any], link: _Link | None = None) -> None:
+        """Take what a script has told of itself, and the link to train over."""
+        self._own, self._examples = hello["own"], hello["examples"]
+        vars(self)[OWN_SHAPES] = frozenset(self._own)
+        if link is not None:
+            self._p2pfl_link = link
+
+    def model(self) -> nn.Module:
+        """Return the task's model, with the script's personal tensors where these have other shapes."""
+        model = self._p2pfl_task.model()
+        tensors = tensors_of(model)
+        for name, value in self._own.items():
+            tensors[name].data = value.clone()
+        return model
+
+    def data(self, settings: Mapping[str, object]) -> Any:
+        """Return the number of examples, if the script has told it."""
+        del settings
+        return self._examples
+
+    def train(self, model: nn.Module, round: int) -> Any:
+        """Let the script train. If it dies meanwhile, the next one gets the same round."""
+        link, answer = self._p2pfl_link, None
+        while answer is None:
+            link.wait()
+            kept = self._kept if link.lacks_state else {}
+            link.lacks_state = False
+            answer = link.ask({"round": round, "tensors": self._tensors(model), "kept": kept})
+        tensors = tensors_of(model)
+        with torch.no_grad():
+            for name, value in answer["tensors"].items():
+                tensors[name].copy_(value)
+        self._kept = answer["kept"]
+        return answer["loss"]
+
+    def evaluate(self, model: nn.Module) -> Any:
+        """Return the script's metrics. It does not wait for a script, because a peer that stops evaluates, too."""
+        link = self._p2pfl_link
+        answer = link.ask({"tensors": self._tensors(model)}) if link.hello["evaluates"] else None
+        return {} if answer is None else answer["metrics"]
+
+    def state_dict(self) -> dict[str, object]:
+        """Return the states of what the script keeps."""
+        return self._kept
+
+    def load_state_dict(self, state: Mapping[str, object]) -> None:
+        """Keep them for the script's first round."""
+        self._kept = dict(state)
+
+    def _tensors(self, model: nn.Module) -> dict[str, Tensor]:
+        known = () if self._p2pfl_link.is_new else constants_of(self)
+        return {name: tensor for name, tensor in tensors_of(model).items() if name not in known}

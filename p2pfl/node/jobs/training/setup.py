@@ -1,0 +1,248 @@
+"""A peer put together from a member's folder: charter, keys, data, trainer, protocol and transport, all checked.
+
+`p2pfl.node.jobs.training.run.run_peer` runs it.
+"""
+
+import os
+import time
+from dataclasses import dataclass, field, replace
+from typing import Protocol
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ids import PeerId
+from p2pfl.core.machine import Machine, Vector
+from p2pfl.core.trace import PeerStarted
+from p2pfl.core.upload_log import Resume
+from p2pfl.crypto.keyring import Keyring, Signer
+from p2pfl.crypto.suite import suite
+from p2pfl.gossip.contribution import noise_of, weight_for
+from p2pfl.gossip.group.machine import GroupMachine
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.group.star_machine import StarMachine
+from p2pfl.gossip.last_average import LastAverage
+from p2pfl.gossip.limits.statistic_limit import Statistics
+from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.overlay.machine import PeerMachine
+from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.learning.devices import device_of
+from p2pfl.learning.task import Data, Task, read_data
+from p2pfl.learning.trainers.make_trainer import largest_step, make_trainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
+from p2pfl.learning.trainers.step_size import honest_step
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.trainers.trial import verify_copies
+from p2pfl.learning.training_terms import vectors_of
+from p2pfl.learning.vector import flatten, load_model
+from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.disk.federation import Federation, open_federation
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import START_FILE
+from p2pfl.node.disk.seed_file import seed_for
+from p2pfl.node.jobs.training.script_task import with_script
+from p2pfl.node.network.site import Site
+from p2pfl.node.network.transport import PeerTransport
+
+GATHER_SECONDS = 10.0
+"""How long those who are there wait for the rest at the start, under a charter that continues an earlier one. A guess:
+those who run have just agreed on the model to begin with, and whoever comes later catches up."""
+RING_BITS = 32
+"""Size of the integers that masked sums are computed with."""
+
+
+class TrainingMachine(Machine, Protocol):
+    """The protocol of a training."""
+
+    @property
+    def last_average(self) -> LastAverage | None:
+        """The last average that this peer adopted; None before the first."""
+
+
+class InitialVector:
+    """The initial model, handed out once and then released: it takes as much memory as any model."""
+
+    def __init__(self, vector: Vector) -> None:
+        self._vector: Vector | None = vector
+        self.size = len(vector)
+
+    def take(self) -> Vector:
+        """Return the vector, and forget it.
+
+        Raises:
+            RuntimeError: it was taken before.
+        """
+        vector, self._vector = self._vector, None
+        if vector is None:
+            raise RuntimeError("the initial model was taken before")
+        return vector
+
+
+@dataclass(frozen=True)
+class Peer:
+    """A peer that has passed every check and can run.
+
+    Attributes:
+        home: the member's folder.
+        federation: the charter, its task and its initial model.
+        transport: the network; not listening yet.
+        signer: the member's keys.
+        trainer: makes the local steps.
+        initial: the vector before round 0, as the protocol averages it.
+        started: the first event of its trace.
+        plan: what the protocol needs to know of the charter.
+        weight: the weight of this member's updates, in units of 1 / WEIGHT_ONE.
+        data: this member's examples.
+        seed: of this training; see `seed_for`.
+        notes: how this member's files were read, where that is not plain, one line each.
+        is_served: whether it runs in a process of `p2pfl serve`, which does all that is not training.
+    """
+
+    home: Home
+    federation: Federation
+    transport: PeerTransport
+    signer: Signer
+    trainer: Trainer | MaskedTrainer
+    initial: InitialVector
+    started: PeerStarted
+    plan: Plan | GroupPlan
+    weight: int
+    data: Data
+    seed: int = field(repr=False)
+    notes: tuple[str, ...] = ()
+    is_served: bool = False
+
+    @classmethod
+    def prepare(
+        cls, home: Home, transport: PeerTransport | None = None, signer: Signer | None = None, *, trains: bool = True
+    ) -> "Peer":
+        """Check a member's folder, and load everything that its peer needs.
+
+        A process of `p2pfl serve` is given its `transport` and its `signer`. A peer that `trains` with a script
+        waits here until that has connected.
+
+        Raises:
+            InvalidConfig: something in the folder is missing or wrong.
+        """
+        federation = open_federation(home.charter_path)
+        charter = federation.charter
+        home = replace(home, run=home.run_path)  # the same folder until the end, whatever happens to the charter's file
+        signer = signer or home.signer(charter.security.suite)
+        identity = signer.identity
+        member = own_membership(home, charter, identity)
+        task = with_script(federation.of_member(home.data).task.task, charter, home.run_path, trains=trains)
+        federation = federation.with_task(task)
+        data = read_data(task, home.data)
+        seed = seed_for(home.run_path, home.config.seed)
+        trainer = trainer_of(home, charter, task, data, seed)
+        weight = weight_for(charter.averaging, len(data.train))
+        start = home.run_path / START_FILE  # exists only if the charter continues an earlier one
+        load_model(start if start.exists() else federation.model_path, trainer.model)
+        initial = InitialVector(trainer.begin(flatten(trainer.model)))
+        plan = _plan_of(charter, identity.peer_id, initial.size, trainer.fixed, largest_step(task, charter))
+        has_steps = vectors_of(charter.training, charter.averaging) > 1  # False ones would enter all later updates.
+        values = initial.size if has_steps else min(trainer.size, initial.size - trainer.fixed)
+        limit = StepLimit.of(charter, honest_step(task, charter), values) or StepLimit.by_own_steps(charter, values)
+        if limit is not None and isinstance(trainer, MaskedTrainer) and trainer.places is not None:
+            limit = replace(limit, statistics=Statistics(*trainer.places))
+        plan = replace(plan, step_limit=limit)
+        if charter.continues is not None:
+            plan = replace(plan, gather=GATHER_SECONDS)
+        started = PeerStarted(
+            member=member.name,
+            peer=identity.peer_id,
+            charter=charter.hash().hex(),
+            neighbors=_neighbors_of(plan),
+            parameters=trainer.size,
+            examples=len(data.train),
+        )
+        is_served = transport is not None
+        transport = transport or _own_transport(home, charter, signer, 4 * initial.size)
+        return cls(
+            home, federation, transport, signer, trainer, initial, started, plan, weight, data, seed, data.notes,
+            is_served,
+        )  # fmt: skip
+
+    def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
+        """Return the peer's protocol, at round 0 or where `resume` says."""
+        if isinstance(self.plan, GroupPlan):
+            keyring = Keyring(self.signer, self.federation.charter)
+            if self.plan.graph is None:
+                return GroupMachine(self.plan, keyring, initial, resume, self.masks(), self.weight)
+            settling = Plan.for_peer(self.federation.charter, PeerId(self.started.peer))
+            settling = replace(settling, parameters=len(initial))
+            return StarMachine(self.plan, settling, keyring, initial, resume, self.masks(), self.weight)
+        return PeerMachine(self.plan, initial, resume, self.weight)
+
+    def masks(self) -> MaskTerms | None:
+        """Return how the charter masks updates; None if it does not."""
+        charter = self.federation.charter
+        averaging = charter.averaging
+        if averaging.masks == "off":
+            return None
+        chosen = suite(charter.security.suite, clock=time.perf_counter)
+        audit = averaging.audit == "full"
+        ranges = self.trainer.ranges if isinstance(self.trainer, MaskedTrainer) else 0
+        noise, most = noise_of(charter), averaging.max_change
+        return MaskTerms(chosen, RING_BITS, averaging.clip, os.urandom, most, audit, noise, ranges)
+
+    def chartered_addresses(self) -> dict[PeerId, tuple[str, ...]]:
+        """Return the addresses of all other members that the charter gives."""
+        return {
+            PeerId(member.peer_id): member.addresses
+            for member in self.federation.charter.members
+            if member.peer_id != self.started.peer
+        }
+
+
+def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: int) -> PeerTransport:
+    from p2pfl.node.libp2p.circuits import Needs  # noqa: PLC0415 - a job's process needs no libp2p
+    from p2pfl.node.libp2p.host import Libp2pTransport  # noqa: PLC0415
+
+    site, needs = Site.of(home.config, home.path), Needs(model_bytes, charter.deadlines.round)
+    return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
+
+
+def trainer_of(home: Home, charter: Charter, task: Task, data: Data, seed: int = 0) -> Trainer | MaskedTrainer:
+    """Return the trainer of a member's peer.
+
+    Raises:
+        InvalidConfig: the terms conflict with each other, the task or the data; or `device` is not here.
+    """
+    verify_copies(task, data)
+    noise, device = ExampleNoise.of(charter, os.urandom), device_of(home.config.device)
+    trainer = make_trainer(task, data, charter.training, charter.averaging, seed, noise, device)
+    return for_sums(trainer, charter)
+
+
+def _plan_of(charter: Charter, me: PeerId, parameters: int, fixed: int, max_step: float) -> Plan | GroupPlan:
+    """Return what a peer's protocol needs to know of the charter.
+
+    Args:
+        charter: the charter.
+        me: this peer's id.
+        parameters: the length of the averaged vector.
+        fixed: how many values at its end are not parameters of the model.
+        max_step: the largest L2 norm by which a round's local steps move it; 0 for no limit.
+
+    Raises:
+        InvalidConfig: the topology does not exist for this many members, or nothing limits the norm of an update that
+            members have to prove.
+    """
+    if charter.averaging.topology == "groups" or charter.averaging.masks == "on":
+        plan = replace(GroupPlan.for_peer(charter, me), parameters=parameters, fixed=fixed, max_step=max_step)
+        if plan.are_measured and not max_step:
+            raise InvalidConfig(
+                "averaging.defense is norm-check, and the task's `measure` writes statistics into the model, which no "
+                "norm limits; remove `measure` from the task, or defense from the charter"
+            )
+        return plan
+    return replace(Plan.for_peer(charter, me), parameters=parameters, max_step=max_step)
+
+
+def _neighbors_of(plan: Plan | GroupPlan) -> tuple[str, ...]:
+    """Return the names of the members that a peer connects to."""
+    if isinstance(plan, GroupPlan):
+        return tuple(plan.names[place] for place in plan.neighbors)
+    return tuple(plan.names[peer] for peer in plan.weights)

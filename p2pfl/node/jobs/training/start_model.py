@@ -1,0 +1,294 @@
+"""A peer finds the model to begin with under a charter that continues an earlier one.
+
+It keeps its own last average, unless there is a later one that comes with its proof, or that more members name than may
+collude. One member's claim never decides. A new member cannot check a proof. It takes what enough members name, or else
+the median of their averages. In groups it waits rather than bring the initial model to trained members.
+"""
+
+import tempfile
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import trio
+
+from p2pfl.core.charter import Charter, Member
+from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError, TransportError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.trace import State
+from p2pfl.crypto.identity import Identity
+from p2pfl.node.charter.averages import Averages, needed_for_median
+from p2pfl.node.charter.draft_exchange import DIAL_SECONDS, ignore_lane, ignore_refusal, transport_under, unwrapped
+from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, fetch_file, fetch_start
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import CARRIED_FILE, OFFERED_FILE, PROOF_FILE, START_FILE
+from p2pfl.node.disk.run_owner import owner_of
+from p2pfl.node.disk.start_file import Start, link, start_in, write_over, write_start
+from p2pfl.node.disk.store import write_quickly
+from p2pfl.node.disk.versions import earlier_runs, home_of_run
+from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress
+from p2pfl.node.network.transport import DuplexStream, PeerTransport
+
+RETRY = 0.5
+"""Seconds between two rounds of questions. A guess."""
+PATIENCE = 30.0
+"""How long to wait for members who do not answer, in seconds, once there is a model to begin with. A guess: the others
+change to the new charter at the end of the same round."""
+LINGER = 5.0
+"""How long to stay for members who have answered and not yet asked, in seconds. A guess: running peers never ask."""
+PROOF_BYTES = 1 << 20
+"""What a proof may have beside twice the model's bytes."""
+
+
+def agreed_start(
+    home: Home,
+    charter: Charter,
+    identity: Identity,
+    veterans: Collection[str],
+    absent: Collection[str],
+    tell: Callable[[str], None],
+) -> None:
+    """Find the model to begin with, and write it into the run folder. Does it only once.
+
+    Args:
+        home: the member, under the new charter.
+        charter: that charter.
+        identity: the member's key.
+        veterans: the members of the earlier charter, whose peers change to this one now; empty if that is not known.
+        absent: those of them who were away when this peer changed. Nobody waits for them if others have a model.
+        tell: called with a line when others are missing.
+
+    Raises:
+        P2pflError: nobody has a model, or the network cannot be used.
+    """
+    if (home.run_path / START_FILE).exists():
+        return
+    with unwrapped():
+        trio.run(_Handover(home, charter, identity, veterans, absent, tell).agree)
+
+
+def named_by_enough(charter: Charter, own: Start, others: Mapping[PeerId, Start]) -> Start:
+    """Return the latest average that so many members name that an honest one is among them; `Start()` for none.
+
+    Where only two members train, the other one has half of every average anyway, so its word is enough for a member
+    without one.
+    """
+    votes = Counter([own, *others.values()])
+    colluders = 0 if len(charter.members) == 2 and own == Start() else max(1, charter.averaging.colluders)
+    return max([Start(), *(start for start, count in votes.items() if count > colluders)])
+
+
+@asynccontextmanager
+async def stream_to(transport: PeerTransport, member: Member) -> AsyncIterator[DuplexStream]:
+    """Connect to a member, and give a stream for questions about drafts and averages."""
+    await transport.connect(PeerId(member.peer_id), member.addresses, DIAL_SECONDS)
+    stream = await transport.open_stream(PeerId(member.peer_id), PROTOCOL)
+    try:
+        yield stream
+    finally:
+        await stream.reset()
+
+
+class _Handover:
+    def __init__(
+        self,
+        home: Home,
+        charter: Charter,
+        identity: Identity,
+        veterans: Collection[str],
+        absent: Collection[str],
+        tell: Callable[[str], None],
+    ) -> None:
+        self._home, self._charter, self._tell = home, charter, tell
+        self._others = {PeerId(member.peer_id): member for member in charter.members}
+        del self._others[identity.peer_id]
+        # New members have no model, so nobody needs to wait for them.
+        self._awaited = {peer for peer, member in self._others.items() if not veterans or member.name in veterans}
+        self._absent = {peer for peer, member in self._others.items() if member.name in absent}
+        self._transport = transport_under(home, charter, identity)
+        self._offered, self._initial = home.run_path / OFFERED_FILE, home.charter_path.parent / charter.model.file
+        self._own = start_in(self._offered)
+        self._starts: dict[PeerId, Start] = {}
+        self._tried: set[PeerId] = set()
+
+    async def agree(self) -> None:
+        failure = None
+        async with self._transport.run(self._home.config.listen, ignore_lane, ignore_refusal):
+            server = DraftServer(None, Averages(self._home, self._charter), self._charter)
+            self._transport.set_stream_handler(PROTOCOL, server.serve)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
+                try:
+                    await self._settle()
+                    self._begin()
+                    await self._linger(server)
+                except P2pflError as error:  # raised below, outside the nursery, which would put it into a group
+                    failure = error
+                nursery.cancel_scope.cancel()
+        if failure is not None:
+            self._note(outcome="failed", reason=str(failure))
+            raise failure
+
+    async def _settle(self) -> None:
+        """Ask the others until all have answered, or until there is a model and the rest takes too long."""
+        began, told = trio.current_time(), False
+        while True:
+            async with trio.open_nursery() as nursery:
+                for peer in self._others:
+                    nursery.start_soon(self._ask, peer)
+            is_latest = await self._take_named()
+            if self._own != Start():
+                await self._take_proven()
+            has_model, waited = self._own != Start(), trio.current_time() - began
+            missing = self._awaited - self._starts.keys() - (self._absent if has_model else set())
+            # Members that stopped in different rounds name the same average once they have checked its proof.
+            is_open = not has_model and len({*self._starts.values()} - {Start()}) > 1
+            is_open = is_open and self._charter.averaging.topology == "groups"  # on a graph all averages differ
+            is_late = waited > self._charter.deadlines.start
+            is_due = is_latest and (not (missing or is_open) or waited > PATIENCE or is_late)
+            if has_model and (is_due or is_late):
+                return
+            if is_due and (await self._take_median() or (not missing and self._may_go_on())):
+                return
+            if is_late:
+                only = ", ".join(sorted(self._others[peer].name for peer in self._offers()))
+                raise TransportError(
+                    f"too few members with the trained model answer{only and f': only {only}'}; start the peer when "
+                    "more of them run, or p2pfl fetch if their training has ended; if no other member has the model, "
+                    "p2pfl charter next passes it on"
+                )
+            if missing and not told:
+                told = True
+                names = sorted(self._others[peer].name for peer in missing)
+                patience = PATIENCE if has_model else self._charter.deadlines.start
+                who = f"version {self._charter.version}: waits at most {patience:g} s for {', '.join(names)}"
+                self._tell(f"{who}, to agree on the model to begin with")
+                self._note(waiting=tuple(names), waits_until=time.time() + patience)
+            await trio.sleep(RETRY)
+
+    async def _ask(self, peer: PeerId) -> None:
+        # Who has a model asks once. It still runs under the earlier charter, or not at all, if it does not answer.
+        if peer not in self._starts or self._own == Start():
+            with suppress(RemoteError, TransportError):
+                async with stream_to(self._transport, self._others[peer]) as stream:
+                    self._starts[peer] = await fetch_start(stream)
+
+    async def _take_named(self) -> bool:
+        """Take a later average that enough members name; return False if there is one that nobody has sent."""
+        named = named_by_enough(self._charter, self._own, self._starts)
+        if named.rounds <= self._own.rounds:
+            return True
+        largest = self._initial.stat().st_size + PROOF_BYTES
+        for peer in [peer for peer, start in self._starts.items() if start == named]:
+            try:
+                async with stream_to(self._transport, self._others[peer]) as stream:
+                    await fetch_file(stream, START_FILE, self._offered, named.sha256, largest)
+            except (RemoteError, TransportError, InvalidConfig):
+                # It may be starting its peer, which closes its connections for a moment, or have a later one by now.
+                del self._starts[peer]
+            else:
+                self._own = named
+                return True
+        return False
+
+    def _offers(self) -> dict[PeerId, Start]:
+        return {peer: start for peer, start in self._starts.items() if start != Start()}
+
+    def _may_go_on(self) -> bool:
+        """Return whether this peer may begin without an average: with its own trained model, or if nobody has one.
+
+        Beside trained models, the initial one would spoil the first sum, and a table's statistics would be alone in it.
+        A few claims do not count against more members who say that they have none. On a graph only neighbors
+        offer one, so waiting brings no more; and no statistics are summed there.
+        """
+        if start_in(self._offered.with_name(CARRIED_FILE)).rounds > 0:
+            return True
+        offers, colluders = self._offers(), max(1, self._charter.averaging.colluders)
+        if self._charter.averaging.topology != "groups":
+            return len(offers) <= colluders
+        return not offers or len(offers) <= colluders < len(self._starts) - len(offers)
+
+    async def _take_median(self) -> bool:
+        """Begin with the median of the members' averages, where no two are equal; return False if too few send one."""
+        needed, largest = needed_for_median(self._charter), self._initial.stat().st_size + PROOF_BYTES
+        if len(self._offers()) < needed:
+            return False
+        with tempfile.TemporaryDirectory(prefix=".received-", dir=self._home.run_path) as folder:
+            received: dict[Path, int] = {}
+            for peer, start in self._offers().items():
+                with suppress(RemoteError, TransportError, InvalidConfig):  # others may have one
+                    path = Path(folder, peer)
+                    async with stream_to(self._transport, self._others[peer]) as stream:
+                        await fetch_file(stream, START_FILE, path, start.sha256, largest)
+                    write_over(self._initial, path, path, {})  # refuses other tensors
+                    received[path] = start.rounds
+                if len(received) == needed:
+                    from p2pfl.node.jobs.training.last_average import write_median  # noqa: PLC0415 - loads torch
+
+                    median = Path(folder, "median")
+                    await trio.to_thread.run_sync(write_median, self._initial, [*received], median)
+                    write_over(self._initial, median, median, {"rounds": str(min(received.values()))})
+                    write_start(self._charter, median, self._home.run_path)
+                    self._tell(f"no two members have the same average; this peer begins with the median of {needed}")
+                    return True
+        return False
+
+    async def _take_proven(self) -> None:
+        """Take a later average with its proof. Each member gets one try, so a false claim costs seconds."""
+        proof = self._offered.with_name("received.proof")
+        for peer, start in sorted(self._starts.items(), key=lambda item: item[1], reverse=True):
+            if start.rounds > self._own.rounds and peer not in self._tried:
+                self._tried.add(peer)
+                try:
+                    with trio.fail_after(self._charter.deadlines.start):
+                        async with stream_to(self._transport, self._others[peer]) as stream:
+                            largest = 2 * max(self._initial.stat().st_size, 16 * self._charter.model.parameters)
+                            await fetch_file(stream, PROOF_FILE, proof, None, largest + PROOF_BYTES)
+                    await trio.to_thread.run_sync(self._verify, proof)
+                except (P2pflError, trio.TooSlowError):
+                    name = self._others[peer].name
+                    self._tell(f"{name} names a later average without a valid proof; this peer does not take it")
+                finally:
+                    proof.unlink(missing_ok=True)
+
+    def _verify(self, proof: Path) -> None:
+        from p2pfl.node.jobs.training.last_average import write_proven  # noqa: PLC0415 - loads torch
+        from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415
+
+        runs = [run for run in earlier_runs(self._home) if owner_of(run) == self._charter.continues]
+        before = home_of_run(self._home, runs[0]) if runs else None
+        if before is None:
+            raise InvalidConfig("this member has not run under the earlier charter")
+        rounds = write_proven(Peer.prepare(before, trains=False), proof.read_bytes(), proof)
+        if rounds > self._own.rounds:
+            write_over(self._initial, proof, self._offered, {"rounds": str(rounds)})
+            self._own = start_in(self._offered)
+
+    def _begin(self) -> None:
+        carried = self._offered.with_name(CARRIED_FILE)
+        if self._own != Start():
+            write_start(self._charter, self._offered, self._home.run_path)
+        elif carried.with_name(START_FILE).exists():  # a median
+            return
+        elif start_in(carried).rounds > 0:  # no average is left, as when release 0.1 had begun this change
+            link(carried, carried.with_name(START_FILE))
+        elif any(start.rounds > 0 for start in self._starts.values()):
+            self._tell("no trained model is named by enough members; this peer begins with the initial model")
+
+    async def _linger(self, server: DraftServer) -> None:
+        """Stay until the others have asked too. Else they wait while this peer loads its data, and miss rounds."""
+        with trio.move_on_after(LINGER):
+            is_known = False
+            while not is_known:
+                behind = {peer for peer, start in self._starts.items() if start.rounds < self._own.rounds}
+                is_known = self._starts.keys() <= server.know_start and behind <= server.were_sent
+                await trio.sleep(RETRY)  # also for the last answer to arrive
+
+    def _note(self, **values: object) -> None:
+        """Write the status file, as the running peer will."""
+        now, charter = time.time(), self._charter.hash().hex()
+        progress = Progress(written_at=now, started_at=now, charter=charter, state=State.LINKING)
+        text = progress.model_copy(update=values).model_dump_json(indent=1)
+        write_quickly(self._home.run_path / STATUS_FILE, text.encode())

@@ -1,0 +1,27 @@
+"""What the standing peer does at the end of a job."""
+
+from types import SimpleNamespace
+
+from p2pfl.core.ledger import End
+from p2pfl.node.consortium import scheduler as keeper_module
+from tests.node.consortium.test_dishonest import keeper_of
+from tests.trio_tools import trio_test
+
+
+@trio_test
+async def test_a_job_takes_requests_from_the_moment_that_it_is_done(banks, monkeypatch):
+    """A program that waits for the end scores at once. It would be told that its partner is absent."""
+    job, bank = banks.propose(approvers=["bank-b", "bank-c"]), banks["bank-a"]
+    for name in ("bank-a", "bank-a", "bank-b", "bank-c"):  # the start, and three signatures
+        banks.step(name, job)
+        banks.carry()
+    monkeypatch.setattr(keeper_module, "kind_named", lambda _: SimpleNamespace(answers=True))
+
+    async def run():
+        return End(job=job.id, outcome="done", result="1" * 64)
+
+    keeper, entries = keeper_of(bank), bank.file.ledger.job(job.id)
+    own = keeper_module.job_in_force(bank.file, entries)
+    keeper._runners[job.id] = runner = SimpleNamespace(run=run)
+    await keeper._run(entries, own, runner)
+    assert keeper._board._routes[own.charter.hash().hex()].wake is not None
