@@ -1,4 +1,4 @@
-"""Keeps `make test` short: marks the cases in `budget.toml` as `long`, and prints the processor time by folder.
+"""Keeps `make test` short: carries out the marker `long_except`, and prints the processor time by folder.
 
 No test fails for its time, because machines differ.
 """
@@ -31,19 +31,19 @@ class Budget:
         self._folders, self._cases = Counter(), Counter()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_pycollect_makeitem(self, collector, name):
-        """Mark the cases of a listed test, before any are selected."""
+    def pytest_pycollect_makeitem(self, name):
+        """Mark the cases that `long_except` does not name as `long`, before any are selected."""
         made = yield
-        if not isinstance(made, list) or not collector.path.is_relative_to(HERE):
+        if not isinstance(made, list) or not made:
             return made
-        listed = BUDGET["long"].get(collector.path.relative_to(HERE).as_posix(), {})
-        quick = listed.get(name, listed.get("*", True))
-        if quick is not True:
-            cases = {item.name.removeprefix(name)[1:-1]: item for item in made}
-            if unknown := set(quick) - cases.keys():
-                pytest.fail(f"tests/budget.toml: {name} has no case {unknown.pop()!r}; name another", pytrace=False)
-            for case in cases.keys() - quick:
-                cases[case].add_marker(pytest.mark.long)
+        marker = made[0].get_closest_marker("long_except")
+        if marker is None:
+            return made
+        cases = {item.name.removeprefix(name)[1:-1]: item for item in made}
+        if unknown := set(marker.args) - cases.keys():
+            pytest.fail(f"long_except: {name} has no case {unknown.pop()!r}; name another", pytrace=False)
+        for case in cases.keys() - set(marker.args):
+            cases[case].add_marker(pytest.mark.long)
         return made
 
     @pytest.hookimpl(wrapper=True)

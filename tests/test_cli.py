@@ -430,6 +430,7 @@ def test_the_way_from_init_to_a_charter_in_force(p2pfl: Commands, tmp_path: Path
     assert "state     not in force: ant has not signed; " in p2pfl.well("charter", "show", draft)
 
 
+@pytest.mark.long
 def test_under_gm_members_sign_with_sm2_too(p2pfl: Commands, tmp_path: Path) -> None:
     for name in ("fastecdsa", "gmssl_pyx"):
         pytest.importorskip(name, reason="the extra [gm] is not installed", exc_type=ImportError)
@@ -476,6 +477,7 @@ def test_under_gm_members_sign_with_sm2_too(p2pfl: Commands, tmp_path: Path) -> 
     assert p2pfl("charter", "check", draft).out == "- ant has not signed\n- bee has not signed\n"
 
 
+@pytest.mark.long
 def test_a_key_under_a_passphrase_serves_the_commands(p2pfl: Commands, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("open sesame\n")
@@ -797,6 +799,7 @@ sys.exit(f"loaded {heavy}" if heavy else 0)
     assert ended.returncode == 0, ended.stderr
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_process_ends_with_the_same_codes_and_lines(tmp_path: Path, own: Folders) -> None:
     assert process("--version", folder=tmp_path) == Ended(0, f"p2pfl {__version__}\n", "")
@@ -808,6 +811,7 @@ def test_a_process_ends_with_the_same_codes_and_lines(tmp_path: Path, own: Folde
     assert ended.line().endswith("not in force: 1 problem")
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_port_in_use_is_told(tmp_path: Path) -> None:
     (port,) = free_ports(1)
@@ -818,6 +822,7 @@ def test_a_port_in_use_is_told(tmp_path: Path) -> None:
     assert f"/ip4/127.0.0.1/tcp/{port}" in ended.line()
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 def test_a_peer_whose_neighbors_do_not_come_fails_with_their_names(tmp_path: Path) -> None:
@@ -833,6 +838,7 @@ def test_a_peer_whose_neighbors_do_not_come_fails_with_their_names(tmp_path: Pat
     assert finished == PeerFinished("failed", 0, agreed=False, reason=ended.line())
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 def test_ctrl_c_while_a_peer_waits_ends_it_in_one_line_at_most(tmp_path: Path) -> None:

@@ -123,6 +123,7 @@ def pid_of(run: Path, peer: str) -> int:
     raise AssertionError(f"no process writes {trace}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topology", ["groups", pytest.param("exponential", marks=pytest.mark.long)])
 @with_peers
 def test_every_peer_is_better_together_than_alone_and_equal_seeds_give_equal_models(
@@ -142,6 +143,7 @@ def test_every_peer_is_better_together_than_alone_and_equal_seeds_give_equal_mod
     np.testing.assert_array_equal(models_of(runs[0], peers), models_of(runs[1], peers))
 
 
+@pytest.mark.long
 @with_peers
 def test_noise_is_paid_for_in_every_peer_s_ledger_and_training_ends_with_the_budget(
     tmp_path: Path, start: Callable[..., Demo]
@@ -227,6 +229,7 @@ def test_no_kill_makes_a_ledger_show_less_than_what_left(
     assert examples.allows(spent_by(run, name).steps)
 
 
+@pytest.mark.long
 @with_peers
 def test_noise_in_gradients_is_paid_for_and_nobody_is_told_the_loss(tmp_path: Path, start: Callable[..., Demo]) -> None:
     pytest.importorskip("opacus", reason="noise for examples needs it: pip install 'p2pfl-mesh[opacus]'")
@@ -289,6 +292,7 @@ def test_tables_of_four_banks_agree_on_the_scaling_and_are_better_together(
     assert (first.steps, len(first.enrolled)) == (0, 4)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="finds the peers' processes through /proc")
 @with_peers
 def test_killing_one_peer_leaves_the_rest_finishing_their_rounds(tmp_path: Path, start: Callable[..., Demo]) -> None:
@@ -337,6 +341,7 @@ def test_a_peer_killed_in_a_masked_round_costs_at_most_that_round_in_its_group(
     assert lost <= killed_in
 
 
+@pytest.mark.long
 @with_peers
 def test_ctrl_c_stops_every_peer_and_leaves_no_process(tmp_path: Path, start: Callable[..., Demo]) -> None:
     run = tmp_path / "run"
@@ -350,6 +355,7 @@ def test_ctrl_c_stops_every_peer_and_leaves_no_process(tmp_path: Path, start: Ca
         assert finished.outcome == "stopped"
 
 
+@pytest.mark.long
 @with_peers
 def test_peers_finish_without_their_launcher(tmp_path: Path, start: Callable[..., Demo]) -> None:
     run = tmp_path / "run"
@@ -364,6 +370,7 @@ def test_peers_finish_without_their_launcher(tmp_path: Path, start: Callable[...
         assert finished.outcome == "done"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seen", "sent"), [("training", signal.SIGTERM), ("masked", signal.SIGINT)])
 @with_peers
 def test_what_a_terminal_sends_to_all_processes_stops_them_in_order(

@@ -75,6 +75,7 @@ def test_the_library_that_does_not_serve_is_shown_with_its_speed() -> None:
         assert lines[place + 1].rstrip().endswith(" MB/s)")
 
 
+@pytest.mark.long
 def test_the_library_that_is_faster_here_is_shown_as_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Pace()
     providers = [Paced(clock, "libgcrypt", 0.003), Paced(clock, "openssl", 0.001)]

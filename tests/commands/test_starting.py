@@ -83,6 +83,7 @@ def test_commands_that_train_nothing_do_not_load_torch(folder: Path) -> None:
     assert ended.returncode == 0, ended.stderr
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_member_needs_no_library_for_plots(folder: Path) -> None:
     program = BLOCKED.format(modules=REPORTS)
@@ -99,6 +100,7 @@ def test_a_member_needs_no_library_for_plots(folder: Path) -> None:
     assert ended.returncode == 0, ended.stderr
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["report ant", "demo --rounds 1", "topology ring --peers 4 --plot ring.png"])
 def test_without_the_extra_a_report_says_how_to_install_it(folder: Path, command: str) -> None:

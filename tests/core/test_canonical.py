@@ -36,6 +36,7 @@ def written(value: Any) -> str:
     return f"{type(value).__name__}({value!r})"
 
 
+@pytest.mark.long
 @given(values, values)
 @example(1, True)
 @example(1, 1.0)

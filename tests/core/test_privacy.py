@@ -162,6 +162,7 @@ def test_published_divergences_of_sampled_steps_are_found() -> None:
         assert 50 * found[order] == pytest.approx(divergence, rel=1e-8)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rate", "noise"), [(1e-3, 0.7), (0.01, 1.0), (0.3, 3.0), (0.99, 0.9)])
 @pytest.mark.parametrize("order", [2, 7, 32])
 def test_the_divergence_is_that_integral_in_either_direction(rate: float, noise: float, order: int) -> None:

@@ -190,6 +190,7 @@ def test_the_sum_is_exact_whoever_drops(bits: int, members: int) -> None:
             verify_sum(s, survivors)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_the_sum_is_exact_for_any_session(data: st.DataObject) -> None:

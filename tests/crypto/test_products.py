@@ -128,6 +128,7 @@ def expected_misses(rows: int, bits: int) -> float:
     )
 
 
+@pytest.mark.long_except("1-31-1", "1-30-2")
 @pytest.mark.parametrize(("power", "bits"), [(31, 1), (30, 2), (29, 3)])
 @pytest.mark.parametrize("rows", [1, 2])
 def test_a_lie_is_missed_as_seldom_as_is_said(

@@ -45,6 +45,7 @@ def test_sm4_block_by_block(provider: Provider, entry: dict[str, Any]) -> None:
     assert result.hex() == entry["ciphertext"]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @both_providers
 def test_sm4_a_million_times(provider: Provider) -> None:

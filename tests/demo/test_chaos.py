@@ -223,6 +223,7 @@ def _is_ended(end: socket.socket) -> bool:
         return True
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(120)

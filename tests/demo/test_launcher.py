@@ -57,6 +57,7 @@ def test_equal_ends_are_one_part_of_the_line() -> None:
     assert describe({"a": Failure(255)}, 4) == "a failed with exit code 255"
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(120)
@@ -73,6 +74,7 @@ def test_whatever_a_task_raises_becomes_a_reason_of_one_line(tmp_path: Path, cap
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(120)
@@ -90,6 +92,7 @@ def test_peers_leave_when_asked(tmp_path: Path) -> None:
     assert peers.failures() == {}
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(120)

@@ -124,6 +124,7 @@ def test_only_ipv4_is_written() -> None:
         pcap_bytes(Capture(connections=[connection]))
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("tshark") is None, reason="tshark is not installed")

@@ -103,6 +103,7 @@ def test_no_setting_makes_a_peer_talk_in_the_clear(made: tuple[Path, Report]) ->
     assert isinstance(Peer.prepare(home).transport, Libp2pTransport)
 
 
+@pytest.mark.long
 def test_a_capture_that_does_not_fit_ends_the_run_with_one_line(tmp_path: Path) -> None:
     with pytest.raises(InvalidConfig, match="limit of 50000 bytes"):
         verify_wire(tmp_path / "run", rounds=3, max_bytes=50_000)
@@ -114,6 +115,7 @@ def test_a_folder_in_use_is_left_alone(tmp_path: Path) -> None:
         verify_wire(tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("launcher", [Launcher, ControlLauncher])
 def test_why_a_peer_ended_before_its_trace_began_is_told(
     launcher: type[Launcher], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -50,6 +50,7 @@ async def _no_lanes(*_: object) -> None:
     raise NotImplementedError
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_js_peer_dials_pings_and_identifies_us() -> None:
     stranger = Identity(SEED).peer_id
@@ -64,6 +65,7 @@ async def test_a_js_peer_dials_pings_and_identifies_us() -> None:
     assert refused == []
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_js_peer_that_is_not_on_the_roster_is_refused() -> None:
     ended, _, refused = await dialed(set())
@@ -98,6 +100,7 @@ async def reserved(relay: Node, peer: PeerId) -> None:
         await trio.sleep(0.01)
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_js_peer_reaches_ours_through_our_relay() -> None:
     stranger = Identity(SEED).peer_id
@@ -114,6 +117,7 @@ async def test_a_js_peer_reaches_ours_through_our_relay() -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_js_peer_has_a_reservation_at_our_relay_and_is_reached_through_it() -> None:
     stranger = Identity(SEED).peer_id
@@ -126,6 +130,7 @@ async def test_a_js_peer_has_a_reservation_at_our_relay_and_is_reached_through_i
         assert seeker.transport.is_connected(stranger)
 
 
+@pytest.mark.long
 @trio_test
 async def test_members_meet_over_a_js_relay_that_does_not_train() -> None:
     relay = Identity(SEED).peer_id
@@ -152,6 +157,7 @@ async def test_members_meet_over_a_js_relay_that_does_not_train() -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_public_relay_that_cannot_carry_the_model_is_refused() -> None:
     relay = Identity(SEED).peer_id

@@ -33,6 +33,7 @@ def last(run, column):
     return run.frame[run.frame["round"] == run.frame["round"].max()][column].mean()
 
 
+@pytest.mark.long
 def test_a_slow_peer_does_not_slow_the_others_down_at_like_loss_per_gradient():
     """Lian et al. 2018, section 5.4 and figure 4: one slow worker costs synchronous D-PSGD its factor, AD-PSGD little.
 
@@ -50,6 +51,7 @@ def test_a_slow_peer_does_not_slow_the_others_down_at_like_loss_per_gradient():
         assert last(run, "accuracy") == pytest.approx(last(rounds, "accuracy"), abs=0.015)
 
 
+@pytest.mark.long
 def test_equal_seeds_give_equal_bits_and_others_others():
     one, other = simulate(scenario(cost=SLOW)), simulate(scenario(cost=SLOW))
     pd.testing.assert_frame_equal(one.frame, other.frame, check_exact=True)
@@ -86,6 +88,7 @@ def test_a_row_stands_for_as_many_gradients_as_a_round():
     np.testing.assert_allclose(np.diff(sent), 2 * 4 * 4810)
 
 
+@pytest.mark.long
 def test_a_run_ends_where_the_rule_says():
     many = {"evaluation": {"times": ROUNDS + 1}}
     whole = simulate(scenario(**many))
@@ -115,6 +118,7 @@ def test_what_it_cannot_do_is_refused_in_one_line(values, reason):
         simulate(scenario(**values))
 
 
+@pytest.mark.long
 def test_a_round_of_stacked_tensors_takes_as_long_as_its_slowest_peer():
     for engine in ("dense", "simnet"):
         usual = simulate(scenario("d-psgd", engine=engine, seeds=[1]))

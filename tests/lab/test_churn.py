@@ -25,6 +25,7 @@ def scenario(**values):
     return validate(Scenario, settings, "test")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("algorithm", "averaging"),
     [
@@ -47,6 +48,7 @@ def test_rounds_go_on_without_those_who_left_and_they_come_back(algorithm, avera
     assert run.frame["train_loss"].iloc[-1] < 0.5 * run.frame["train_loss"].iloc[1]
 
 
+@pytest.mark.long
 def test_who_is_away_comes_back_also_where_those_left_are_too_few_to_get_on():
     averaging, faults = {"topology": "groups", "group_size": 6, "masks": "on"}, {"leave": 0.1, "rejoin": 0.4}
     run = simulate(scenario(peers=6, averaging=averaging, faults=faults, training={"rounds": 8}))
@@ -54,18 +56,21 @@ def test_who_is_away_comes_back_also_where_those_left_are_too_few_to_get_on():
     assert run.frame["round"].iloc[-1] == 8
 
 
+@pytest.mark.long
 def test_equal_seeds_give_equal_bits_whatever_goes_wrong():
     wrong = {"leave": 0.08, "rejoin": 0.3, "loss": 0.02, "parts": 2, "split": 3, "heal": 7}
     one, other = simulate(scenario(faults=wrong)), simulate(scenario(faults=wrong))
     pd.testing.assert_frame_equal(one.frame, other.frame, check_exact=True)
 
 
+@pytest.mark.long
 def test_lost_messages_cost_seconds_and_no_peer():
     sound, lossy = simulate(scenario()), simulate(scenario(faults={"loss": 0.05}))
     assert lossy.frame["modelled_seconds"].iloc[-1] > sound.frame["modelled_seconds"].iloc[-1]
     assert list(lossy.frame["working"]) == [PEERS] * (ROUNDS + 1)
 
 
+@pytest.mark.long_except("dense")
 @pytest.mark.parametrize("engine", ["dense", "simnet"])
 def test_a_partition_keeps_halves_apart_until_it_ends(engine):
     """Their data differ; so do their models, as long as nothing passes between them."""

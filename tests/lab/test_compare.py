@@ -128,6 +128,7 @@ def widths(figure):
     return [axes.get_position().width for axes in figure.axes]
 
 
+@pytest.mark.long
 def test_long_names_leave_panels_their_width(run):
     names = [f"{place} {'word ' * 40}" for place in range(24)]
     assert min(widths(comparison_figure([run] * 24, names, "loss"))) > 0.12

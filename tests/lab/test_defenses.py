@@ -22,6 +22,7 @@ def test_without_liars_the_median_trains_as_well_as_the_mean():
     assert final(median, "accuracy") > final(mean, "accuracy") - 0.02
 
 
+@pytest.mark.long
 def test_real_peers_bear_two_liars_with_the_median():
     terms = {"peers": 15, "averaging": FIVE_GROUPS, "training": {"rounds": 2}, "evaluation": {"peers": 2}}
     lies = {"attack": "gaussian", "count": 2, "strength": 10.0}
@@ -42,6 +43,7 @@ def test_both_engines_move_a_false_average_to_the_same_place():
     np.testing.assert_allclose(final(peers), final(dense), rtol=0.5)
 
 
+@pytest.mark.long_except("ring")
 @pytest.mark.parametrize("averaging", [MASKED, {"topology": "ring"}], ids=["groups", "ring"])
 def test_far_averages_do_no_harm_on_either_engine(averaging):
     terms = {

@@ -69,6 +69,7 @@ def quadratics(targets, schedule, lr, rounds, steps=1):
     )  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lr", [0.1, 0.5])
 def test_dpsgd_on_quadratics_has_its_fixed_point(lr):
     """x' = W (x - g (x - b)) ends in [I - (1 - g) W]^-1 g W B: biased for each peer, exact in the mean."""
@@ -101,6 +102,7 @@ def test_the_tiers_agree(algorithm):
         torch.testing.assert_close(other, found[-1], rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.long_except("momentum-fused", "momentum-stacked")
 @pytest.mark.parametrize("tier", ["fused", "stacked"])
 @pytest.mark.parametrize("algorithm", [Dpsgd(), Heavy()], ids=["plain", "momentum"])
 def test_the_bits_do_not_depend_on_threads(tier, algorithm, monkeypatch):

@@ -38,6 +38,7 @@ def scenario(**values):
     return validate(Scenario, settings, "test")
 
 
+@pytest.mark.long_except("ring", "exponential")
 @pytest.mark.parametrize("topology", ["ring", "exponential", "complete"])
 def test_stacked_tensors_and_peers_have_the_same_curves(topology):
     """With whole shares: what is left is float32's rounding, in another order."""
@@ -65,6 +66,7 @@ MIXING = {
 }
 
 
+@pytest.mark.long_except("momentum-averaging0", "restarted-averaging1")
 @pytest.mark.parametrize(
     ("name", "averaging"),
     [
@@ -103,6 +105,7 @@ ONE_GROUP = {"topology": "groups", "group_size": 6}
 COMPLETE, MASKED = {"topology": "complete"}, ONE_GROUP | {"masks": "on"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("attack", "averaging", "algorithm"),
     [
@@ -156,6 +159,7 @@ def test_behind_masks_a_lie_ends_at_the_clip():
     assert 10 < run.frame["loss"].iloc[-1] < 1e4
 
 
+@pytest.mark.long
 def test_a_lie_at_the_clip_ends_no_honest_peer():
     """The average has values near the clip, and local steps lead beyond."""
     lies = {"attack": "scaling", "count": 1, "strength": 1e6}
@@ -291,6 +295,7 @@ def test_a_draft_has_the_rehearsals_algorithm_and_none_that_peers_cannot_bear(
         assert not (tmp_path / name).exists()
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(300)
@@ -348,6 +353,7 @@ def _spec(prepared: Peer) -> PeerSpec:
     )
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(300)

@@ -72,6 +72,7 @@ def test_what_is_missing_for_events_is_told(tmp_path, monkeypatch):
         write_events(simulate(scenario()))
 
 
+@pytest.mark.long
 def test_commands_write_events_if_asked(tmp_path, capsys):
     pytest.importorskip("tensorboardX", reason="needs the extra tensorboard")
     (tmp_path / "mine.toml").write_text("peers = 4\n[training]\nrounds = 2\n[sweep]\n'data.alpha' = [0.1, 1.0]\n")

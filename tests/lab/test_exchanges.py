@@ -63,6 +63,7 @@ def test_without_compression_it_is_mixing(feedback):
         np.testing.assert_allclose(made[1], matrix @ other, atol=1e-6)
 
 
+@pytest.mark.long_except("TopK(ratio=0.2)", "Quantize(bits=3, bucket=256)")
 @pytest.mark.parametrize("compress", [TopK(0.2), Quantize(3), Quantize(2, 4)], ids=repr)
 def test_compressed_gossip_keeps_the_mean_and_reaches_it(compress):
     """As Choco-gossip does: Koloskova et al. 2019, arXiv 1902.00340."""

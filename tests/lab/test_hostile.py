@@ -30,6 +30,7 @@ def final(run, key):
     return run.summary["final"][key]["median"]
 
 
+@pytest.mark.long
 def test_sign_flips_of_a_fifth_break_the_mean_and_defenses_bear_them():
     def accuracy(rule, attack="sign-flip"):
         run = simulate(
@@ -108,6 +109,7 @@ def test_only_attackers_have_false_labels():
     assert len(setup.pool) == pytest.approx(len(setup.data.train) * (1 + 2 * 2 / PEERS), abs=4)
 
 
+@pytest.mark.long_except("values0", "values1")
 @pytest.mark.parametrize(
     "values",
     [
@@ -285,6 +287,7 @@ class Numbers(Task):
 """
 
 
+@pytest.mark.long_except("compression")
 @pytest.mark.parametrize("name", ["compression", "byzantine-masked", "byzantine"])
 def test_what_ships_runs(name):
     small = load(name, ["seeds=[0]", "training.rounds=1", "evaluation.peers=2"])

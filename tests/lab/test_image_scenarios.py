@@ -27,6 +27,7 @@ def folder(tmp_path):
     return write_cifar10(tmp_path / "cifar", 100, 60, np.repeat(large, 3, 1)[:560].astype(np.uint8), digits[:560])
 
 
+@pytest.mark.long
 def test_two_classes_for_each_peer_and_one_model_for_all(folder, tmp_path):
     (tmp_path / "small.py").write_text(SMALL)
     asked = load("cifar10", [

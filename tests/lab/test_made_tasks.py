@@ -48,6 +48,7 @@ def test_the_optimum_is_where_the_gradients_of_all_cancel():
     assert torch.equal(Quadratics().data({"peers": 5}).train.targets, Quadratics().data({"peers": 5}).train.targets)
 
 
+@pytest.mark.long
 def test_unequal_peers_keep_d_psgd_off_the_optimum_and_not_gradient_tracking():
     plain, tracking = run("quadratics", {}), run("quadratics", {}, "gradient-tracking")
     assert final(plain, "peer_distance") > 0.1
@@ -56,6 +57,7 @@ def test_unequal_peers_keep_d_psgd_off_the_optimum_and_not_gradient_tracking():
     assert tracking.metric == "peer_distance"
 
 
+@pytest.mark.long
 def test_d_psgd_rests_at_its_fixed_point():
     """[I - (1 - g) W]^-1 g W b for curvatures of 1."""
     found = run("quadratics", {"condition": 1}, learning_rate=0.2, rounds=400)
@@ -142,6 +144,7 @@ def _banks(examples, count):
     return [Examples(*part) for part in zip(examples.inputs.chunk(count), examples.targets.chunk(count), strict=True)]
 
 
+@pytest.mark.long
 def test_a_bank_consortium_learns_more_than_its_banks_alone():
     together = load("bank-consortium", ["seeds=[0]", "evaluation.times=3", "stopping.patience=0"])
     alone = load("bank-consortium", [

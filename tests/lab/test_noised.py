@@ -119,6 +119,7 @@ def test_a_charter_in_the_simulated_network_has_the_same_noise_and_bears_all_rou
     assert charter_of(scenario(privacy={}), 4810, 2, 0).privacy is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["d-psgd", "local-sgd"])
 def test_peers_of_the_simulated_network_add_the_noise_of_the_budget(monkeypatch, algorithm):
     """The sum of 8 discrete noises of deviation s, over 8: s / sqrt(8) in each of 4810 values, give or take 1 %."""

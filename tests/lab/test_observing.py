@@ -60,6 +60,7 @@ def test_what_is_no_number_with_a_new_name_is_refused(returned, words):
         simulate(scenario(), observe=lambda _: returned)
 
 
+@pytest.mark.long
 def test_a_stored_run_without_a_callback_is_not_taken_for_one_with_it(tmp_path):
     asked = swept(averaging__topology=["ring"])
     assert "apart" not in sweep(asked, tmp_path, jobs=1).runs[0].frame
@@ -69,6 +70,7 @@ def test_a_stored_run_without_a_callback_is_not_taken_for_one_with_it(tmp_path):
         sweep(swept(averaging__topology=["path", "star"]), tmp_path, jobs=2, observe=lambda _: None)
 
 
+@pytest.mark.long
 def test_notebooks_and_papers_show_text_of_users_as_text(tmp_path):
     runs = [simulate(scenario(data={"settings": {}}, name=name)) for name in ("one", "two")]
     shown = runs[0]._repr_html_()
@@ -82,6 +84,7 @@ def test_notebooks_and_papers_show_text_of_users_as_text(tmp_path):
     assert runs[0].to_latex().count(r"\\") == 2
 
 
+@pytest.mark.long
 def test_curves_are_also_a_pdf(tmp_path):
     run = simulate(scenario(), tmp_path)
     pdf = next(file for file in draw_run(run) if file.suffix == ".pdf").read_bytes()

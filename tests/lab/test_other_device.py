@@ -73,17 +73,20 @@ def verify(values):
     return found.summary["tier"]
 
 
+@pytest.mark.long_except("choco-sgd", "d2")
 @pytest.mark.parametrize("name", sorted(set(ALGORITHMS) - ELSEWHERE))
 def test_algorithms(name):
     assert verify({"training": {"algorithm": name} | OPTIONS.get(name, {})}) == "fused"
 
 
+@pytest.mark.long_except("stacked")
 @pytest.mark.parametrize("tier", TIERS)
 def test_tiers(tmp_path, tier):
     (tmp_path / "mine.py").write_text(TASK.format(layers=TIERS[tier]))
     assert verify({"data": {"task": f"{tmp_path / 'mine.py'}:Mine"}}) == tier
 
 
+@pytest.mark.long_except("stacked")
 @pytest.mark.parametrize("tier", TIERS)
 def test_a_task_s_own_optimizer(tmp_path, tier):
     made = "    def optimizer(self, parameters):\n        return torch.optim.Adam(parameters, lr=0.01)\n"
@@ -92,6 +95,7 @@ def test_a_task_s_own_optimizer(tmp_path, tier):
     assert verify({"data": {"task": f"{tmp_path / 'mine.py'}:Mine"}}) == tier
 
 
+@pytest.mark.long_except("masks")
 @pytest.mark.parametrize("name", CASES)
 def test_exchanges_and_tasks(name):
     verify(CASES[name])

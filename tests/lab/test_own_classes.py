@@ -84,6 +84,7 @@ def test_the_examples_run_in_simulations_and_sweeps(key, tmp_path, monkeypatch):
         assert with_options.hash() != asked.hash()
 
 
+@pytest.mark.long
 def test_the_example_of_an_algorithm_has_its_fixed_point():
     """x' = W x - g (x - b) ends in [I - W + g I]^-1 g B."""
     n, lr = 8, 0.2
@@ -114,6 +115,7 @@ def test_the_example_scenario_names_files_beside_it(tmp_path, monkeypatch):
     assert load("moved/scenario.toml").hash() != before
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_processes_run_an_algorithm_of_ones_own(tmp_path):
     swept = load(str(EXAMPLES / "scenario.toml"), ["training.rounds=2"])

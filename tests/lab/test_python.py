@@ -5,9 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lab.py"
 
 
+@pytest.mark.long
 def test_the_notebook_runs(capsys):
     cells = runpy.run_path(str(EXAMPLE))
     assert list(cells["comparison"].labels)[3] == "ring, parts 2, split 10, heal 30"
@@ -50,6 +53,7 @@ except ImportError as error:
 """
 
 
+@pytest.mark.long
 def test_without_the_extra_for_reports_scenarios_work_and_simulate_says_what_to_install():
     done = subprocess.run([sys.executable, "-c", WITHOUT_REPORTS], capture_output=True, text=True, check=True)
     assert (

@@ -93,6 +93,7 @@ def test_a_run_stops_when_it_gets_no_better_or_is_good_enough():
     assert (run.summary["seeds"][0]["outcome"], run.frame["round"].max()) == ("reached", 0)
 
 
+@pytest.mark.long
 def test_seeds_stop_on_their_own():
     terms = {"training": {"rounds": 12}, "evaluation": {"times": 13}, "stopping": {"metric": "accuracy", "target": 0.5}}
     together = simulate(scenario(seeds=[0, 1, 2], **terms))
@@ -217,6 +218,7 @@ def test_the_center_of_a_star_is_the_busiest():
     assert (found.mean, found.largest) == (8 / 5, 4)
 
 
+@pytest.mark.long
 def test_who_leaves_comes_back():
     presence = Presence(200, 0, leave=0.2, rejoin=0.3)
     here = np.array([presence.working(round) for round in range(60)])
@@ -298,6 +300,7 @@ def test_parts_agree_among_themselves_and_drift_apart_until_the_network_heals():
     np.testing.assert_allclose(np.diff(frame["modelled_bytes"]), sent)
 
 
+@pytest.mark.long
 def test_the_scenario_partition_shows_a_network_that_heals():
     changes = ["sweep={}", "seeds=[0, 1]", "averaging.topology=groups", "evaluation.times=13"]
     split, whole = (load("partition", [*changes, f"faults.parts={parts}"]) for parts in (4, 1))
@@ -414,6 +417,7 @@ class Last(nn.Module):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["Normed", "Recurrent"])
 def test_simnet_runs_a_task_of_one_s_own_whatever_its_model_is(tmp_path, kind):
     (tmp_path / "own.py").write_text(OWN_TASK)

@@ -33,6 +33,7 @@ def swept(**lists):
     )  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_sweep_goes_on_where_it_was(tmp_path):
     asked = swept(averaging__topology=["ring", "complete"])
     seen = []
@@ -49,6 +50,7 @@ def test_a_sweep_goes_on_where_it_was(tmp_path):
     pd.testing.assert_frame_equal(more.runs[1].frame, first.runs[1].frame, check_exact=True)
 
 
+@pytest.mark.long
 def test_a_run_that_fails_costs_no_other(tmp_path):
     found = sweep(swept(averaging__topology=["ring", "hypercube"]), tmp_path, jobs=1)
     assert len(found.runs) == 1
@@ -56,6 +58,7 @@ def test_a_run_that_fails_costs_no_other(tmp_path):
     assert "power of two" in found.failures["averaging.topology = hypercube"]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_processes_give_the_same(tmp_path):
     asked = swept(averaging__topology=["ring", "hypercube", "groups"])
@@ -110,6 +113,7 @@ def test_a_run_of_other_files_is_not_taken_for_the_one_asked_for(tmp_path, monke
     assert "has different files" in found.failures["peers = 5"]
 
 
+@pytest.mark.long
 def test_runs_are_named_by_what_they_differ_in():
     def labels(**lists):
         return labels_of([simulate(point) for point in points(swept(training__rounds=[0], **lists))])
@@ -125,6 +129,7 @@ def test_runs_are_named_by_what_they_differ_in():
     assert sorted(both) == ["alpha 0.1, path", "alpha 0.1, ring", "alpha 1, path", "alpha 1, ring"]
 
 
+@pytest.mark.long
 def test_runs_are_compared(tmp_path):
     found = sweep(swept(averaging__topology=["ring", "complete"], data__alpha=[0.1, 1.0, 9.0]), tmp_path, jobs=1)
     made = compare(found.runs)
@@ -148,6 +153,7 @@ def test_runs_are_compared(tmp_path):
         compare([])
 
 
+@pytest.mark.long
 def test_a_picture_is_the_same_each_time(tmp_path):
     run = simulate(next(iter(points(swept(peers=[5])))), tmp_path)
     pictures = draw_run(run)

@@ -93,6 +93,7 @@ def test_mlflow(member):
         assert base.execute("SELECT name, status FROM runs").fetchall() == [("ant", "FINISHED")]
 
 
+@pytest.mark.long
 def test_wandb_stays_offline_and_tells_nothing_of_the_machine(member):
     wandb = pytest.importorskip("wandb")
     path, _ = member

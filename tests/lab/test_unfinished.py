@@ -45,6 +45,7 @@ def same(one, other):
     assert one.summary["seeds"] == other.summary["seeds"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("values", REMEMBERING.values(), ids=REMEMBERING)
 def test_a_stopped_run_ends_with_the_same_bits(values, tmp_path):
     asked = scenario(seeds=[1, 2], **values)
@@ -113,6 +114,7 @@ def test_a_state_that_cannot_go_on_is_refused_and_kept(tmp_path, monkeypatch):
     assert len(simulate(asked, tmp_path, again=True).frame) == 7
 
 
+@pytest.mark.long
 def test_a_stopped_sweep_goes_on_within_a_run(tmp_path, monkeypatch):
     asked = swept(averaging__topology=["ring", "complete"])
     monkeypatch.setattr(unfinished.Unfinished, "due", lambda _: signal.raise_signal(signal.SIGINT))
@@ -138,6 +140,7 @@ class Telling(Digits):
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_ctrl_c_ends_all_processes_of_a_sweep_and_loses_nothing(tmp_path):
     (tmp_path / "telling.py").write_text(TELLING)

@@ -202,6 +202,7 @@ def test_diloco_reaches_a_target_in_fewer_rounds_than_fedavg():
 # Corrections
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step_first", [True, False])
 def test_gradient_tracking_tracks_the_mean_gradient_to_the_exact_optimum(step_first):
     problem = Quadratics.drawn(8, least=0.5, most=2.0)
@@ -259,6 +260,7 @@ def test_d2_is_exact_on_a_ring_and_diverges_below_its_bound():
     torch.testing.assert_close(lazy, plain, **NEAR)
 
 
+@pytest.mark.long
 def test_k_gradient_tracking_removes_the_drift_of_many_local_steps():
     problem = Quadratics.drawn(8, least=0.2, most=2.0)
 
@@ -315,6 +317,7 @@ def test_push_sum_finds_the_mean_on_a_directed_graph():
     assert distance(unweighted, problem.b.mean(0)) > 0.1
 
 
+@pytest.mark.long
 def test_stochastic_gradient_push_rests_nearer_the_optimum_the_smaller_its_steps():
     problem, space = Quadratics.drawn(9), space_of(9)
     start = space.from_rows(problem.optimum)
@@ -329,6 +332,7 @@ def test_stochastic_gradient_push_rests_nearer_the_optimum_the_smaller_its_steps
     assert distance(unweighted, problem.optimum) > 10 * near
 
 
+@pytest.mark.long_except("top1")
 @pytest.mark.parametrize("compress", [top1, rand2])
 def test_choco_gossip_keeps_the_mean_and_converges_where_naive_compression_does_not(compress):
     n = 8
@@ -395,6 +399,7 @@ def test_partial_sharing_refuses_what_it_cannot_share():
 # Missed rounds
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("algorithm", "count"), [(GradientTracking(), 1), (KGradientTracking(), 5), (D2(lazy=True), 1)], ids=named
 )
@@ -461,6 +466,7 @@ def test_a_round_concludes_without_a_look_at_replies_that_did_not_come():
     torch.testing.assert_close(space.rows(after["x"]), expected, **NEAR)
 
 
+@pytest.mark.long
 def test_choco_keeps_the_mean_when_rounds_are_missed():
     n = 8
     problem, space = Quadratics.drawn(n), space_of(n)

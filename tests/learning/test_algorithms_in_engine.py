@@ -49,6 +49,7 @@ def engine(algorithm, working=None):
     return Engine(experiment), targets.mean(0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ALGORITHMS, ids=named)
 def test_the_mean_of_the_models_goes_to_the_optimum(algorithm):
     run, optimum = engine(algorithm)

@@ -39,6 +39,7 @@ def trainer_on(where):
     return Trainer(task, task.data({}), local_steps=4, batch_size=8, clip_norm=0.0, seed=0, device=where)
 
 
+@pytest.mark.long_except("Mine-d-psgd")
 @pytest.mark.parametrize(("task", "algorithm"), [*((Mine, each) for each in ALGORITHMS), (Measuring, "d-psgd")])
 def test_rounds_and_a_restart_give_what_the_cpu_does(device, task, algorithm):
     terms = TrainingTerms(algorithm=algorithm, **{"local_steps": 3, "batch_size": 8} | ALGORITHMS[algorithm])
@@ -82,6 +83,7 @@ def test_averaging_begins_while_the_state_for_the_checkpoint_travels(device):
         assert first == second == trainer.state()
 
 
+@pytest.mark.long_except("0", "200")
 @pytest.mark.parametrize("pinned", [0, 200, 10**6])
 def test_later_steps_do_not_change_a_state_that_is_under_way(device, monkeypatch, pinned):
     monkeypatch.setattr(copies, "MAX_PINNED", pinned)

@@ -83,6 +83,7 @@ def notes(history, place=1):
     return [results[place].note for results in history if results[place].note]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", LIES)
 def test_false_losses_work_on_members_that_believe_them(lie, monkeypatch):
     monkeypatch.setattr(StoppingTrainer, "_objects", property(lambda _: False, lambda *_: None), raising=False)
@@ -90,6 +91,7 @@ def test_false_losses_work_on_members_that_believe_them(lie, monkeypatch):
     assert abs(federate(LIES[lie])[0] - BEST) > 0.2
 
 
+@pytest.mark.long_except("stop while the loss falls")
 @pytest.mark.parametrize("lie", LIES)
 def test_false_losses_are_vetoed(lie):
     slope, history = federate(LIES[lie], erase=True)
@@ -123,6 +125,7 @@ def test_a_veto_that_was_not_averaged_is_repeated_without_steps():
     assert second.vector[VETO] > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("mixed", [False, True])
 def test_whether_a_member_trains_follows_from_its_average_and_not_from_its_past(mixed, restart):
@@ -148,6 +151,7 @@ def test_an_end_that_was_canceled_is_vetoed():
     assert notes(history)[1:] == [OBJECTS, VETOED]
 
 
+@pytest.mark.long
 def test_a_false_veto_costs_only_steps():
     slope, history = federate(lambda now: {VETO: 1} if now == 40 else {})
     assert slope == pytest.approx(BEST, abs=0.03)
@@ -160,6 +164,7 @@ def test_a_lie_that_comes_too_late_for_a_veto_is_not_followed():
     assert notes(history) == [OBJECTS]
 
 
+@pytest.mark.long
 def test_the_check_and_the_veto_survive_restarts():
     slope, history = federate(LIES["stop while the loss falls"], restart=True)
     assert slope == pytest.approx(BEST, abs=0.03)

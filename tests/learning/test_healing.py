@@ -22,6 +22,7 @@ class OneLie(Demo):
         return sent
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "settings"),

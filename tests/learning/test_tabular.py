@@ -331,6 +331,7 @@ def test_a_task_and_a_table_come_together() -> None:
 # What it is good for
 
 
+@pytest.mark.long
 def test_together_is_better_than_alone_and_close_to_central(task: Task, shares: list[Data]) -> None:
     """Over masks in the simulated network; chance is 0.5 for AUC and 0 for KS."""
     rounds = 30

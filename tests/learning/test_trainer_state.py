@@ -107,6 +107,7 @@ for name in sys.argv[2:]:
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_new_process_goes_on_bit_for_bit(tmp_path):
     expected = {}
@@ -311,6 +312,7 @@ class Falling(Dropping):
         self.count = state["count"]
 
 
+@pytest.mark.long_except("lambda", "milestones")
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_schedules_and_a_tasks_own_state_go_on(schedule):
     start = initial(Falling(schedule), 0)

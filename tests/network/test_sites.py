@@ -40,6 +40,7 @@ def stages(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, tuple
         process.communicate()
 
 
+@pytest.mark.long
 def test_members_behind_nat_firewall_ipv6_and_proxy_train_together(stages: Any) -> None:
     folder, running = stages["train"]
     assert json.loads(printed(running)) == dict.fromkeys(BANKS, 0)
@@ -53,6 +54,7 @@ def test_members_behind_nat_firewall_ipv6_and_proxy_train_together(stages: Any) 
         assert all(set(event.heard) == set(BANKS) - {name} for event in rounds)
 
 
+@pytest.mark.long
 def test_the_doctor_names_the_trouble_of_each_site_and_its_advice_helps(stages: Any) -> None:
     before, after = json.loads(printed(stages["diagnose"][1]))
     expected = {

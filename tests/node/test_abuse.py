@@ -161,6 +161,7 @@ async def besieged() -> AsyncIterator[tuple[Node, Node, Watch, Crowd]]:
             yield host, member, Watch(host, memory), crowd
 
 
+@pytest.mark.long
 @linux
 @pytest.mark.parametrize(
     ("behavior", "sources"),
@@ -194,6 +195,7 @@ async def test_a_member_gets_in_past_thousands_of_strangers(behavior: str, sourc
         assert member.transport.is_connected(host.identity)
 
 
+@pytest.mark.long
 @linux
 @trio_test
 async def test_a_member_gets_in_and_stays_while_strangers_come_without_end() -> None:
@@ -244,6 +246,7 @@ async def test_a_stranger_loses_its_place_at_the_handshakes_deadline(monkeypatch
         assert not watch.tcp.connections
 
 
+@pytest.mark.long
 @linux
 @trio_test
 async def test_a_host_without_descriptors_accepts_again_once_it_has_some() -> None:

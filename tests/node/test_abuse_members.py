@@ -276,6 +276,7 @@ FRAMES: dict[str, tuple[LaneKind, Callable[[Siege], bytes], str]] = {
 }
 
 
+@pytest.mark.long_except("a header over the bound, a header over the bound before a payload, a chunk of 64 GiB")
 @pytest.mark.parametrize("cases", [list(FRAMES)[:3], list(FRAMES)[3:]], ids=", ".join)
 @trio_test
 async def test_what_is_over_its_bound_costs_the_link_and_no_memory(cases: list[str]) -> None:
@@ -335,6 +336,7 @@ class DrippingLane:
             await self.lane.write(bytes([byte]))
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_payload_that_drips_is_given_up_and_rounds_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "RECEIVE_SECONDS", 0.5)
@@ -352,6 +354,7 @@ async def test_a_payload_that_drips_is_given_up_and_rounds_go_on(monkeypatch: py
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_header_that_never_ends_holds_up_nobody() -> None:
     siege = Siege()
@@ -378,6 +381,7 @@ def narrow(connection: Any, peer: ID) -> YamuxConnection:
     return YamuxConnection(connection, peer, frames.Limits(window=frames.INITIAL_WINDOW))
 
 
+@pytest.mark.long
 @trio_test
 async def test_a_member_that_reads_nothing_is_given_up_and_rounds_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "SEND_SECONDS", 0.5)
@@ -419,6 +423,7 @@ async def connect_again(hostile: Hostile, victim: PeerId) -> None:
             await network(hostile).dial_addr(address, ID.from_base58(victim))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attack", [hoard, reopen, connect_again])
 @trio_test
 async def test_streams_lanes_and_connections_of_a_member_are_bounded(
@@ -531,6 +536,7 @@ FLOODS: dict[str, Flood] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", FLOODS)
 @trio_test
 async def test_a_flood_of_what_is_valid_and_useless_does_not_stop_the_rounds(name: str) -> None:

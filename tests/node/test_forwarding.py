@@ -29,6 +29,7 @@ SIZE = 80_000
 """Values of the model: each chunk is longer than a record of the encrypted channel."""
 
 
+@pytest.mark.long_except("masked")
 @pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 def test_third_members_forward_an_upload_that_is_withheld_from_its_aggregator(masked: bool) -> None:
     made = charter_for(MEMBERS, SIZE, topology="groups", rounds=ROUNDS, start=20.0)

@@ -83,6 +83,7 @@ print(steps.faults, held, faults() - outside)
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc, and glibc is what has the setting")
 def test_local_steps_use_blocks_again_and_give_them_back() -> None:
     out = subprocess.run([sys.executable, "-c", STEPS], capture_output=True, text=True, check=True, timeout=60)

@@ -102,6 +102,7 @@ def last_events(made: LocalFederation, number: int) -> list[Event]:
     return [entry.event for entry in read_trace(made.homes[number].run_path / TRACE_FILE)]
 
 
+@pytest.mark.long
 def test_a_watched_peer_leaves_at_the_end_of_a_round_when_it_is_asked_to(tmp_path: Path) -> None:
     made = federation(tmp_path / "f")
     (port,) = free_ports(1)
@@ -132,6 +133,7 @@ def test_a_watched_peer_leaves_at_the_end_of_a_round_when_it_is_asked_to(tmp_pat
         assert [peer.poll() for peer in peers[1:]] == [None, None]
 
 
+@pytest.mark.long
 def test_a_round_that_does_not_end_holds_nobody_beyond_the_bound_or_the_second_signal(tmp_path: Path) -> None:
     made = federation(tmp_path / "f", 2, "complete", "off", blocks=True)
     configure(made.homes[0].path, stop_seconds=0.2)
@@ -153,6 +155,7 @@ def test_a_round_that_does_not_end_holds_nobody_beyond_the_bound_or_the_second_s
         assert finished == PeerFinished("stopped", 0, agreed=False)
 
 
+@pytest.mark.long
 def test_a_port_that_is_taken_ends_the_peer_in_one_line(tmp_path: Path) -> None:
     made = federation(tmp_path / "f")
     with taken_port() as port:

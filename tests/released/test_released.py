@@ -150,6 +150,7 @@ def test_members_that_the_release_stopped_go_on_where_they_were(
         assert {(event.outcome, len(event.heard)) for event in ended[: stopped_at + 2]} == {("full", 2)}
 
 
+@pytest.mark.long_except("1a3f03c-program.py", "1a3f03c-examples/engine.py", "5d62572-program.py")
 @pytest.mark.slow
 @pytest.mark.parametrize(("released", "program"), each("programs"))
 def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) -> None:
@@ -161,6 +162,7 @@ def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) ->
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
+@pytest.mark.long
 def test_a_scenario_with_classes_of_its_own_runs_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     output("sweep", str(HERE / "1a3f03c" / "examples" / "own" / "scenario.toml"))

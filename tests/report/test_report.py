@@ -60,6 +60,7 @@ def test_the_numbers_are_those_of_the_models_and_traces(run):
     assert summary["groups"] is None
 
 
+@pytest.mark.long
 def test_the_consensus_distance_equals_a_computation_by_hand(run):
     """Models 0, 1 and 2 steps of s from one another: mean squared distance to the mean is P * 2/3 * s^2."""
     report(run.path)
@@ -97,6 +98,7 @@ def test_pictures_and_text_are_written(run):
     assert "masks               off: UNMASKED: neighbors saw each other's updates" in text
 
 
+@pytest.mark.long
 def test_a_trace_that_has_forgotten_its_first_rounds_says_so(run):
     assert "rounds covered" not in as_text(report(run.path))
     for number, first in ((0, 2), (2, 3)):
@@ -109,6 +111,7 @@ def test_a_trace_that_has_forgotten_its_first_rounds_says_so(run):
     assert [peer["first_round"] for peer in summary_of(run.path)["peers"]] == [2, 0, 3]
 
 
+@pytest.mark.long
 def test_a_killed_peer_has_its_row_and_does_not_touch_the_others(run):
     report(run.path)
     before = summary_of(run.path)["peers"]
@@ -127,6 +130,7 @@ def test_a_killed_peer_has_its_row_and_does_not_touch_the_others(run):
     assert curve[3] == pytest.approx(PARAMETERS / 16, rel=1e-4)
 
 
+@pytest.mark.long
 def test_a_peer_that_was_stopped_does_not_count_in_the_consensus_of_those_who_finished(run):
     path = run.home(2).run_path / "trace.jsonl"
     path.write_text(path.read_text().replace('"outcome":"done"', '"outcome":"stopped"'))
@@ -136,6 +140,7 @@ def test_a_peer_that_was_stopped_does_not_count_in_the_consensus_of_those_who_fi
     assert summary.peers[2].gain is None
 
 
+@pytest.mark.long
 def test_without_any_history_the_rest_is_still_there(run):
     for home in run.federation.homes:
         (home.run_path / "history.f32").unlink()
@@ -144,6 +149,7 @@ def test_without_any_history_the_rest_is_still_there(run):
     assert summary_of(run.path)["consensus"] is not None
 
 
+@pytest.mark.long
 def test_where_all_were_killed_before_the_first_round(run):
     for number in range(3):
         kill(run, number, rounds=0)
@@ -163,12 +169,14 @@ def test_a_member_reports_on_itself(run):
     assert not (run.path / "accuracy.png").exists()
 
 
+@pytest.mark.long
 def test_baselines_are_trained_once(run, monkeypatch):
     first = report(run.path).summary
     monkeypatch.setattr(baselines_module, "_train", lambda *_: pytest.fail("trained again"))
     assert report(run.path).summary == first
 
 
+@pytest.mark.long
 def test_baselines_of_other_data_are_not_taken(run):
     first = report(run.path).summary
     path = run.home(0).path / "peer.toml"
@@ -178,12 +186,14 @@ def test_baselines_of_other_data_are_not_taken(run):
     assert second.peers[0].alone != first.peers[0].alone
 
 
+@pytest.mark.long
 def test_a_broken_cache_is_made_anew(run):
     first = report(run.path).summary
     (run.path / "baselines.json").write_text('{"key": 3')
     assert report(run.path).summary == first
 
 
+@pytest.mark.long
 def test_data_that_is_elsewhere_leaves_the_traces(run):
     for home in run.federation.homes:
         path = home.path / "peer.toml"

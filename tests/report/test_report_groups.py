@@ -44,6 +44,7 @@ def run(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.long
 def test_how_rounds_ended_and_who_was_missing_stands_below_the_table(run: Path) -> None:
     report(run)
     groups = json.loads((run / "summary.json").read_text())["groups"]

@@ -91,6 +91,7 @@ def test_every_stage_alone(seed: int, members: int) -> None:
     assert excused(verdicts) <= MAX_EXCUSED
 
 
+@pytest.mark.long_except("1-416-4", "1-418-4", "1-52-8", "1-49-8", "1-89-8", "1-116-8", "1-386-8", "4-416-4")
 @pytest.mark.parametrize(
     ("seed", "members"),
     [
@@ -205,6 +206,7 @@ def test_a_vote_too_many_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 # Killed at any instruction
 
 
+@pytest.mark.long_except("1-3")
 @pytest.mark.parametrize(
     ("place", "every"),
     [
@@ -240,6 +242,7 @@ def test_a_record_that_was_being_written_is_on_the_disk_or_not() -> None:
     assert len(twice) == 3, "uploading, voted, checkpoint"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stage", ["Challenge", "Products"])
 def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
     """All that a seed draws for one victim, at the stages of the check."""
@@ -253,6 +256,7 @@ def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
 # Liars
 
 
+@pytest.mark.long_except("4-1-4-equivocate", "4-1-4-forge", "4-1-4-replay", "4-1-4-two sets")
 @pytest.mark.parametrize("lie", sorted(LIARS_OUTCOMES.keys() - NEED_PROTECTION))
 @pytest.mark.parametrize(
     ("members", "seeds", "protection"),
@@ -272,6 +276,7 @@ def test_a_liar_costs_at_most_the_round(lie: str, members: int, seeds: int, prot
     assert not failures(verdicts), failures(verdicts)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [4, pytest.param(8, marks=pytest.mark.slow)])
 def test_a_falsified_sum_is_found_out(members: int) -> None:
     """An aggregator signs a sum that is off in one value: within the range, its canary whole."""
@@ -285,6 +290,7 @@ def test_a_falsified_sum_is_found_out(members: int) -> None:
         assert sum(told in note for note in notes) >= members - 1
 
 
+@pytest.mark.long
 def test_a_falsified_sum_with_noise_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Noise hides no lie: what is checked is what was contributed, noise and all."""
     noise = Noise(clip=1.0, multiplier=2.0, honest=2)
@@ -318,6 +324,7 @@ def test_a_forged_advert_costs_its_sender_its_links() -> None:
 # Absence
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
@@ -359,6 +366,7 @@ def _is_back(fault: object) -> bool:
 # Replaying
 
 
+@pytest.mark.long_except("plan0")
 @pytest.mark.parametrize(
     "plan", [draw_plan(3, 4), Plan(3, 4, 0, kill=Kill(1, 7, kept=True)), Plan(3, 4, 0, lie="two sets")]
 )

@@ -29,6 +29,7 @@ def failures(verdicts: list[Verdict]) -> str:
     return "\n".join(str(verdict) for verdict in verdicts if verdict.reason)
 
 
+@pytest.mark.long_except("falsify", "few", "header", "omit", "share", "starve")
 @pytest.mark.parametrize("lie", sorted(LIARS_OUTCOMES))
 def test_a_lie_beside_a_death_harms_nobody(lie: str) -> None:
     """Each lie by one role in a group of four; the next test has all roles, and groups of eight."""
@@ -37,6 +38,7 @@ def test_a_lie_beside_a_death_harms_nobody(lie: str) -> None:
     assert not verdict.reason, verdict
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lie", "role"), [("header", "deputy"), ("falsify", "deputy"), ("dodge", "enroller")])
 def test_an_exclusion_beside_a_death_costs_no_sum_of_the_others(lie: str, role: str) -> None:
     verdict = run_plan(draw_lie(0, 8, lie, role))

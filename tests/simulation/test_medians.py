@@ -15,6 +15,7 @@ def case(seed: int, *, masked: bool, mix: str = "standard") -> Case:
     return Case(seed, mix, peers=15, group=3, rounds=2, words=16, masked=masked, median=True)
 
 
+@pytest.mark.long_except("1-False")
 @pytest.mark.parametrize(("seed", "masked"), [(1, False), (2, True)])
 def test_under_random_faults_honest_peers_adopt_medians_only(seed: int, masked: bool) -> None:
     assert run_case(case(seed, masked=masked)) == ""

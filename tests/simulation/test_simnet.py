@@ -197,6 +197,7 @@ def test_a_link_comes_up_with_a_hello_first_and_falls_when_a_peer_finishes() -> 
     assert [type(event).__name__ for event in events] == ["Received", "LinkUp", "LinkDown"]
 
 
+@pytest.mark.long
 def test_messages_arrive_in_order_and_payloads_as_private_copies() -> None:
     net = network([quiet, lambda *a: [*pinging(0.01)(*a), *bulk(1, 2, 3)(*a)]], strict=True)
     net.run(200)
@@ -448,6 +449,7 @@ def test_computations_take_time_by_their_size() -> None:
 # Equal seeds
 
 
+@pytest.mark.long
 def test_equal_seeds_give_equal_bytes() -> None:
     from p2pfl.simulation.replay import run_mix
 
@@ -458,6 +460,7 @@ def test_equal_seeds_give_equal_bytes() -> None:
         assert len(first) > 1000
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_equal_seeds_give_equal_bytes_in_other_processes() -> None:
     code = (
@@ -731,6 +734,7 @@ def test_the_constants_are_those_of_the_real_links() -> None:
     assert simulated.MAX_BULK == link_state.MAX_BULK
 
 
+@pytest.mark.long
 def test_the_standard_network_is_the_same_strictly_encoded() -> None:
     for strict in (True, False):
         net = standard_network(Case(1, "none"), strict=strict)

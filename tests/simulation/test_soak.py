@@ -127,6 +127,7 @@ def check(failures: list[Failure]) -> None:
     assert not failures, "\n".join(f"{failure.reason}: {failure.command()}" for failure in failures)
 
 
+@pytest.mark.long
 def test_without_faults_all_agree() -> None:
     for seed in range(5):
         net = standard_network(Case(seed, "none"))
@@ -136,6 +137,7 @@ def test_without_faults_all_agree() -> None:
         assert not any(peer.error for peer in net.peers)
 
 
+@pytest.mark.long_except("0-False")
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("seed", range(2))
 def test_members_that_weigh_by_samples_get_through_faults_and_adopt_what_follows_from_the_uploads(
@@ -290,6 +292,7 @@ def test_only_the_same_failure_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {type(fault) for fault in small.schedule().faults} == {Freeze, Slow}
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 def test_soak_runs_on_all_cores_until_its_time_is_up(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -309,6 +312,7 @@ def run_cli(*arguments: str) -> int:
     return int(ended.value.code or 0)
 
 
+@pytest.mark.long
 def test_a_case_s_command_runs_that_case(capsys: pytest.CaptureFixture[str]) -> None:
     case = Case(5, peers=6, group=3, masked=True, weighted=True, bits=16)
     command = Failure(case, "").command()
@@ -318,6 +322,7 @@ def test_a_case_s_command_runs_that_case(capsys: pytest.CaptureFixture[str]) -> 
     assert told == "".join(f"{line}\n" for line in tell(run_traced(case)[0]))
 
 
+@pytest.mark.long
 def test_replay_tells_a_seed_and_a_saved_trace_alike(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "trace.jsonl"
     assert run_cli("--seed", "3", "--mix", "none", "--save", str(file)) == 0
@@ -334,6 +339,7 @@ def test_replay_tells_a_seed_and_a_saved_trace_alike(tmp_path: Path, capsys: pyt
     assert all(line.split()[1] in ("m2", "to", "writes", "reports", "Adopt(round=1,") or "->" in line for line in part)
 
 
+@pytest.mark.long
 def test_replay_runs_a_case_s_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "case.json"
     file.write_text(encode_case(Case(4, faults=Schedule((Crash(1.5, 2, 1.0),)))))
@@ -371,6 +377,7 @@ def test_a_real_peer_s_trace_is_told_too() -> None:
     assert len(list(tell(lines, round=1))) == 1
 
 
+@pytest.mark.long
 def test_a_trace_that_is_cut_short_says_where() -> None:
     lines, reason = run_traced(Case(2, "none"))
     assert reason == ""
@@ -378,6 +385,7 @@ def test_a_trace_that_is_cut_short_says_where() -> None:
         list(tell([*lines[:99], lines[99][:20]]))
 
 
+@pytest.mark.long
 def test_what_is_lost_is_told() -> None:
     lines, _ = run_traced(Case(2, faults=Schedule((Loss(0.5, 2.0, 0.3),))))
     assert any("lost from m" in line for line in tell(lines))

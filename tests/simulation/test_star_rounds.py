@@ -45,6 +45,7 @@ def sent(net: Network) -> Iterator[tuple[float, int, Effect]]:
                 yield entry[0], entry[1], effect
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("topology", "peers"), [("torus", 12), ("exponential", 13), ("ring", 7), ("complete", 5)])
 def test_each_round_s_sums_are_those_of_its_stars_and_the_others_sit_out(topology: str, peers: int) -> None:
     case = case_on(topology, peers, 3)
@@ -67,6 +68,7 @@ def test_each_round_s_sums_are_those_of_its_stars_and_the_others_sit_out(topolog
     assert np.square(models - models.mean(axis=0)).sum(axis=1).mean() <= 1e-6
 
 
+@pytest.mark.long
 def test_updates_go_to_the_center_alone_masked_and_only_averages_are_sent_in_the_clear() -> None:
     """The center's own goes to one leaf, its witness."""
     case = case_on("torus", 12, 5)
@@ -88,6 +90,7 @@ def test_updates_go_to_the_center_alone_masked_and_only_averages_are_sent_in_the
     assert not uploads
 
 
+@pytest.mark.long
 def test_without_its_center_a_star_loses_the_round_and_nothing_else() -> None:
     case = case_on("torus", 12, 7)
     expected = drawn(case, 1)
@@ -101,6 +104,7 @@ def test_without_its_center_a_star_loses_the_round_and_nothing_else() -> None:
             assert records(peer).keys() >= {0, 1, 2}
 
 
+@pytest.mark.long
 def test_a_leaf_that_dies_after_its_upload_costs_a_star_of_five_nothing() -> None:
     """Unless it is the center's witness, without which no masks come off."""
     case = case_on("torus", 12, 9)

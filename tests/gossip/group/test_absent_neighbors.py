@@ -34,6 +34,7 @@ class Ring(GroupPump):
         return list(self.plan(0).graph.edges)
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("round", [1, 2, 3, 4])
 def test_peers_without_neighbors_end_and_say_why(round):
     ring = Ring(round)
@@ -43,6 +44,7 @@ def test_peers_without_neighbors_end_and_say_why(round):
     assert all("did not come back within 300 s" in str(node.error) for node in ring.nodes.values())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("absent", "away"), [(ABSENT, 200), (None, 1000)])
 def test_they_say_that_they_wait_and_go_on_when_the_neighbors_return(absent, away):
     ring = Ring(2, absent)

@@ -41,6 +41,7 @@ def run_until_left(pump: GroupPump, place: int = 0) -> None:
     pump.run(until=lambda: pump.nodes[place].machine.round > rounds)
 
 
+@pytest.mark.long_except("masked-False-1-4")
 @pytest.mark.parametrize("members", [4, 8])
 @pytest.mark.parametrize("away_from", [1, 2])
 @pytest.mark.parametrize("restarts", [False, True])
@@ -101,6 +102,7 @@ def test_nobody_reports_agreement_while_a_member_of_the_sum_may_lack_the_average
     assert claims(pump) == [False] * 4
 
 
+@pytest.mark.long
 def test_nobody_reports_agreement_with_a_member_that_left_without_the_average(protection) -> None:
     """The member is in the sum and says goodbye, but no results and no average ever reached it."""
     pump, last = GroupPump(8, rounds=2), last_sum(protection)
@@ -117,6 +119,7 @@ def test_nobody_reports_agreement_with_a_member_that_left_without_the_average(pr
     assert claims(pump) == [False] * 8
 
 
+@pytest.mark.long_except("masked-new")
 def test_nobody_reports_agreement_if_two_parts_ended_with_different_averages(protection) -> None:
     pump, last = GroupPump(8, rounds=2), last_sum(protection)
     pump.start()
@@ -132,6 +135,7 @@ def test_nobody_reports_agreement_if_two_parts_ended_with_different_averages(pro
     assert claims(pump) == [False] * 8
 
 
+@pytest.mark.long_except("masked-first release-29", "masked-first release-38")
 @pytest.mark.parametrize("seed", [29, 38])
 def test_claims_hold_in_the_simulated_network(seed: int, protection) -> None:
     """Seed 29: one dies in the sum and never comes back. 38: most take the average of three over."""

@@ -74,6 +74,7 @@ def test_in_the_first_round_the_bound_is_one_step() -> None:
     assert reach.radius(Round(12)) == pytest.approx(reach.radius(Round(9)), rel=1e-3), "nobody trains any more"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("masked", [False, True], ids=["plain", "masked"])
 def test_a_lie_moves_all_members_to_the_same_model_within_reach(masked: bool) -> None:
     pump = type("Lied", (Bounded,), {"masked": masked, "liar": 3, "lie": 60_000.0})(8, rounds=4, group_size=8)
@@ -95,6 +96,7 @@ def test_a_lie_moves_all_members_to_the_same_model_within_reach(masked: bool) ->
         assert next(event for event in node.events if isinstance(event, PeerFinished)).outcome == "done"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change_clip", [None, 2.0**10], ids=["models", "changes"])
 def test_the_bound_changes_no_bit_of_an_honest_run(change_clip: float | None) -> None:
     adopted = []
@@ -127,6 +129,7 @@ class AtTheClip(GroupPump):
         return np.full_like(vector, 499.0) if place == 3 else super().step(place, round, vector)
 
 
+@pytest.mark.long
 def test_a_lie_at_the_clip_ends_nobody_s_run() -> None:
     pump = AtTheClip(4, rounds=25)
     pump.start()

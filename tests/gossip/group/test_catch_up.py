@@ -51,6 +51,7 @@ def cut_off_for_some_rounds(pump: GroupPump) -> Node:
     return pump.nodes[0]
 
 
+@pytest.mark.long
 def test_a_peer_does_not_wait_for_the_end_of_a_round_that_the_others_have_forgotten() -> None:
     pump = GroupPump(8, rounds=12)
     node, linked_at = cut_off_for_some_rounds(pump), pump.now
@@ -59,6 +60,7 @@ def test_a_peer_does_not_wait_for_the_end_of_a_round_that_the_others_have_forgot
     run_until_done(pump)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [Want, Proof, Chunk])
 def test_catching_up_does_not_hang_on_one_message_or_one_peer(lost: type) -> None:
     pump = GroupPump(8, rounds=12)

@@ -67,6 +67,7 @@ def lose(pump: GroupPump, part: Part, round: int, senders: set[int], receivers: 
     )
 
 
+@pytest.mark.long
 def test_members_that_share_a_base_send_half_of_it_and_keep_what_did_not_fit(protection) -> None:
     pump = Changing(8, 1000, rounds=3, group_size=8)
     pump.start()
@@ -102,6 +103,7 @@ def test_a_change_beyond_the_clip_arrives_in_later_rounds() -> None:
         np.testing.assert_allclose(checkpoint(node, 4).base, 3 * CLIP + 2.5, atol=Ring(16, 4, CLIP).step)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("feedback", [True, False])
 def test_error_feedback_brings_the_average_far_nearer_to_the_mean_than_a_unit_of_the_words(
     feedback: bool, monkeypatch: pytest.MonkeyPatch
@@ -253,6 +255,7 @@ def test_a_peer_that_comes_back_takes_part_with_the_base_that_it_was_shown() -> 
     assert len({node.adopted[max(node.adopted)].tobytes() for node in pump.nodes.values()}) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "peers", "group", "topology"), [(0, 8, 8, "groups"), (1, 8, 4, "groups"), (2, 9, 4, "torus")]
 )

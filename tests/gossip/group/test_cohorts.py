@@ -27,6 +27,7 @@ class Cohorts(GroupPump):
         return super().plan(place)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("train_seconds", [1.0, 5.0])
 def test_a_member_that_never_gets_ready_costs_its_cohort_no_round_that_it_has_begun(train_seconds):
     pump = Cohorts(train_seconds)
@@ -42,6 +43,7 @@ def test_a_member_that_never_gets_ready_costs_its_cohort_no_round_that_it_has_be
     assert len({node.model.tobytes() for node in honest.values()}) == 1
 
 
+@pytest.mark.long
 def test_a_cohort_whose_member_never_gets_ready_has_sums_in_most_rounds():
     """The other cohort never waits, and does 33 rounds while this one enrolls three times for its first sum."""
     pump = Cohorts(1.0, rounds=100)
@@ -52,6 +54,7 @@ def test_a_cohort_whose_member_never_gets_ready_has_sums_in_most_rounds():
         assert sum(record.outcome == "full" and record.round >= 33 for record in pump.nodes[who].rounds) > 67 / 2
 
 
+@pytest.mark.long
 def test_a_cohort_gives_up_its_round_when_the_others_need_it_for_the_last_one():
     pump = Cohorts(1.0)
     pump.slow = set(pump.plan(0).cohorts[0])
@@ -74,6 +77,7 @@ def test_members_that_wait_for_a_liars_vote_do_not_miss_the_last_average():
     assert len({node.model.tobytes() for who, node in pump.nodes.items() if who not in (LIAR, dead)}) == 1
 
 
+@pytest.mark.long
 def test_members_that_gave_up_a_round_while_all_of_them_trained_wait_for_each_other_in_the_next():
     """The liar delays its cohort until it is outrun. A session of three would depend on the liar."""
     pump = Cohorts(30.0, rounds=5)

@@ -57,6 +57,7 @@ class Stopping(GroupPump):
         return self
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lies_in", [None, 1, 6])
 def test_all_members_end_and_restart_in_the_same_round(lies_in):
     pump = Stopping(np.linspace(0.2, 0.8, 8).tolist(), lies_in).finish()
@@ -65,6 +66,7 @@ def test_all_members_end_and_restart_in_the_same_round(lies_in):
     assert {0, 1} not in made
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("round", [BEST - 1, END - 1, END])
 def test_an_update_that_missed_its_sum_is_not_in_the_end(round):
     pump = Stopping([0.5] * 4)
@@ -77,6 +79,7 @@ def test_an_update_that_missed_its_sum_is_not_in_the_end(round):
     assert pump.nodes[0].model[0] == pytest.approx(1 - 0.9**BEST, abs=0.005)
 
 
+@pytest.mark.long
 def test_steps_that_outlast_the_last_round_with_steps_are_not_in_the_end():
     class Slow(Stopping):
         def train(self, place, node, trained):
@@ -93,6 +96,7 @@ def test_steps_that_outlast_the_last_round_with_steps_are_not_in_the_end():
     assert len({pump.sent[END, place] for place in range(4)}) == 1
 
 
+@pytest.mark.long
 def test_a_member_that_has_restarted_does_not_clip_the_way_back_to_the_best_average():
     class Measuring(Stopping):
         def plan(self, place):
@@ -110,6 +114,7 @@ def test_a_member_that_has_restarted_does_not_clip_the_way_back_to_the_best_aver
     assert pump.nodes[1].model[0] == pytest.approx(1 - 0.9**BEST, abs=0.005)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lost", "steps"), [(3, 1), (END - 2, 1), (END - 1, 0), (END, 0)])
 def test_without_the_average_that_may_have_ended_training_a_member_makes_no_steps(lost, steps):
     (member,) = trainers([0.5], ROUNDS)
@@ -121,6 +126,7 @@ def test_without_the_average_that_may_have_ended_training_a_member_makes_no_step
     assert vector[0] == pytest.approx(1 - 0.9**BEST)
 
 
+@pytest.mark.long_except("stopped0")
 @pytest.mark.parametrize("stopped", [(0, 2, 3), (0, 1, 2)])
 def test_who_alone_has_missed_an_end_shows_no_update(stopped):
     class Split(Stopping):
@@ -173,6 +179,7 @@ class Canceling(Stopping):
         return sent
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("missing", "vetoes"), [((3,), False), ((1, 2), True)], ids=["an end", "a veto"])
 def test_nobody_trains_alone_after_a_liar_has_canceled_what_only_some_have_read(monkeypatch, missing, vetoes):
     begin = Upload.begin
@@ -211,6 +218,7 @@ class TwoBases(GroupPump):
         return node.rounds[0].outcome, len(set(self.plan(0).names[:3]).intersection(node.rounds[0].heard))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("members", "expected"), [(4, ("void", 0)), (12, ("full", 0))])
 def test_a_death_uncovers_no_update(members, expected):
     """Member 0 or 2 could compute the other's update from a sum with both. A large group can spare them."""
@@ -225,12 +233,14 @@ def test_a_death_uncovers_no_update(members, expected):
     assert pump.first_round() == expected
 
 
+@pytest.mark.long_except("4-1-3")
 @pytest.mark.parametrize(("members", "paused", "left"), [(4, 1, 3), (4, 3, 3), (12, 1, 0)])
 def test_a_pause_uncovers_no_update_and_costs_no_round(monkeypatch, members, paused, left):
     monkeypatch.setattr(LeftOut, "suspended", lambda *_: Suspended(paused=(paused,)))
     assert TwoBases(members).first_round() == ("late" if paused == members - 1 else "full", left)
 
 
+@pytest.mark.long
 def test_a_second_vote_uncovers_no_update(monkeypatch):
     send_wrong_header(monkeypatch, 0, lambda index: True)
     pump, votes = TwoBases(4), []
@@ -278,6 +288,7 @@ class OwnLimits(GroupPump):
         return vector + update
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lengths", [(0.9, 0.9, 0.45, 0.9), (0.9, 0.9, 0.45, 0.9, 0.2)])
 def test_a_liar_that_must_not_pause_and_keeps_the_bases_apart_stands_aside(lengths):
     """Member 3 has the base of members 0 and 1. The others clip its far averages with other limits."""
@@ -291,6 +302,7 @@ def test_a_liar_that_must_not_pause_and_keeps_the_bases_apart_stands_aside(lengt
     assert len(useful) >= 12, useful
 
 
+@pytest.mark.long
 def test_averages_that_are_far_for_one_honest_member_only_are_no_standstill():
     pump = OwnLimits((0.9, 0.9, 0.009, 0.9))
     assert {len(each.heard) for node in pump.nodes.values() for each in node.rounds} == {3}

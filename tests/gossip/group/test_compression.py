@@ -68,6 +68,7 @@ def places(part: ModelPart) -> list[int]:
     return part.of(np.arange(part.size, dtype=np.float32)).astype(int).tolist()
 
 
+@pytest.mark.long_except("8-1-Cycling")
 @pytest.mark.parametrize("kind", [Compressed, Cycling])
 @pytest.mark.parametrize(("bits", "parts"), [(8, 1), (32, 3), (8, 3)])
 def test_models_reach_the_optimum_with_fewer_bytes(kind: type[Compressed], bits: int, parts: int) -> None:
@@ -82,6 +83,7 @@ def test_models_reach_the_optimum_with_fewer_bytes(kind: type[Compressed], bits:
     assert {outcome for node in pump.nodes.values() for outcome in outcomes(node)} == {Outcome.FULL}
 
 
+@pytest.mark.long
 def test_parts_work_in_several_groups_whose_members_have_different_models() -> None:
     pump = Compressed(6, bits=32, parts=2, group=3)
     pump.start()
@@ -216,6 +218,7 @@ def test_drawing_takes_a_byte_for_each_value_of_the_part() -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Compressed, Cycling])
 def test_each_step_is_summed_once_and_within_the_step_limit_across_a_restart(kind: type[Compressed]) -> None:
     """All steps go into one value, which is the worst case: its part brings those of up to 15 rounds."""

@@ -93,6 +93,7 @@ class Mischief:
         ])  # fmt: skip
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(16))
 def test_the_others_finish_whatever_a_member_sends(seed: int) -> None:
     pump = GroupPump(MEMBERS, rounds=3)
@@ -127,6 +128,7 @@ def test_the_others_finish_whatever_a_member_sends(seed: int) -> None:
         assert all(np.isfinite(vector).all() for vector in pump.nodes[place].adopted.values())
 
 
+@pytest.mark.long
 def test_most_of_a_flood_of_statements_is_neither_checked_nor_kept() -> None:
     checked = 0
 

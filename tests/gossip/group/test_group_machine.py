@@ -79,6 +79,7 @@ def test_two_members_average_in_the_clear(monkeypatch: pytest.MonkeyPatch) -> No
     assert np.array_equal(pump.nodes[0].adopted[Round(3)], pump.nodes[1].adopted[Round(3)])
 
 
+@pytest.mark.long_except("masked-3")
 @pytest.mark.parametrize("members", [3, 4, 5, 8, 13])
 def test_without_faults_every_round_is_full_and_all_end_with_one_model(members: int) -> None:
     pump = GroupPump(members)
@@ -132,6 +133,7 @@ def test_in_a_group_of_four_one_death_at_any_stage_costs_the_others_no_round(kin
         assert same(node.adopted[Round(0)], living[0].adopted[Round(0)])
 
 
+@pytest.mark.long_except("masked-Ready-1.0-0")
 @pytest.mark.parametrize(
     ("kind", "seconds", "place"),
     [
@@ -170,6 +172,7 @@ def test_a_member_that_dies_before_all_are_ready_is_waited_for_less_long(place: 
             assert node.rounds[1].seconds < 4.0, "three stages of a second, in the first of which all train"
 
 
+@pytest.mark.long_except("masked")
 def test_a_member_that_is_alone_in_an_earlier_round_gets_no_extra_time() -> None:
     """Its former group has gone on without it, so nobody there is delayed by a death."""
     pump = GroupPump(8, rounds=6, patience=5.0)
@@ -200,6 +203,7 @@ def test_in_a_group_of_four_two_that_die_after_uploading_leave_too_few_votes() -
         assert np.array_equal(pump.nodes[place].adopted[Round(0)], pump.initial), "back to base: the update is spent"
 
 
+@pytest.mark.long_except("masked-Ready")
 @pytest.mark.parametrize("kind", [Ready, Commitments, Acknowledged, Vote, Result])
 def test_in_a_group_of_eight_two_deaths_at_any_stage_cost_the_others_no_round(kind: type) -> None:
     pump = GroupPump(8, rounds=1, group_size=8, colluders=3)
@@ -229,6 +233,7 @@ def test_a_slow_member_takes_over_the_average_and_contributes_later() -> None:
     assert all(np.array_equal(each, last[0]) for each in last)
 
 
+@pytest.mark.long_except("masked-0")
 @pytest.mark.parametrize("seed", range(8))
 def test_lost_messages_cost_time_but_no_round(seed: int) -> None:
     draw = random.Random(seed)
@@ -244,6 +249,7 @@ def test_lost_messages_cost_time_but_no_round(seed: int) -> None:
     assert all(np.array_equal(each, last[0]) for each in last)
 
 
+@pytest.mark.long
 def test_a_peer_that_is_cut_off_waits_and_returns_with_a_released_average() -> None:
     pump = GroupPump(8, rounds=12)
     pump.start()
@@ -261,6 +267,7 @@ def test_a_peer_that_is_cut_off_waits_and_returns_with_a_released_average() -> N
     assert all(np.array_equal(each, last[0]) for each in last)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_disk", [True, False])
 def test_a_peer_that_restarts_uploads_once_a_round_and_is_in_the_last_one(has_disk: bool) -> None:
     pump = GroupPump(8, rounds=12)
@@ -276,6 +283,7 @@ def test_a_peer_that_restarts_uploads_once_a_round_and_is_in_the_last_one(has_di
     assert all(np.array_equal(each, last[0]) for each in last)
 
 
+@pytest.mark.long_except("masked")
 def test_a_peer_with_an_old_copy_of_its_disk_learns_what_it_has_signed_since() -> None:
     pump = GroupPump(4, rounds=6)
     pump.start()
@@ -353,6 +361,7 @@ def test_votes_and_uploads_are_durable_before_they_leave() -> None:
     assert set(seen) == {"Commitments", "Vote"}
 
 
+@pytest.mark.long
 def test_what_is_in_memory_is_bounded_over_many_rounds() -> None:
     pump = GroupPump(8, rounds=30)
     pump.start()

@@ -86,6 +86,7 @@ def test_the_median_of_blocks_is_that_of_numpy() -> None:
     assert not np.signbit(zeros).any()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 def test_all_take_the_median_over_the_groups_averages(masked: bool) -> None:
     pump = type("Either", (Medians,), {"masked": masked})()
@@ -132,6 +133,7 @@ def test_after_training_all_end_with_one_model() -> None:
         assert next(event for event in node.events if isinstance(event, PeerFinished)).agreed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 def test_liars_at_the_clip_in_two_of_five_groups_leave_the_median_among_the_honest_averages(masked: bool) -> None:
     pump = type("Either", (Medians,), {"masked": masked})()
@@ -162,6 +164,7 @@ def test_a_group_that_fails_is_left_out_and_named_and_its_members_take_the_other
     assert other.rounds[1].seconds < 4, "nobody waits for a group that cannot sum"
 
 
+@pytest.mark.long_except("Proof")
 @pytest.mark.parametrize("lost", [Want, Proof, Chunk])
 def test_what_gets_lost_is_asked_for_again(lost: type) -> None:
     pump = Medians()
@@ -217,6 +220,7 @@ def test_members_that_count_different_groups_agree_again_after_the_next_round() 
     assert pump.now < 10, "nobody waits for long if most have gone on"
 
 
+@pytest.mark.long
 def test_without_enough_groups_a_model_stays_and_no_update_is_sent_again() -> None:
     pump = Medians()
     pump.drop = lambda sender, receiver, message: isinstance(message, Proof) and message.round == 0
@@ -228,6 +232,7 @@ def test_without_enough_groups_a_model_stays_and_no_update_is_sent_again() -> No
     assert np.allclose(pump.nodes[0].adopted[Round(1)], np.median(pump.averages(1, pump.initial), axis=0), rtol=1e-4)
 
 
+@pytest.mark.long
 def test_a_member_that_returns_adopts_a_median_and_no_single_group_s_average() -> None:
     pump = Medians()
     pump.run_to(1)
@@ -244,6 +249,7 @@ def test_a_member_that_returns_adopts_a_median_and_no_single_group_s_average() -
     assert np.allclose(node.asked[-1].vector, pump.step(0, Round(0), pump.nodes[1].adopted[Round(caught)]))
 
 
+@pytest.mark.long
 def test_a_member_that_returns_after_training_adopts_no_single_group_s_average() -> None:
     """The others have no last average yet, so the newest that each can prove is its group's."""
     pump = Medians(rounds=2)
@@ -290,6 +296,7 @@ def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_
     assert not is_asked_for_chunks(1.3)
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("others_have_it", [True, False])
 def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time_back_once(
     others_have_it: bool,
@@ -346,6 +353,7 @@ class Offering(Medians):
                 heapq.heappush(self.later, (self.now + seconds, next(self.numbers), receiver, node, offer))
 
 
+@pytest.mark.long
 def test_a_member_that_offers_a_part_again_and_again_gets_the_time_for_it_once() -> None:
     pump = Offering()
     pump.run(until=lambda: pump.now > 10)
@@ -361,6 +369,7 @@ class Masked(Medians):
         return replace(super().plan(place), protection=4)
 
 
+@pytest.mark.long
 def test_a_member_that_holds_up_its_group_costs_time_and_no_median() -> None:
     """Its late `Ready` makes the stages of its group long. Then it keeps its mask on the sum."""
     pump, ready_at = Masked(), dict[int, float]()

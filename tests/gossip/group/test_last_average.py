@@ -47,6 +47,7 @@ def models(pump: GroupPump, *liars: int) -> set[bytes]:
     return {node.adopted[max(node.adopted)].tobytes() for node in honest}
 
 
+@pytest.mark.long_except("1-True")
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("members", [1, 4, 8])
 def test_members_with_one_base_end_with_it_at_once(masked: bool, members: int) -> None:
@@ -70,6 +71,7 @@ def names_another_base(content: Content) -> Content:
     return replace(content, base=bytes(32)) if isinstance(content, Advert) and content.base else content
 
 
+@pytest.mark.long_except("4-1")
 @pytest.mark.parametrize(("members", "groups"), [(4, 1), (8, 1), (8, 2)])
 def test_a_false_base_changes_nothing(members: int, groups: int) -> None:
     """Also where members trained in two groups: in the last round they were in one."""
@@ -84,6 +86,7 @@ def test_a_false_base_changes_nothing(members: int, groups: int) -> None:
     assert pump.errors_of(LIAR) == {None}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", [added(4, 2**30), added(5, 1)])
 def test_nobody_falsifies_the_last_average_of_several_groups(lie: Lie) -> None:
     """They have several if the last round with training had no sum."""
@@ -100,6 +103,7 @@ def test_nobody_falsifies_the_last_average_of_several_groups(lie: Lie) -> None:
     assert claims(pump, LIAR) == {True}
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("groups", [1, 2])
 def test_nobody_claims_agreement_for_a_member_that_did_not_sign(groups: int) -> None:
     pump = Guarded(8, groups=groups, rounds=1)
@@ -109,6 +113,7 @@ def test_nobody_claims_agreement_for_a_member_that_did_not_sign(groups: int) -> 
     assert claims(pump, LIAR) == {False}
 
 
+@pytest.mark.long_except("False-4")
 @pytest.mark.parametrize("members", [4, 8])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_who_was_away_ends_with_the_same_model_and_all_know(members: int, restarts: bool) -> None:

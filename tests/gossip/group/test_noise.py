@@ -63,6 +63,7 @@ def test_an_average_is_of_bounded_updates_and_noise_of_the_stated_size() -> None
         assert record.loss == 0.5, "one's own, in one's own trace"
 
 
+@pytest.mark.long_except("new")
 def test_what_a_round_may_tell_is_kept_before_the_first_chunk_leaves(protection) -> None:
     class Ordered(Noisy):
         def transmit(self, sender: int, receiver: int, message: Message, payload: Vector | None) -> None:

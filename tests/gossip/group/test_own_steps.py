@@ -58,6 +58,7 @@ class Demo(GroupPump):
         return [event.text for node in self.nodes.values() for event in node.events if isinstance(event, Note)]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_values_at_the_clip_do_not_spoil_the_model_of_a_default_charter(tmp_path):
     limited = Demo(tmp_path / "limited", 0, peers=4, rounds=40)
@@ -67,6 +68,7 @@ def test_values_at_the_clip_do_not_spoil_the_model_of_a_default_charter(tmp_path
     assert Demo(tmp_path / "free", 0, peers=4, rounds=5, is_limited=False).metrics()["loss"] > 100
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
@@ -77,6 +79,7 @@ def test_honest_averages_stay_as_they_are(tmp_path, settings):
     assert not Demo(tmp_path / "run", rounds=6, **settings).notes()
 
 
+@pytest.mark.long_except("{'topology': 'ring', 'masks': False}")
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"topology": "ring", "masks": False}, {"topology": "hypercube"}], ids=str)
 def test_fixed_graphs_have_the_limit_too(tmp_path, settings):
@@ -84,6 +87,7 @@ def test_fixed_graphs_have_the_limit_too(tmp_path, settings):
     assert np.abs(node.adopted[Round(3)]).max() < 3
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_far_neighbor_does_not_spoil_the_model_while_it_settles(tmp_path):
     assert Demo(tmp_path / "run", 25, rounds=30, topology="ring", masks=False).metrics()["accuracy"] > 0.75
@@ -95,6 +99,7 @@ def test_the_steps_that_an_algorithm_averages_are_limited_too(tmp_path, monkeypa
     assert np.abs(Demo(tmp_path / "run", 0, peers=4, rounds=1).nodes[0].adopted[Round(0)]).max() < 1
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("lies_from", [np.inf, 2])
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ def liar_never_stands_aside(monkeypatch):
     monkeypatch.setattr(Standstill, "aside", lambda self, terms: None if terms.me == 1 else aside(self, terms))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("members", "lie"), [(4, "salts"), (4, "few"), (4, "rush"), (5, "few")])
 def test_members_get_around_one_whose_sessions_all_fail(monkeypatch, members, lie):
     advance = Session.advance
@@ -37,6 +38,7 @@ def test_members_get_around_one_whose_sessions_all_fail(monkeypatch, members, li
         assert not events(peer, MemberConvicted)
 
 
+@pytest.mark.long
 def test_a_lie_that_nothing_else_stops_costs_few_rounds(monkeypatch):
     monkeypatch.setattr(Enroll, "go_back", lambda _: [])
     monkeypatch.setitem(LIES, "late", Way("", test_late_ready.tell, test_late_ready.Late))
@@ -45,6 +47,7 @@ def test_a_lie_that_nothing_else_stops_costs_few_rounds(monkeypatch):
         assert any("without m1" in note.text for note in events(peer, Note))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("aside", [0, 2])
 def test_a_peer_that_alone_sees_a_standstill_costs_no_round(monkeypatch, aside):
     monkeypatch.setattr(Standstill, "aside", lambda _, terms: aside if terms.me == 0 and terms.round < 6 else None)
@@ -87,6 +90,7 @@ class HoldsBack(Session):
         return [] if self.is_member else super()._run_stages()
 
 
+@pytest.mark.long
 def test_a_liar_that_holds_a_member_back_stands_aside_all_the_same(monkeypatch):
     monkeypatch.setattr(links, "LONGEST_PAUSE", 0.2)  # The liar dials again when it likes.
     # The standstill begins with a session of three, so in round 0 the others take the fourth member for absent.
@@ -115,6 +119,7 @@ def test_two_peers_that_both_stand_aside_do_not_wait_for_ever(monkeypatch):
         assert outcomes(peer)[-2:] == ["full"] * 2
 
 
+@pytest.mark.long
 def test_members_with_different_bases_get_around_one_whose_sessions_all_fail(monkeypatch):
     advance = Session.advance
 

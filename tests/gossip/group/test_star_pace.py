@@ -14,6 +14,7 @@ from p2pfl.simulation.standard import Case, plans_of, standard_network
 from tests.gossip.group.test_unready import forget_as_liar
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("topology", "peers", "faults"),
     [
@@ -35,6 +36,7 @@ def ring(*faults):
     return Case(1, "none", Schedule(faults), 8, 4, 40, masked=True, protection=4, topology="ring")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "share"), [(Crash(0.5, 1, None), 1.0), (Lie(0.0, 1, "mute", ()), 0.5)], ids=["dead", "mute"]
 )
@@ -51,6 +53,7 @@ def test_on_a_ring_the_stars_without_a_faulty_member_have_sums_and_all_finish(fa
         assert isinstance(events[-1], PeerFinished)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", ["idle", "odd"])
 def test_on_a_ring_the_neighbors_of_a_member_that_never_gets_ready_have_sums_in_their_other_stars(monkeypatch, lie):
     forget_as_liar(monkeypatch)

@@ -34,6 +34,7 @@ def events(peer, kind):
     return [event for _, event in peer.events if isinstance(event, kind)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "settings",
     [{}, {"protection": 1}, {"masked": False}, {"topology": "complete"}],
@@ -48,11 +49,13 @@ def test_a_late_lie_moves_the_model_by_four_steps(settings, monkeypatch):
         assert longest == pytest.approx(4 * 4.0, rel=0.01)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{"peers": 8, "rounds": 6}, {"peers": 9, "topology": "torus"}], ids=str)
 def test_averages_of_honest_members_with_other_bases_stay_as_they_are(settings):
     assert not [note for peer in run(**settings) for note in events(peer, Note)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lie", "settings"),
     [("clip", {}), ("clip", {"peers": 8}), ("clip", {"bits": 16, "clip_norm": 0.1}), ("obstruct", {})],

@@ -45,6 +45,7 @@ def keep_deals(liar, sent):
     return each_own(liar, sent, lambda said: None if isinstance(said, Deal | Ready) else said)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", ["idle", "odd", "no deals"])
 def test_a_member_that_never_gets_ready_delays_ever_fewer_rounds(monkeypatch, failed, lie):
     monkeypatch.setitem(LIES, "no deals", Way("", keep_deals, LIES["idle"].session))
@@ -55,6 +56,7 @@ def test_a_member_that_never_gets_ready_delays_ever_fewer_rounds(monkeypatch, fa
     assert failed[0] == [0, 5, 22]
 
 
+@pytest.mark.long
 def test_nobody_is_left_out_with_less_protection(failed):
     run(Case(1, "none", None, 4, 4, 4, masked=True, protection=3), "idle")
     assert failed[0][:4] == [0, 1, 2, 3]
@@ -73,6 +75,7 @@ def test_a_member_adopts_the_averages_after_a_bad_round_and_returns(monkeypatch)
     assert outcomes(network.peers[LIAR])[:8] == ["late"] * 5 + ["full"] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("members", "remember"), [(4, {0}), (4, {0, 2}), (8, {0, 2, 3})])
 @pytest.mark.parametrize("lie", ["salts", "idle", "no deals"])
 def test_peers_that_remember_differently_lose_no_round(monkeypatch, members, remember, lie):
@@ -96,6 +99,7 @@ def test_a_leader_may_leave_out_a_member_that_another_one_remembers_too(monkeypa
     assert not failed[0]
 
 
+@pytest.mark.long
 def test_a_leader_that_tells_one_member_another_enrollment_does_not_get_it_left_out(monkeypatch):
     """Member 0 holds an enrollment without itself, so it does not ask for the one in which the others await it."""
 
@@ -111,6 +115,7 @@ def test_a_leader_that_tells_one_member_another_enrollment_does_not_get_it_left_
     assert outcomes(network.peers[0])[:16] == ["full"] * 16
 
 
+@pytest.mark.long
 def test_a_center_that_makes_a_leaf_look_silent_loses_only_its_own_star(monkeypatch, failed):
     def hide(liar, sent):
         def change(effect):

@@ -181,6 +181,7 @@ def test_a_member_with_more_samples_than_the_charter_knows_is_told_so_in_one_lin
         weight_for(terms, 101)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("classes", [None, 4])
 def test_totals_show_no_member_s_number_of_samples_but_at_most_its_class(classes: int | None) -> None:
     samples = (100, 97, 71, 66, 60, 52, 12, 91, 83)
@@ -244,6 +245,7 @@ def test_metrics_in_a_sum_are_the_weighted_mean(members: int) -> None:
 # On a fixed overlay
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topology", ["ring", "complete", "random-regular"])
 def test_neighbors_settle_on_the_mean_by_samples(topology: str) -> None:
     charter = charter_for(6, 3, rounds=0, topology=topology, tolerance=1e-12)

@@ -175,6 +175,7 @@ def test_a_neighbor_is_waited_for_again_once_it_keeps_step(lost: set[int], reaso
     assert absent[-1] == {}, "a neighbor heard in the current round is in step again"
 
 
+@pytest.mark.long_except("ring")
 @pytest.mark.parametrize("topology", ["ring", "exponential"])
 def test_one_that_falls_silent_parts_nobody_else(topology: str) -> None:
     """Its neighbors wait, then theirs, and all deadlines end at once: healthy peers must find each other again."""
@@ -366,6 +367,7 @@ def test_asked_to_stop_a_peer_leaves_and_the_others_go_on() -> None:
     assert pump.now < charter.deadlines.round
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_no_input_from_a_peer_ever_raises(data: st.DataObject) -> None:

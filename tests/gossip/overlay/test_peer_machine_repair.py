@@ -298,6 +298,7 @@ def test_one_that_comes_in_while_others_settle_says_nothing_for_certain_before_a
     assert verdicts == [None, None, None, None, Verdict(4 * 9.0, True), None]
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_whoever_dies_and_returns_all_end_and_none_claims_agreement_wrongly(data: st.DataObject) -> None:

@@ -54,6 +54,7 @@ class TwoFacedStar(TwoFaced, Star):
     """The same among the leaves of a star, whose center is the liar."""
 
 
+@pytest.mark.long_except("4-None-None")
 @pytest.mark.parametrize(("members", "dead", "change_clip"), [(4, None, None), (5, 4, 64.0), (8, 3, None)])
 def test_who_is_told_other_products_adopts_what_the_others_do(
     members: int, dead: int | None, change_clip: float | None
@@ -89,6 +90,7 @@ def test_a_leaf_that_its_center_lies_to_adopts_what_the_others_do() -> None:
     assert len({node.adopted[Round(0)].tobytes() for node in pump.nodes.values()}) == 1
 
 
+@pytest.mark.long_except("None")
 @pytest.mark.parametrize("protection", [None, 2])
 def test_a_chunk_that_is_lost_for_all_costs_no_longer_wait(protection: int | None) -> None:
     """The aggregator of chunk 1 and its deputy die after the votes, so nobody can adopt that chunk."""

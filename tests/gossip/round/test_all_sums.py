@@ -103,11 +103,13 @@ def test_a_center_whose_uploads_do_not_add_up_is_excluded(lie):
         assert outcomes(peer)[1] == "full"
 
 
+@pytest.mark.long
 def test_the_proof_against_a_center_reaches_members_outside_its_star():
     for peer in run(replace(STAR, peers=9, topology="torus", rounds=14), "cover"):
         assert [each.member for each in events(peer, MemberConvicted)] == ["m1"]
 
 
+@pytest.mark.long_except("32-accuse")
 @pytest.mark.parametrize("lie", ["accuse", "deny", "frame", "obstruct"])
 @pytest.mark.parametrize("bits", [32, 16])
 def test_a_leaf_that_hinders_the_check_costs_no_round(lie, bits):
@@ -156,6 +158,7 @@ def test_no_leaf_takes_its_mask_off_before_the_center_has_committed_to_its_uploa
     assert revealed == {1}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("lie", ["hush", "obstruct"])
 def test_centers_get_around_a_leaf_that_hinders_the_check(lie):
@@ -181,6 +184,7 @@ def only_at_the_end(tell):
     return Way("", lambda liar, sent: tell(liar, sent) if liar.session and liar.session.terms.after_training else sent)
 
 
+@pytest.mark.long_except("base")
 @pytest.mark.parametrize(
     "way",
     [Way("", session=WithFalseBase), *map(only_at_the_end, (summing.overwrite, summing.abandon, summing.obstruct))],

@@ -133,6 +133,16 @@ def test_honest_sums_pass(name: str) -> None:
         assert not pump.notes(place)
 
 
+@pytest.mark.long_except(
+    "new-one-False",
+    "new-2^30-True",
+    "new-swapped-True",
+    "new-zeros-True",
+    "first release-one-True",
+    "first release-swapped-False",
+    "first release-zeros-False",
+    "first release-zeros-True",
+)
 @pytest.mark.parametrize("covers", [False, True])
 @pytest.mark.parametrize("how", LIES)
 def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: bool, protection) -> None:
@@ -311,6 +321,7 @@ def test_members_that_have_one_result_from_its_aggregator_or_its_deputy_check_it
         assert not pump.notes(place)
 
 
+@pytest.mark.long_except("also_mute1")
 @pytest.mark.parametrize("also_mute", [(), (OTHER,)])
 @pytest.mark.usefixtures("first_release")
 def test_a_deputy_that_contradicts_its_aggregator_has_nothing_adopted(also_mute: tuple[int, ...]) -> None:

@@ -91,6 +91,7 @@ def check(pump: Protected, members: int, dead: int | None, lie: Lie) -> None:
     assert pump.errors_of(LIAR) == {None}
 
 
+@pytest.mark.long_except("4-None")
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)
 def test_without_a_lie_nothing_is_opened(members: int, dead: int | None) -> None:
     pump, opened = Protected(members, rounds=2), []
@@ -126,6 +127,7 @@ def send_wrong_header(patch: pytest.MonkeyPatch, word: int, chunks: Callable[[in
     patch.setattr("p2pfl.gossip.round.stages.upload.masked_chunk", chunk)
 
 
+@pytest.mark.long_except("<lambda>0-0-4-None")
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)
 @pytest.mark.parametrize("word", [0, 1])
 @pytest.mark.parametrize("chunks", [lambda index: True, lambda index: index == 2])
@@ -173,6 +175,7 @@ def test_no_pair_of_liars_stops_the_check_of_headers(monkeypatch: pytest.MonkeyP
     assert pump.errors_of(1, 2) == {None}
 
 
+@pytest.mark.long_except("sealed-4-None")
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)
 @pytest.mark.parametrize("part", ["sealed", "pairs", "of_seed", "all"])
 def test_a_wrong_deal_is_proven_by_the_member_that_got_it(members: int, dead: int | None, part: str) -> None:
@@ -190,6 +193,7 @@ def test_a_wrong_deal_is_proven_by_the_member_that_got_it(members: int, dead: in
     check(pump, members, dead, Lie.DEAL)
 
 
+@pytest.mark.long_except("False-4-None")
 @pytest.mark.parametrize(("members", "dead"), MEMBERS)
 @pytest.mark.parametrize("shows_other_keys", [False, True])
 def test_who_complains_about_a_right_deal_is_convicted(
@@ -235,6 +239,7 @@ def deal_another(patch: pytest.MonkeyPatch, part: str) -> None:
     patch.setattr(Secrets, "_deal", deal)
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("members", [4, 8])
 def test_a_silent_member_whose_shares_give_no_seed_is_convicted_and_left_out(
     monkeypatch: pytest.MonkeyPatch, members: int
@@ -245,6 +250,7 @@ def test_a_silent_member_whose_shares_give_no_seed_is_convicted_and_left_out(
     check(pump, members, None, Lie.SHARES)
 
 
+@pytest.mark.long
 def test_false_shares_of_a_key_cost_one_round_beside_a_death(monkeypatch: pytest.MonkeyPatch) -> None:
     """The liar uploads nothing, and somebody dies: only the liar's shares could take off the mask between the two."""
     deal_another(monkeypatch, "_mask_key")
@@ -258,6 +264,7 @@ def test_false_shares_of_a_key_cost_one_round_beside_a_death(monkeypatch: pytest
         assert [record.outcome for record in node.rounds[:3]] == [Outcome.VOID, Outcome.FULL, Outcome.FULL]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [8])
 @pytest.mark.parametrize("kind", [Acknowledged, Vote, Reveal, Opening, SecondVote, SecondReveal, Result])
 def test_a_death_beside_a_wrong_header_costs_one_round_at_most(
@@ -274,6 +281,7 @@ def test_a_death_beside_a_wrong_header_costs_one_round_at_most(
     assert pump.errors_of(LIAR) == {None}
 
 
+@pytest.mark.long
 def test_a_wrong_header_is_found_beside_a_member_that_was_left_out_and_died(monkeypatch: pytest.MonkeyPatch) -> None:
     """The dead member cannot open its masks with the liar. But these are known, because it is not in the sum."""
     send_wrong_header(monkeypatch, 0, lambda index: True)
@@ -286,6 +294,7 @@ def test_a_wrong_header_is_found_beside_a_member_that_was_left_out_and_died(monk
     assert {node.rounds[0].outcome for node in pump.honest(LIAR)} <= {Outcome.FULL, Outcome.PARTIAL}, "two are lost"
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("members", [4, 8])
 def test_two_different_headers_convict_whoever_signed_both(members: int) -> None:
     """Some get other headers than the rest. That costs a round at most."""
@@ -360,6 +369,7 @@ def test_a_proof_of_nonsense_costs_its_sender_the_link_and_ends_nobody() -> None
     assert pump.errors_of(LIAR) == {None}
 
 
+@pytest.mark.long
 def test_a_silent_member_that_returns_no_share_of_its_own_seed_is_convicted_all_the_same(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

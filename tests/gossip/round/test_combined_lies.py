@@ -32,6 +32,7 @@ def beside(monkeypatch):
     return honest
 
 
+@pytest.mark.long
 def test_a_deputy_that_starves_its_aggregator_pauses_although_it_signs_a_sum(beside):
     class Forgetful(WithoutPauses):
         def computed(self, key, result):
@@ -44,6 +45,7 @@ def test_a_deputy_that_starves_its_aggregator_pauses_although_it_signs_a_sum(bes
         assert outcomes(peer)[:4] == ["partial", "partial", "full", "full"]
 
 
+@pytest.mark.long
 def test_values_at_the_clip_in_a_first_average_that_is_partial_end_nobody(beside, monkeypatch):
     monkeypatch.setattr("p2pfl.simulation.standard._train", lambda *given: (given[4] * np.float32(1.01), 1.0, 10))
     for peer in beside(lambda liar, sent: summing.starve(liar, summing.overflow(liar, sent)), rounds=3):
@@ -52,6 +54,7 @@ def test_values_at_the_clip_in_a_first_average_that_is_partial_end_nobody(beside
         assert peer.error is None
 
 
+@pytest.mark.long
 def test_an_aggregator_outside_the_sum_casts_no_suspicion_on_those_in_it(beside):
     def tell(liar, sent):
         def twice(effect):
@@ -86,12 +89,14 @@ def test_a_common_base_needs_no_liar_s_signature_if_a_member_missed_the_last_sum
     assert not events(honest[0], RoundEnded)[2].audit, "nothing was summed"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [4, 8])
 def test_enrollments_out_of_turn_do_not_stop_the_others(beside, members):
     for peer in beside(LIES["rush"].tell, LIES["rush"].session, peers=members, group=members):
         assert outcomes(peer)[:4].count("full") >= 3
 
 
+@pytest.mark.long
 def test_turns_that_a_liar_has_caused_let_it_void_one_round_at_most(beside):
     def tell(liar, sent):
         round = liar.session.terms.round if liar.session else 0

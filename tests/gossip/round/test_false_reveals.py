@@ -16,6 +16,7 @@ def tell(liar, sent):
     return each_own(liar, sent, lambda said: replace(said, seed=bytes(32)) if isinstance(said, Reveal) else said)
 
 
+@pytest.mark.long_except("deceived0-complete")
 @pytest.mark.parametrize("topology", ["groups", "complete"])
 @pytest.mark.parametrize("deceived", [(2, 3), (0, 2, 3)])
 def test_members_get_the_true_seed_from_those_that_have_it(monkeypatch, topology, deceived):

@@ -32,6 +32,7 @@ def proof(result: Statement, *witnesses: int) -> tuple[Statement, ...]:
     return result, *(signed(who, FalseSum(Round(0), bytes(32), result.digest())) for who in witnesses)
 
 
+@pytest.mark.long_except("4-1-None")
 @pytest.mark.parametrize(
     ("members", "colluders", "change_clip"), [(4, 1, None), (4, 1, 64.0), (8, 1, None), (6, 2, None)]
 )

@@ -57,6 +57,7 @@ def sizes(peer):
     return [len(each.heard) + 1 for each in events(peer, RoundEnded) if each.outcome == "full"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protection", [3, 4])
 def test_an_upload_that_is_only_claimed_holds_nobody_back(monkeypatch, protection):
     monkeypatch.setitem(LIES, "feign", Way("", session=FeignsUpload))
@@ -68,6 +69,7 @@ def tell_other_deals(liar, sent):
     return each_own(liar, sent, lambda said: replace(said, deals=bytes(32)) if isinstance(said, Ready) else said)
 
 
+@pytest.mark.long
 def test_members_that_were_told_another_ready_do_not_sum_alone(monkeypatch):
     monkeypatch.setitem(LIES, "two readies", Way("", tell_other_deals))
     faults = Schedule((Lie(0.0, 1, "two readies", (2, 3, 4)),))
@@ -78,6 +80,7 @@ def test_members_that_were_told_another_ready_do_not_sum_alone(monkeypatch):
         assert min(found) >= 7
 
 
+@pytest.mark.long
 def test_a_few_do_not_sum_whatever_holds_the_others_back(monkeypatch):
     follow = Enroll._follow_attempts
     monkeypatch.setattr(Enroll, "_follow_attempts", lambda self: self.context.terms.me in CHOSEN and follow(self))
@@ -136,6 +139,7 @@ def miss_a_round(liar, sent):
     return each_own(liar, stay_for_the_rest(liar, sent), lambda said: None if said.round == 1 else said)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("tell", [stay_for_the_rest, miss_a_round])
 def test_a_few_wait_for_members_that_are_held_in_the_round_before(monkeypatch, tell):

@@ -55,6 +55,7 @@ def run(pump):
     return [each for each in records if each.outcome == "full" and not each.settling]
 
 
+@pytest.mark.long
 @each_kind
 def test_an_upload_that_is_withheld_from_its_aggregator_is_forwarded(kind):
     pump, untroubled = PUMPS[kind](), PUMPS[kind]()
@@ -71,6 +72,7 @@ def test_an_upload_that_is_withheld_from_its_aggregator_is_forwarded(kind):
         assert pump.nodes[0].model.tobytes() == untroubled.nodes[0].model.tobytes()
 
 
+@pytest.mark.long
 @each_kind
 def test_a_member_that_shuns_its_deputy_is_left_out_itself(kind):
     pump = PUMPS[kind]()
@@ -78,6 +80,7 @@ def test_a_member_that_shuns_its_deputy_is_left_out_itself(kind):
     assert not any(f"m{LIAR}" in record.heard for record in run(pump))
 
 
+@pytest.mark.long_except("8 bits")
 @each_kind
 def test_a_first_leader_omits_nobody(monkeypatch, kind):
     rank, proposed = Terms.leader_rank, set()

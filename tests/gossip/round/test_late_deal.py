@@ -31,6 +31,7 @@ def tell(liar, sent):
     return each_own(liar, sent, lambda said: said if isinstance(said, kinds) else None)
 
 
+@pytest.mark.long_except("5")
 @pytest.mark.parametrize("members", [4, 5])
 def test_a_late_deal_costs_no_round(monkeypatch, members):
     monkeypatch.setitem(LIES, "late", Way("", tell, Late))

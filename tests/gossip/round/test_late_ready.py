@@ -38,6 +38,7 @@ def tell(liar, sent):
     return each_own(liar, sent, lambda said: said if isinstance(said, kinds) else None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("members", "lured"), [(4, ()), (4, (3,)), (5, ()), (8, (3,))])
 def test_members_return_to_a_session_that_others_have_begun(monkeypatch, members, lured):
     monkeypatch.setattr(Late, "lured", lured)
@@ -67,6 +68,7 @@ def miss_last_attempt(liar, sent):
     return each_own(liar, sent, lambda said: None if getattr(said, "attempt", 0) == 2 else said)
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("members", [4, 6])
 def test_members_do_not_return_to_different_sessions(monkeypatch, members):
     monkeypatch.setitem(LIES, "late", Way("", miss_last_attempt, LateTwice))

@@ -78,6 +78,7 @@ def test_honest_updates_pass() -> None:
     assert all(outcomes(network, peer.place) == ["full"] * 4 for peer in network.peers)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", ["far", "short"])
 def test_a_member_that_hides_a_long_update_is_found(lie: str) -> None:
     """`NearHonestMean` has checked meanwhile that it moved no average."""
@@ -90,6 +91,7 @@ def test_a_member_that_hides_a_long_update_is_found(lie: str) -> None:
             assert ended[-2:] == ["full", "full"]
 
 
+@pytest.mark.long
 def test_a_survivor_that_dies_costs_no_round() -> None:
     network = run(Crash(1.9, 3, None), rounds=3)
     assert all(set(outcomes(network, place)) <= {"full", "late"} for place in range(3))
@@ -175,6 +177,7 @@ def hinder_some(liar: Liar, effects: list[Effect]) -> list[Effect]:
     return each_own(liar, effects, change)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "way",
     [
@@ -227,6 +230,7 @@ class Long(GroupPump):
         return max(float(np.linalg.norm(node.adopted[round] - node.adopted[round - 1])) for node in honest())
 
 
+@pytest.mark.long
 def test_a_follower_with_other_adverts_adopts_no_sum_whose_lengths_failed() -> None:
     """The lie of round 1 makes member 2 rest in round 2. It alone gets an advert with another base."""
     pump, follower, adverts, told = Long(1, 2), 2, list[Advert](), list[Advert]()
@@ -249,6 +253,7 @@ def test_a_follower_with_other_adverts_adopts_no_sum_whose_lengths_failed() -> N
     assert told
 
 
+@pytest.mark.long
 def test_a_follower_does_not_take_the_signatures_of_a_lost_round_for_consent() -> None:
     """It misses their mismatches, and gets the results only after the members have signed that they adopted none."""
     pump, follower, late = Long(1, 2), 2, list[tuple[int, Message]]()
@@ -298,6 +303,7 @@ class Cancels(Long):
         super().carry_out(place, node, effect)
 
 
+@pytest.mark.long
 def test_a_lost_chunk_hides_no_long_update() -> None:
     """A survivor dies before the check, and the liar shows nobody its own upload of its chunk again."""
     pump = Cancels(3)
@@ -307,6 +313,7 @@ def test_a_lost_chunk_hides_no_long_update() -> None:
     assert pump.moved(3) <= 3.5 / 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("attempt", "seconds"), [(0, 1.0), (1, 8.5)])
 def test_a_leader_cannot_turn_the_check_off(attempt: int, seconds: float) -> None:
     """One member is dead, and one trains longer. The liar proposes the other two at once, and names another base.
@@ -347,6 +354,7 @@ def test_a_round_without_a_common_base_is_noted_and_gives_all_one() -> None:
         assert note.startswith("round 0: too few members had the same last average")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("patience", [2.0, 60.0])
 @pytest.mark.parametrize(("kind", "part"), [(Challenge, "digests"), (Products, "products")])
 def test_a_lie_in_the_check_keeps_no_member_with_another_base_out(kind: type, part: str, patience: float) -> None:
@@ -375,6 +383,7 @@ class Silent(Long):
             super().transmit(sender, receiver, message, payload)
 
 
+@pytest.mark.long
 def test_results_whose_check_outlasts_their_deadline_are_not_lost() -> None:
     """The liar sends no result and signs no challenge."""
     pump = Silent(patience=60.0)
@@ -385,6 +394,7 @@ def test_results_whose_check_outlasts_their_deadline_are_not_lost() -> None:
 # Elimination
 
 
+@pytest.mark.long
 def test_a_false_projection_for_one_member_convicts_its_signer_and_lets_nobody_rest() -> None:
     """The liar confirms that member's mismatch, for it alone."""
     pump = Long()
@@ -424,6 +434,7 @@ def test_a_mismatch_in_a_round_that_has_an_average_lets_nobody_rest() -> None:
     assert not pump.nodes[4].machine._elimination.resting(Round(1))
 
 
+@pytest.mark.long
 def test_a_member_that_alone_knows_of_a_mismatch_joins_the_others() -> None:
     """They may have restarted. It misses only rounds in which it is the first leader."""
     pump = Long()

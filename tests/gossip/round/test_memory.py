@@ -102,6 +102,7 @@ class Weighed(GroupPump):
         self.most = max(self.most, held(node.machine, effect) + peak - start)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("change_clip", [None, 64.0])
 def test_while_a_peer_averages_it_holds_at_most_three_vectors(

@@ -96,6 +96,7 @@ def of_liar(pump: GroupPump) -> str:
 # A liar
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leads", [False, True], ids=["waits", "proposes at once"])
 @each_group
 def test_who_gives_its_upload_to_nobody_is_left_out_itself(monkeypatch, members, victim, masked, leads):
@@ -106,6 +107,7 @@ def test_who_gives_its_upload_to_nobody_is_left_out_itself(monkeypatch, members,
     assert of_liar(pump) == "n" * ROUNDS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("thirds", [(3,), range(8)], ids=["one", "all"])
 @each_group
 def test_an_upload_that_a_third_member_gets_is_forwarded(monkeypatch, members, victim, masked, thirds):
@@ -116,6 +118,7 @@ def test_an_upload_that_a_third_member_gets_is_forwarded(monkeypatch, members, v
     assert of_liar(pump) == "y" * ROUNDS
 
 
+@pytest.mark.long
 def test_changes_in_short_words_are_forwarded(monkeypatch):
     pump = group(4, change_clip=1000.0)
     deny(monkeypatch, 4, ITS_DEPUTY)
@@ -124,6 +127,7 @@ def test_changes_in_short_words_are_forwarded(monkeypatch):
     assert of_liar(pump) == "y" * ROUNDS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("gives", [False, True], ids=["to nobody", "to third members"])
 @each_group
 def test_a_liar_that_closes_its_link_keeps_nobody_out(monkeypatch, members, victim, masked, gives):
@@ -143,6 +147,7 @@ def test_a_liar_that_closes_its_link_keeps_nobody_out(monkeypatch, members, vict
     assert_all_stay(pump)
 
 
+@pytest.mark.long_except("chunk-1.5-slow None")
 @pytest.mark.parametrize("slow", [None, 0, 2, 3], ids=lambda who: f"slow {who}")
 @pytest.mark.parametrize("late", [1.5, 3.1, 4.1, 7.0, 10.9, 12.1, 15.9])
 @pytest.mark.parametrize("what", ["chunk", "commitments"])
@@ -166,6 +171,7 @@ def test_no_timing_keeps_the_victim_out(monkeypatch, what, late, slow):
     assert_all_stay(pump)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [4, 5])
 def test_members_wait_for_the_vote_of_one_that_asked_in_vain_and_has_the_longest_stages(monkeypatch, members):
     """The liar stays, but withholds its upload from that member, and neither acknowledges nor votes."""
@@ -185,6 +191,7 @@ def test_members_wait_for_the_vote_of_one_that_asked_in_vain_and_has_the_longest
     assert set(letters(pump, 2).values()) == {"ff"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("receivers", [(ITS_DEPUTY,), range(4)], ids=["to the victim", "to all"])
 @pytest.mark.parametrize("masked", [True, False])
 def test_a_false_upload_is_as_good_as_none(monkeypatch, masked, receivers):
@@ -216,6 +223,7 @@ def test_other_commitments_for_the_victim_convict_the_liar(monkeypatch):
     assert all(LIAR in pump.nodes[who].machine.session.convictions for who in (0, 2, 3))
 
 
+@pytest.mark.long
 def test_asking_for_the_victims_upload_while_it_trains_casts_no_doubt_on_it(monkeypatch):
     pump, victim = group(4, train_seconds=6.0), ITS_DEPUTY
     deny(monkeypatch, 4, victim)
@@ -250,6 +258,7 @@ def test_a_liar_beside_a_death_keeps_nobody_out_of_a_group_of_eight(monkeypatch)
 # A broken link
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["down", "loses uploads"])
 @each_group
 def test_a_broken_link_costs_nobody_an_update(members, victim, masked, how):
@@ -287,6 +296,7 @@ def test_a_copy_that_arrives_when_it_is_needed_no_more_ends_its_transfer(monkeyp
     assert still_coming == [{}]
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("masked", [True, False])
 def test_a_false_forwarded_copy_blames_nobody_and_blocks_no_right_one(masked):
     pump, suspects = group(4, masked), set()
@@ -306,6 +316,7 @@ def test_a_false_forwarded_copy_blames_nobody_and_blocks_no_right_one(masked):
     assert not suspects
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("gives", [False, True])
 def test_lost_requests_and_answers_are_repeated(monkeypatch, gives):
     pump, seen = group(4), Counter()
@@ -326,6 +337,7 @@ def test_lost_requests_and_answers_are_repeated(monkeypatch, gives):
 # What it costs
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("masked", [True, False])
 def test_a_round_without_a_fault_forwards_nothing(masked):
     pump = group(5, masked)
@@ -334,6 +346,7 @@ def test_a_round_without_a_fault_forwards_nothing(masked):
     assert not sent
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("masked", [True, False])
 def test_a_death_costs_no_more_time_than_without_forwarding(monkeypatch, masked):
     def seconds(forwards: bool) -> float:
@@ -390,6 +403,7 @@ def test_endless_requests_make_a_member_fetch_an_upload_only_a_few_times():
 # Less protection
 
 
+@pytest.mark.long_except("4-0-False")
 @pytest.mark.parametrize(("members", "victim", "masked"), GROUPS[:2])
 def test_with_less_protection_nothing_is_forwarded_and_the_lot_decides(monkeypatch, members, victim, masked):
     pump = group(members, masked, protection=3)

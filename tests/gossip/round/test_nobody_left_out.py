@@ -107,6 +107,7 @@ def leaving_out(victims, kind, attempt=0, joins=True):
 CHOICES = [(4, 1, (VICTIM,)), (5, 1, (VICTIM,)), (8, 1, (1,)), (8, 1, (VICTIM, 7)), (8, 2, (VICTIM, 7))]
 
 
+@pytest.mark.long_except("_Omits-0-True-4-1-victims0-masked")
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders", "victims"), CHOICES)
 @pytest.mark.parametrize(
@@ -124,6 +125,7 @@ def test_a_leader_leaves_out_nobody(blamed, members, colluders, victims, masked,
     assert set(blamed) <= {LIAR}
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("members", [4, 5, 8])
 def test_a_leader_cannot_claim_that_a_member_never_gets_ready(monkeypatch, members):
     monkeypatch.setattr(Unready, "left_out", lambda _, terms: VICTIM if terms.me == LIAR else None)
@@ -134,6 +136,7 @@ def test_a_leader_cannot_claim_that_a_member_never_gets_ready(monkeypatch, membe
     assert {record.attempt for record in records} == {0}
 
 
+@pytest.mark.long_except("4-masked")
 @masked_or_plain
 @pytest.mark.parametrize("members", [4, 8])
 def test_a_member_that_missed_a_round_is_not_kept_out_of_the_next_ones(members, masked):
@@ -146,6 +149,7 @@ def test_a_member_that_missed_a_round_is_not_kept_out_of_the_next_ones(members, 
     assert [record.outcome for record in pump.nodes[VICTIM].rounds[:6]] == ["late"] + ["full"] * 5
 
 
+@pytest.mark.long_except("4-masked")
 @masked_or_plain
 @pytest.mark.parametrize("members", [4, 5, 8])
 def test_a_member_that_is_lured_into_another_session_twice_takes_part_in_the_last_attempt(members, masked):
@@ -173,6 +177,7 @@ def test_a_member_that_is_lured_into_another_session_twice_takes_part_in_the_las
     assert {(record.outcome, record.attempt) for record in pump.records(LIAR)} == {("full", 2)}
 
 
+@pytest.mark.long_except("4-True-masked")
 @masked_or_plain
 @pytest.mark.parametrize("gets_ready", [True, False])
 @pytest.mark.parametrize("members", [4, 5])
@@ -192,6 +197,7 @@ def test_a_member_that_asks_seldom_is_shown_the_advert_that_a_liar_hides_from_it
     assert set(blamed) <= {LIAR}
 
 
+@pytest.mark.long_except("4-told1-False")
 @pytest.mark.parametrize("hides_advert", [False, True])
 @pytest.mark.parametrize("told", [(1,), (1, 2, 4)])
 @pytest.mark.parametrize("members", [4, 5])
@@ -223,6 +229,7 @@ def overlooking(member):
     return Overlooking
 
 
+@pytest.mark.long
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders"), [(4, 1), (5, 1), (8, 2)])
 @pytest.mark.parametrize("leader", [0, 1])
@@ -245,6 +252,7 @@ def test_a_refused_leader_waits_with_the_others_and_joins_them(members, colluder
     assert {record.attempt for record in records} == {0}
 
 
+@pytest.mark.long_except("masked")
 @masked_or_plain
 def test_a_refused_leader_is_not_outvoted_if_the_attempt_fails(masked):
     class NotReadyAtFirst(Enroll):
@@ -258,6 +266,7 @@ def test_a_refused_leader_is_not_outvoted_if_the_attempt_fails(masked):
     assert {(record.outcome, record.attempt) for record in pump.records(4)} == {("full", 1)}
 
 
+@pytest.mark.long_except("told0-4-1-masked")
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders"), [(4, 1), (5, 1), (8, 1), (8, 2)])
 @pytest.mark.parametrize("told", [(1,), (2,), (2, 4, 5, 6, 7)])
@@ -309,6 +318,7 @@ def test_a_leader_of_three_is_not_blamed_for_waiting_for_a_liar(blamed):
 # What it costs
 
 
+@pytest.mark.long_except("dead0-4-1-masked")
 @masked_or_plain
 @pytest.mark.parametrize(("members", "colluders"), [(4, 1), (8, 2)])
 @pytest.mark.parametrize("dead", [(), (VICTIM,)])

@@ -121,6 +121,7 @@ def test_shares_without_owners_and_owners_without_shares_are_left_out() -> None:
 # An update that was left out
 
 
+@pytest.mark.long_except("new-None-4")
 @pytest.mark.parametrize("members", [4, 5, 8])
 @pytest.mark.parametrize("change_clip", [None, 64.0])
 def test_the_sum_of_an_aggregator_whose_own_update_was_left_out_passes(
@@ -173,6 +174,7 @@ class Spread(Federation):
         super().train(place, node, trained)
 
 
+@pytest.mark.long_except("4-None-True-Federation")
 @pytest.mark.parametrize("kind", [Federation, Spread])
 @pytest.mark.parametrize(
     ("members", "dead", "masked"), [(4, None, True), (8, None, True), (8, None, False), (8, 2, True)]
@@ -247,6 +249,7 @@ def chooses_survivors(liar: int, chosen: tuple[int, ...]) -> type[Agree]:
     return Choosy
 
 
+@pytest.mark.long_except("4-None")
 @pytest.mark.parametrize(("members", "dead"), [(4, None), (8, None), (8, 3)])
 def test_nobody_chooses_a_few_survivors(monkeypatch: pytest.MonkeyPatch, members: int, dead: int | None) -> None:
     liar = members - 1
@@ -266,6 +269,7 @@ def test_nobody_chooses_a_few_survivors(monkeypatch: pytest.MonkeyPatch, members
     assert pump.errors_of(liar) == {None}
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("dead", [None, 0])
 def test_the_center_of_a_star_cannot_sum_with_a_few_of_its_leaves(
     monkeypatch: pytest.MonkeyPatch, dead: int | None
@@ -304,6 +308,7 @@ def keeps_own_part(pump: Federation, deputy: int = 2) -> None:
     chain(pump, lambda s, r, m: s == 1 and r == deputy and is_upload(m) and m.chunk == 1)  # type: ignore[union-attr]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [4, 8])
 @pytest.mark.parametrize("leaves", [False, True])
 @pytest.mark.parametrize("dead", [None, 3])

@@ -17,6 +17,7 @@ def run(lie: str, members: int, rounds: int):
     return network
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", ["starve", "abandon"])
 def test_after_two_lost_chunks_the_sums_are_whole_again(lie: str) -> None:
     network = run(lie, 4, 4)
@@ -27,6 +28,7 @@ def test_after_two_lost_chunks_the_sums_are_whole_again(lie: str) -> None:
         assert not any(isinstance(event, MemberConvicted) for event in events)
 
 
+@pytest.mark.long_except("deny")
 @pytest.mark.parametrize("lie", ["deny", "obstruct", "frame", "misname", "rival", "ghost", "adverts"])
 def test_a_member_that_hinders_the_others_costs_no_chunk(lie: str) -> None:
     network = run(lie, 4, 5)

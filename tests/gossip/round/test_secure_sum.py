@@ -61,6 +61,7 @@ def test_in_a_masked_group_of_four_one_that_dies_while_secrets_pass_costs_nobody
         )
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("first", range(8))
 def test_masked_eight_lose_two_that_are_silent_after_the_certificate_and_nothing_else(first: int) -> None:
     """The seeds of survivors that died come back from shares; and the pair keys with one that dropped before."""

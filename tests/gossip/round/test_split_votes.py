@@ -1,5 +1,7 @@
 """Peers pause the same member after split votes, whomever the liar deceives."""
 
+import pytest
+
 from p2pfl.core.machine import Send
 from p2pfl.core.statements import Acknowledged, Proposal, Vote
 from p2pfl.core.wire import Ping
@@ -49,6 +51,7 @@ class InStep(Selecting, WithoutPauses):
         return effects
 
 
+@pytest.mark.long
 def test_a_liar_that_changes_its_victim_pauses(monkeypatch):
     def tell(liar, sent):
         return summing._without(sent, victim(liar.session.terms)) if liar.session else sent

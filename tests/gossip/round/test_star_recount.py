@@ -42,6 +42,7 @@ def hinder(liar, sent):
     return each_own(liar, sent, change)
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("members", [4, 5])
 def test_no_leaf_makes_the_center_stop_showing_the_uploads(monkeypatch, members):
     monkeypatch.setitem(LIES, "two-faced", Way("", hinder, TwoFaced))

@@ -63,6 +63,7 @@ class SlowMaskedLanes(SlowLanes):
     masked = True
 
 
+@pytest.mark.long_except("SlowLanes")
 @pytest.mark.parametrize("kind", [SlowLanes, SlowMaskedLanes])
 def test_nothing_is_sent_twice_that_is_still_on_its_way(kind: type[SlowLanes]) -> None:
     pump = kind(MEMBERS, PARAMETERS, rounds=2)

@@ -97,6 +97,7 @@ def test_the_log_does_not_call_a_false_sum_adopted_when_the_right_one_is_settled
     assert [note.partition("refuted: ")[2] for note in pump.notes(0)] == ["the survivors' checksums contradict it"]
 
 
+@pytest.mark.long
 def test_a_confirmation_for_one_member_alone_convicts_its_signer() -> None:
     pump = Measured(5, rounds=1)
     said = until_challenged(pump)
@@ -106,6 +107,7 @@ def test_a_confirmation_for_one_member_alone_convicts_its_signer() -> None:
     assert {who for who, _ in pump.convicted(LIAR)} == {f"m{LIAR}"}
 
 
+@pytest.mark.long_except("named0-full")
 @pytest.mark.parametrize(("named", "outcome"), [((), "full"), ((0, 1, 2, 3, 4), "void")])
 def test_only_equal_mismatches_void_a_round_and_no_confirmation_undoes_that(named: tuple, outcome: str) -> None:
     pump = Measured(5, rounds=1)
@@ -130,6 +132,7 @@ def test_nobody_passes_on_a_statement_that_would_cost_it_the_link() -> None:
     assert pump.nodes[2].banned == {pump.roster[LIAR]}
 
 
+@pytest.mark.long_except("True-False-one group")
 @pytest.mark.parametrize("members", [4, 8], ids=["one group", "two groups"])
 @pytest.mark.parametrize(("masked", "is_other"), [(True, False), (False, False), (False, True)])
 def test_a_ready_for_one_member_alone_costs_no_round(members: int, masked: bool, is_other: bool) -> None:

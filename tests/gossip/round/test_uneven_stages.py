@@ -70,6 +70,7 @@ SILENCES = {
 }
 
 
+@pytest.mark.long_except("0-up to 5 times-a hidden Ready-no result")
 @pytest.mark.parametrize("silence", SILENCES)
 @pytest.mark.parametrize("cause", ["a hidden Ready", "its own measurements"])
 @pytest.mark.parametrize("patience", [10.0, 60.0], ids=["up to 5 times", "up to 30 times"])
@@ -102,6 +103,7 @@ def linger(pump, gone_for=None):
     chain(pump, is_withheld)
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("victim", [0, 2, 3])
 def test_a_silent_liar_that_seems_gone_to_one_member_costs_it_no_chunk(victim):
     """The victim ends its check after a stage. The others wait to the end, which a late result puts off."""
@@ -118,6 +120,7 @@ def test_a_silent_liar_that_seems_gone_to_one_member_costs_it_no_chunk(victim):
     assert letters(pump, 2) == dict.fromkeys((0, 2, 3), "ff")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("slow", "patience", "cause"), [(0, 10.0, "a hidden Ready"), (2, 60.0, "its measurements")])
 def test_a_silent_liar_that_stays_holds_no_member_with_long_stages_in_the_check(slow, patience, cause):
     pump = Group(4, masked=True, rounds=ROUNDS + 1, patience=patience)
@@ -129,6 +132,7 @@ def test_a_silent_liar_that_stays_holds_no_member_with_long_stages_in_the_check(
     assert_all_stay(pump)
 
 
+@pytest.mark.long_except("4-slow0")
 @pytest.mark.parametrize(("members", "slow"), [(4, (2, 3)), (5, (3, 4))])
 def test_a_silent_liar_costs_no_chunk_that_only_members_with_long_stages_compare(members, slow):
     pump = Group(members, masked=True, rounds=4)
@@ -137,6 +141,7 @@ def test_a_silent_liar_costs_no_chunk_that_only_members_with_long_stages_compare
     assert set(letters(pump, 3).values()) == {"fff"}
 
 
+@pytest.mark.long_except("4-2")
 @pytest.mark.parametrize(("members", "slow"), [(4, 0), (4, 2), (4, 3), (5, 2)])
 def test_a_comparison_that_is_signed_too_early_costs_a_slow_member_nothing(members, slow):
     """The others end their check at once, without that member's products."""

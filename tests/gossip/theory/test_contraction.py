@@ -53,6 +53,7 @@ def test_rounds_drawn_anew_keep_what_closed_forms_say() -> None:
     assert kept["random-push"] == pytest.approx((n / 2 - (5 - 1 / (n - 1)) / 4) / (n - 1), rel=0.02)
 
 
+@pytest.mark.long_except("el-oracle")
 @pytest.mark.parametrize("name", ["el-local", "el-oracle", "random-matching"])
 def test_rounds_drawn_anew_keep_as_much_of_any_direction(name: str) -> None:
     plan = schedule(name, 12, 1)

@@ -227,6 +227,7 @@ def test_random_groups_contract_like_random_partitions(n: int, size: int, beacon
     assert_estimates(kept(plan, 1000, uneven(n)), (n // size - 1) / (n - 1))
 
 
+@pytest.mark.long_except("6")
 @pytest.mark.parametrize("n", [6, 20, 64])
 def test_random_matching_contracts_like_a_random_partition_into_pairs(n: int) -> None:
     assert_estimates(kept(schedule("random-matching", n, 7), 1000, uneven(n)), (n / 2 - 1) / (n - 1))
@@ -242,6 +243,7 @@ def local(n: int, s: int) -> float:
     return (1 - (1 - s / (n - 1)) ** n) / s - 1 / (n - 1)
 
 
+@pytest.mark.long_except("10-3")
 @pytest.mark.parametrize(("n", "s"), [(4, 1), (10, 3), (30, 5), (96, 7)])
 def test_el_oracle(n: int, s: int) -> None:
     plan = schedule("el-oracle", n, 5, sends=s)
@@ -263,6 +265,7 @@ def test_el_local_exactly(n: int, s: int) -> None:
     assert total / count / (n - 1) == pytest.approx(local(n, s), abs=ROUNDING)
 
 
+@pytest.mark.long_except("4-1")
 @pytest.mark.parametrize(("n", "s"), [(4, 1), (10, 3), (30, 5), (96, 7)])
 def test_el_local(n: int, s: int) -> None:
     assert_estimates(kept(schedule("el-local", n, 5, sends=s), 1500, uneven(n)), local(n, s))

@@ -187,6 +187,7 @@ def systems(draw_: st.DrawFn) -> tuple[list[Sum], int]:
     return sums, peers
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(systems())
 def test_the_search_finds_as_few_as_brute_force_over_the_rationals(system: tuple[list[Sum], int]) -> None:

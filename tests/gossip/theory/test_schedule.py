@@ -141,6 +141,7 @@ def test_optimal_weights_reach_the_known_optimum_of_edge_transitive_graphs(name:
     assert 1 - spectral_gap(matrix) == pytest.approx(expected, abs=1e-4)
 
 
+@pytest.mark.long_except("barabasi-albert")
 @pytest.mark.parametrize("name", ["erdos-renyi", "barabasi-albert", "watts-strogatz", "path", "clusters"])
 def test_no_small_change_beats_optimal_weights(name: str) -> None:
     """The norm is convex in the weights, so what no step improves is the optimum; better than any rule of thumb too."""

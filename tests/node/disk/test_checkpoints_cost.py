@@ -102,6 +102,7 @@ def test_a_checkpoint_takes_no_memory_to_speak_of(tmp_path: Path) -> None:
     assert read < held + 4 * 2 * parameters + 2 * SLICE
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 def test_a_thread_beside_is_not_kept_waiting(tmp_path: Path) -> None:

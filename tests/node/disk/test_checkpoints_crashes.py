@@ -397,6 +397,7 @@ def one_life(folder: Path, lines: int) -> tuple[int, int]:
     return first, done
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_kill_9_thirty_times(tmp_path: Path) -> None:
     draw = random.Random(7)  # noqa: S311 - no secret

@@ -323,6 +323,7 @@ printable = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_si
 names = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,8}", fullmatch=True)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(
     names, printable, st.lists(names, min_size=3, max_size=3, unique=True), st.floats(1e-300, 1e300),
@@ -438,6 +439,7 @@ pieces = st.sampled_from(
 )  # fmt: skip
 
 
+@pytest.mark.long
 @settings(max_examples=400, deadline=None)
 @given(st.lists(pieces, max_size=6).map(lambda parts: "/" + "/".join(parts)) | st.text(max_size=30))
 def test_whatever_address_comes_raises_nothing_else(address: str) -> None:
@@ -549,6 +551,7 @@ def test_an_sm2_key_that_is_gone_is_told_with_what_to_do(tmp_path: Path) -> None
     assert text.startswith(f"{home.sm2_key_path}: this member's SM2 key is missing; restore it from your backup, ")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_gm")
 def test_an_sm2_key_is_under_the_identitys_passphrase_which_is_asked_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

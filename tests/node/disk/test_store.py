@@ -302,6 +302,7 @@ def test_a_file_that_is_no_passphrase_is_told_in_one_line(tmp_path: Path, named:
     assert str(raised.value).isprintable()
 
 
+@pytest.mark.long
 def test_an_sm2_key_is_kept_as_an_identity_is(tmp_path: Path, open_umask: None) -> None:
     pytest.importorskip("gmssl_pyx", reason="the extra [gm] is not installed", exc_type=ImportError)
     plain, sealed = tmp_path / "identity-sm2.pem", tmp_path / "sealed.pem"

@@ -446,6 +446,7 @@ def test_doctors_that_wait_meet_each_other_before_the_first_round(banks: Banks) 
         assert others == [other for other in NAMES if other != name]
 
 
+@pytest.mark.long
 @pytest.mark.alone
 def test_a_running_peer_answers_doctors_and_says_where_it_stands(banks: Banks) -> None:
     port = banks.homes["ant"].config.listen[0].rpartition("/")[2]

@@ -139,6 +139,7 @@ http {{
 """
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
 @trio_test

@@ -196,6 +196,7 @@ async def test_what_was_read_ahead_of_the_muxer_comes_first() -> None:
         assert await receive(stream, 5) == b"hi"
 
 
+@pytest.mark.long_except("RecordChannel-1-1000", "RecordChannel-1-1")
 @pytest.mark.parametrize(("size", "together"), [(1, 1000), (1, 1), (100, 1)])
 @pytest.mark.parametrize("kind", KINDS)
 @virtual
@@ -277,6 +278,7 @@ async def test_credit_comes_back_as_the_application_reads_in_halves() -> None:
         assert frames_in(there.secured_conn) == [[Frame(WINDOW, 0, 1, LIMITS.window // 2)]] * 2
 
 
+@pytest.mark.long
 @virtual
 async def test_a_paused_reader_fails_nobody() -> None:
     data = bytes(2 * LIMITS.window)

@@ -71,6 +71,7 @@ async def test_members_are_found_and_strangers_are_not_heard() -> None:
     assert found == {other: "/ip4/127.0.0.1/tcp/4002"}
 
 
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.slow
 @needs_multicast
