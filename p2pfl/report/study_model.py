@@ -17,9 +17,8 @@ from p2pfl.report.importance import MAX_ROWS, SEED, SHUFFLES, Importance, Import
 from p2pfl.report.predictions import Answers, Predictions, predictions_of
 from p2pfl.report.quality import Measured, Quality
 from p2pfl.report.reasons import reason_columns
-from p2pfl.studies.additive import Additive
 from p2pfl.studies.files import rows_of
-from p2pfl.studies.fitted import Fitted
+from p2pfl.studies.fitted import Additive, Fitted
 from p2pfl.studies.formula import matches, parse_filter
 from p2pfl.studies.rows import held_out
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions

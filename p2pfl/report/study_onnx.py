@@ -8,9 +8,8 @@ import numpy as np
 from onnx import TensorProto
 
 from p2pfl.report.onnx_cells import Graph, add_cells
-from p2pfl.studies.additive import Additive, Part
 from p2pfl.studies.boosting.forest import Forest
-from p2pfl.studies.fitted import Fitted
+from p2pfl.studies.fitted import Additive, Fitted, Part
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.table import own_terms
 

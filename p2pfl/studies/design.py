@@ -12,9 +12,9 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.crypto.small_cells import few, has_rows
-from p2pfl.studies.additive import ENDLESS, Part
 from p2pfl.studies.algebra import margin, times, two_sided, whiten
 from p2pfl.studies.answer import Table
+from p2pfl.studies.fitted import ENDLESS, Part
 from p2pfl.studies.formula import Factor, Formula, parse_formula
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.pooled import add_up, few_differ, joined, split_like, without_extremes

@@ -11,8 +11,8 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows
-from p2pfl.studies.additive import ENDLESS, Finite, Part
 from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.fitted import ENDLESS, Finite, Part
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.pooled import add_up, counts_shown, joined, merge_until_enough, quantile_cuts, split_like, sums_by
 from p2pfl.studies.rows import Column, Rows

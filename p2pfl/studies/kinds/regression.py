@@ -10,7 +10,6 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows
-from p2pfl.studies.additive import Additive, Part, Term
 from p2pfl.studies.algebra import newton, times, whiten
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.design import (
@@ -23,7 +22,7 @@ from p2pfl.studies.design import (
     verify_offset,
     whitened,
 )
-from p2pfl.studies.fitted import Fitted, about
+from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
 from p2pfl.studies.pooled import add_up
 from p2pfl.studies.rows import Rows, verify_rows, verify_size
 from p2pfl.studies.study import Needs

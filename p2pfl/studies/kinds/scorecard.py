@@ -8,10 +8,9 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
-from p2pfl.studies.additive import Additive, Part, Term
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.design import MAX_WIDTH
-from p2pfl.studies.fitted import Fitted, about
+from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
 from p2pfl.studies.kinds.iv import InformationValue
 from p2pfl.studies.kinds.regression import fit
 from p2pfl.studies.rows import Rows

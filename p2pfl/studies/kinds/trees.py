@@ -9,13 +9,12 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer, StudyMember, SumRequest, Sums
-from p2pfl.studies.additive import Part
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.boosting.bins import MAX_BINS, Binned, cut_ranks, cuts_from
 from p2pfl.studies.boosting.forest import Forest, Node, outputs
 from p2pfl.studies.boosting.grow import grow
 from p2pfl.studies.boosting.splits import UNIT, Rules
-from p2pfl.studies.fitted import Fitted, about
+from p2pfl.studies.fitted import Fitted, Part, about
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.pooled import add_up, at_ranks
 from p2pfl.studies.rows import EVENTS, Rows, count, held_out, verify_rows
