@@ -5,6 +5,7 @@ The layers, each importing only those below it:
     cli          puts the groups of commands together
     commands     the commands, and what only they print
     demo         a federation of real peers on this machine
+    models       using a trained model: predict, evaluate, export
     report       the folder of a run: read, summed up and drawn
     lab          the convergence lab: thousands of simulated peers
     simulation   a simulated network in virtual time        (beside node: neither imports the other)

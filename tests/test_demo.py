@@ -25,10 +25,10 @@ from p2pfl.gossip.theory.consensus import consensus_distance
 from p2pfl.learning.evaluation import Evaluation
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import flatten, load_model
+from p2pfl.models.quality import evaluate_run
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.disk.upload_log import Spent, read_spent
-from p2pfl.report.quality import evaluate_run
 from p2pfl.report.run_folder import read_history
 
 

@@ -56,7 +56,7 @@ def alone(
 
     Other members are not needed, and nothing is sent.
     """
-    from p2pfl.report.own_model import train_own
+    from p2pfl.models.own_model import train_own
 
     with progress_bar("rounds") as watch:
         own = train_own(run_folder(run, job), member, watch)
@@ -80,7 +80,7 @@ def finetune(
 
     Other members are not needed, and nothing is sent. The result has no noise, whatever the charter says.
     """
-    from p2pfl.report import finetuning
+    from p2pfl.models import finetuning
 
     with progress_bar("rounds") as watch:
         found = finetuning.finetune(run_folder(run, job), member, rounds, only or (), watch)
@@ -109,15 +109,15 @@ def evaluate(
     if not study and (other := other_kind(chosen, member=member, output=output)):
         evaluate_job(other, data)
         return
-    from p2pfl.report.quality import evaluate_run
-    from p2pfl.report.quality_text import render_quality
+    from p2pfl.models.quality import evaluate_run
+    from p2pfl.models.quality_text import render_quality
 
     measured = study.measure(data) if study else evaluate_run(run_folder(run, chosen), member, data)
     _show_notes(measured.notes)
     _show_left_out(measured.left_out)
     show(render_quality(measured))
     if output is not None:
-        from p2pfl.report.quality_figures import write_curves
+        from p2pfl.models.quality_figures import write_curves
 
         say(f"wrote {', '.join(map(str, write_curves(output, measured)))}")
 
@@ -125,7 +125,7 @@ def evaluate(
 @results_app.command(epilog="Next: p2pfl predict RUN FILE --reasons 3, for the reasons of each score.")
 def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember = None, job: ChosenJob = None) -> None:
     """Show how much a table's model needs each column: how far its AUC falls if the column's cells are shuffled."""
-    from p2pfl.report.importance import importance_of, render_importances
+    from p2pfl.models.importance import importance_of, render_importances
 
     study = study_model(run, chosen_job(run, job), member=member)
     with progress_bar("columns") as watch:
@@ -177,9 +177,9 @@ def predict(
         ):
             predict_job(other, rows, output)
             return
-        from p2pfl.report.cutoffs import choose_cutoff
-        from p2pfl.report.predictions import predict_file
-        from p2pfl.report.reasons import Reasons
+        from p2pfl.models.cutoffs import choose_cutoff
+        from p2pfl.models.predictions import predict_file
+        from p2pfl.models.reasons import Reasons
         from p2pfl.report.table_files import as_csv, verify_output, write_table
         from p2pfl.report.trained_model import open_model
 
@@ -250,7 +250,7 @@ def export(
         if passport:
             write_passport(other, output, files)
         return
-    from p2pfl.report.export import export_run
+    from p2pfl.models.training_export import export_run
 
     chosen, doubt = export_run(run_folder(run, named), output, member, finetuned=finetuned)
     if finetuned:

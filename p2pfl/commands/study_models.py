@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from p2pfl.models.study_model import StudyModel
     from p2pfl.node.consortium.client import JobHandle
-    from p2pfl.report.study_model import StudyModel
 
 
 def study_model(run: Path, job: "JobHandle | None", read: Sequence[str] = (), **options: object) -> "StudyModel | None":
@@ -27,8 +27,8 @@ def study_model(run: Path, job: "JobHandle | None", read: Sequence[str] = (), **
         return None
     for name in (name for name, value in options.items() if value):
         raise InvalidConfig(f"--{name} applies only to a training, and this is a study; leave it out")
+    from p2pfl.models.study_model import StudyModel
     from p2pfl.node.jobs.study import ANSWER_FOLDER, table_path
-    from p2pfl.report.study_model import StudyModel
     from p2pfl.studies.fitted import load_fitted
     from p2pfl.tables.read_options import NO_OPTIONS, options_of, with_answers
     from p2pfl.tables.table import Table, read_table
@@ -57,6 +57,6 @@ def export_study(model: "StudyModel", output: Path) -> None:
             f"{output}: write a study's model as .json, which XGBoost loads if it has trees, or as .onnx"
         )
     else:
-        from p2pfl.report.study_onnx import study_onnx
+        from p2pfl.models.study_onnx import study_onnx
 
         write_atomic(output, study_onnx(model.fitted, model.options))

@@ -116,7 +116,7 @@ def _coefficients(answers: Answers) -> Table:
 
 
 def _aucs(answers: Answers, test: Path) -> Iterator[float]:
-    from p2pfl.report.study_model import StudyModel  # noqa: PLC0415 - loads torch
+    from p2pfl.models.study_model import StudyModel  # noqa: PLC0415 - loads torch
 
     for each in answers.values():
         measured = each and StudyModel(read_fitted(each.models[MODEL_FILE], MODEL_FILE)).measure(test).evaluation

@@ -19,12 +19,12 @@ from p2pfl.learning.loading.weights import load_checkpoint
 from p2pfl.learning.starting_point import FILE, write_files
 from p2pfl.learning.task import load_agreed_task
 from p2pfl.learning.vector import assign, save_model
+from p2pfl.models.finetuning import finetune
 from p2pfl.node.charter.new_charter import redraw_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.start_file import write_over
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.training.setup import Peer
-from p2pfl.report.finetuning import finetune
 from p2pfl.report.write import report
 from tests.models.members import EXAMPLES, UNUSUAL, federation_of, rounds_of
 from tests.models.unusual import perceptron

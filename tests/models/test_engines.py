@@ -14,8 +14,8 @@ from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
+from p2pfl.models.own_model import train_own
 from p2pfl.node.jobs.training.setup import Peer
-from p2pfl.report.own_model import train_own
 from tests.models import unusual
 from tests.models.members import UNUSUAL, federation_of, rounds_of
 

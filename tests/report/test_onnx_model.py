@@ -5,7 +5,7 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
-from p2pfl.report.predictions import predict_file
+from p2pfl.models.predictions import predict_file
 from tests.report.trained import NUMBER, TERMS, trained_model, write_rows
 
 pytest.importorskip("onnx", reason="the extra onnx is not installed")
@@ -43,7 +43,7 @@ ROWS = [
 
 
 def save(trained, path):
-    from p2pfl.report.onnx_model import save_onnx
+    from p2pfl.models.network_onnx import save_onnx
 
     save_onnx(path, trained)
     return path

@@ -10,7 +10,7 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import Evaluation, measure
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.report.predictions import predict_file
+from p2pfl.models.predictions import predict_file
 from p2pfl.report.summary import PeerSummary
 from p2pfl.report.trained_model import TrainedModel
 

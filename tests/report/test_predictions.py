@@ -11,10 +11,10 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import predict
+from p2pfl.models.cutoffs import Cutoff, choose_cutoff
+from p2pfl.models.predictions import predict_file
+from p2pfl.models.reasons import Reasons, score
 from p2pfl.node.disk import table_files
-from p2pfl.report.cutoffs import Cutoff, choose_cutoff
-from p2pfl.report.predictions import predict_file
-from p2pfl.report.reasons import Reasons, score
 from p2pfl.report.table_files import as_csv, write_table
 from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.table import read_table

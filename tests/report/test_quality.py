@@ -7,13 +7,13 @@ from sklearn.metrics import roc_auc_score
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.vector import save_model
-from p2pfl.report import quality
-from p2pfl.report.importance import importance_of
-from p2pfl.report.own_model import OWN_MODEL_FILE, load_own_model
-from p2pfl.report.probabilities import auc_difference, bands, brier, gains
-from p2pfl.report.quality import evaluate_run, read_examples
-from p2pfl.report.quality_figures import write_curves
-from p2pfl.report.quality_text import render_quality
+from p2pfl.models import quality
+from p2pfl.models.importance import importance_of
+from p2pfl.models.own_model import OWN_MODEL_FILE, load_own_model
+from p2pfl.models.probabilities import auc_difference, bands, brier, gains
+from p2pfl.models.quality import evaluate_run, read_examples
+from p2pfl.models.quality_figures import write_curves
+from p2pfl.models.quality_text import render_quality
 from p2pfl.tables.input_layout import places_of
 from tests.report.trained import NUMBER, TERMS, trained_model, write_rows
 
@@ -126,7 +126,7 @@ def test_each_input_belongs_to_one_column():
 
 
 def test_shuffling_shows_which_columns_a_model_needs(trained, tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pfl.report.importance.open_model", lambda path, member: trained)
+    monkeypatch.setattr("p2pfl.models.importance.open_model", lambda path, member: trained)
     first = trained.model.get_submodule("layers")[0]
     with torch.no_grad():
         for place in range(first.in_features):
@@ -149,7 +149,7 @@ def test_shuffling_shows_which_columns_a_model_needs(trained, tmp_path, monkeypa
 
 
 def test_importance_counts_the_rows_that_it_leaves_out_and_needs_both_classes(trained, tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pfl.report.importance.open_model", lambda path, member: trained)
+    monkeypatch.setattr("p2pfl.models.importance.open_model", lambda path, member: trained)
     file = write_rows(tmp_path)
     assert sum(importance_of(tmp_path, None, file, lambda *_: None).left_out.values()) == 3
     file.write_text(file.read_text().replace("yes", "no"))

@@ -6,6 +6,7 @@ from p2pfl.commands.text.privacy import describe_spent
 from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import save_model
+from p2pfl.models.own_model import train_own
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.disk import spending
 from p2pfl.node.disk.charter_file import load_charter
@@ -13,7 +14,6 @@ from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.upload_log import Owner, Spent
 from p2pfl.node.switch import switch_to_next_charter
-from p2pfl.report.own_model import train_own
 from p2pfl.report.trained_model import open_model
 from tests.commands.test_change import run
 from tests.node.charter.test_drafts import signed_by

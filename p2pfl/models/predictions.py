@@ -14,8 +14,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import are_classes, forward, predict
 from p2pfl.learning.nested import as_tensors, on_tensors, tensors
 from p2pfl.learning.task import LoopTask, Task, blame
-from p2pfl.report.cutoffs import Cutoff
-from p2pfl.report.reasons import Reasons
+from p2pfl.models.cutoffs import Cutoff
+from p2pfl.models.reasons import Reasons
 from p2pfl.report.table_files import Table
 from p2pfl.report.trained_model import TrainedModel
 from p2pfl.tables.input_layout import to_inputs

@@ -16,8 +16,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.learning.tasks.tabular import FARTHEST
 from p2pfl.learning.tasks.tabular_2 import Gain, TargetScaling
+from p2pfl.models.onnx_graph import Graph, add_cells
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.report.onnx_cells import Graph, add_cells
 from p2pfl.report.trained_model import TrainedModel, metadata_of
 from p2pfl.tables.categories import MISSING_CODE
 from p2pfl.tables.input_layout import InputLayout

@@ -15,7 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 from p2pfl.learning.evaluation import forward
 from p2pfl.learning.task import Examples, blame
-from p2pfl.report.quality import examples_of
+from p2pfl.models.quality import examples_of
 from p2pfl.report.trained_model import TrainedModel, open_model
 from p2pfl.tables.input_layout import places_of
 

@@ -17,9 +17,9 @@ from p2pfl.learning.loading.weights import some
 from p2pfl.learning.task import Data, make_model
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, flatten, save_model, share_the_rest
+from p2pfl.models.own_model import load_own_model, train_own
+from p2pfl.models.quality import figures_of
 from p2pfl.node.disk.store import privately
-from p2pfl.report.own_model import load_own_model, train_own
-from p2pfl.report.quality import figures_of
 from p2pfl.report.trained_model import FINETUNED_FILE, TrainedModel, metadata_of, open_model
 
 SHARE = 10

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from onnx import TensorProto
 
-from p2pfl.report.onnx_cells import Graph, add_cells
+from p2pfl.models.onnx_graph import Graph, add_cells
 from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.fitted import Additive, Fitted, Part
 from p2pfl.tables.read_options import ReadOptions

@@ -8,8 +8,8 @@ from rich.text import Text
 
 from p2pfl.core.text import printable
 from p2pfl.learning.evaluation import Evaluation
-from p2pfl.report.probabilities import auc_difference, bands, brier
-from p2pfl.report.quality import Measured
+from p2pfl.models.probabilities import auc_difference, bands, brier
+from p2pfl.models.quality import Measured
 
 NORMAL_95 = 1.96
 """Standard errors on both sides of a 95% interval."""

@@ -12,11 +12,11 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array
 from p2pfl.learning.evaluation import Evaluation, evaluation_of, ranking
-from p2pfl.report.cutoffs import Cutoff, cutoff_for
-from p2pfl.report.importance import MAX_ROWS, SEED, SHUFFLES, Importance, Importances
-from p2pfl.report.predictions import Answers, Predictions, predictions_of
-from p2pfl.report.quality import Measured, Quality
-from p2pfl.report.reasons import reason_columns
+from p2pfl.models.cutoffs import Cutoff, cutoff_for
+from p2pfl.models.importance import MAX_ROWS, SEED, SHUFFLES, Importance, Importances
+from p2pfl.models.predictions import Answers, Predictions, predictions_of
+from p2pfl.models.quality import Measured, Quality
+from p2pfl.models.reasons import reason_columns
 from p2pfl.studies.files import rows_of
 from p2pfl.studies.fitted import Additive, Fitted
 from p2pfl.studies.formula import matches, parse_filter
@@ -61,7 +61,7 @@ class StudyModel:
         return x, problems
 
     def predict(self, data: Path, keep: Sequence[str], cutoff: Cutoff | None, reasons: int) -> Predictions:
-        """Score the rows of a file, as `p2pfl.report.predictions.predict_file` does. A scorecard adds `points`."""
+        """Score the rows of a file, as `p2pfl.models.predictions.predict_file` does. A scorecard adds `points`."""
         about, body = self.fitted.about, self.fitted.body
         table = read_table(data, about.columns, self.options, texts=keep or None, every_row=True)
         x, problems = self._scorable(table)

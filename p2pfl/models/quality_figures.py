@@ -6,10 +6,10 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.models.probabilities import Flags, Scores, bands, gains
+from p2pfl.models.quality import Measured
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, can_draw, legend_below, new_figure, png
-from p2pfl.report.probabilities import Flags, Scores, bands, gains
-from p2pfl.report.quality import Measured
 from p2pfl.report.table_files import as_csv
 
 TABLE_FILE, CALIBRATION_FILE, GAINS_FILE = "bands.csv", "calibration.png", "gains.png"

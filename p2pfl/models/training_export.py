@@ -35,7 +35,7 @@ def export_run(
     """
     trained = open_model(path, member, finetuned=finetuned)
     if output.suffix.lower() == ".onnx":
-        from p2pfl.report.onnx_model import save_onnx  # noqa: PLC0415 - needs the extra `onnx`
+        from p2pfl.models.network_onnx import save_onnx  # noqa: PLC0415 - needs the extra `onnx`
 
         save_onnx(output, trained)
     elif (output.is_dir() or not output.suffix) and any(key.startswith(FILE) for key in carried_by(trained.task)):

@@ -14,8 +14,8 @@ from p2pfl.learning.evaluation import Evaluation, measure, predict, score
 from p2pfl.learning.task import Data, Examples, LoopTask
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import flatten, share_the_rest
-from p2pfl.report.own_model import load_own_model
-from p2pfl.report.probabilities import Flags, Scores
+from p2pfl.models.own_model import load_own_model
+from p2pfl.models.probabilities import Flags, Scores
 from p2pfl.report.trained_model import TrainedModel, open_model
 from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.read_options import options_of
