@@ -7,8 +7,10 @@ import importlib
 import inspect
 import json
 import re
+import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -43,22 +45,9 @@ OBJECTS = {
     "`summary.json` of a report": Summary,
     "`peers` of `summary.json`, each": PeerSummary,
 }
-STABLE = {
-    "p2pfl": None,
-    "p2pfl.studies": None,
-    "p2pfl.lab": None,
-    "p2pfl.learning.task": ("make_model", "read_data"),
-    "p2pfl.learning.vector": ("flatten", "load_model"),
-    "p2pfl.learning.baselines": ("Training", "alone"),
-    "p2pfl.learning.table": ("InputLayout",),
-    "p2pfl.learning.credit": ("draw_credits",),
-    "p2pfl.learning.tasks.images": ("Cifar10", "Mnist", "Images"),
-    "p2pfl.node.federation": ("open_federation", "open_home"),
-    "p2pfl.simulation.compare": ("compare", "save_comparison"),
-}
-"""The modules that programs may import, each with its names; None for its `__all__`."""
-RETURNED = {"p2pfl.node.consortium.client": ("JobHandle",)}
-"""Classes that programs get, and do not import."""
+STABLE = tomllib.loads(Path(__file__).with_name("stable_names.toml").read_text("utf-8"))
+TITLES = {"p2pfl.node.consortium.client": "What `Consortium` returns"}
+"""For modules whose classes programs get, and do not import."""
 
 
 def line(text: str | None) -> str:
@@ -163,24 +152,11 @@ def objects() -> Iterator[str]:
 
 
 def python() -> Iterator[str]:
-    for title, modules in (("", STABLE), ("What `Consortium` returns", RETURNED)):
-        for name, listed in modules.items():
-            module = importlib.import_module(name)
-            yield from (f"## {title or name}", "", "| | |", "|---|---|")
-            for each in listed or module.__all__:
-                found = getattr(module, each)
-                if inspect.isclass(found) or inspect.isfunction(found):
-                    yield _entry(each, found)
-                    yield from _members(each, found) if inspect.isclass(found) else ()
-            yield ""
-
-
-def _members(name: str, kind: type) -> Iterator[str]:
-    if kind.__module__.startswith("p2pfl.studies.kinds"):  # their methods are not for users
-        return
-    for each, member in vars(kind).items():
-        if not each.startswith("_") and (inspect.isfunction(member) or isinstance(member, property)) and member.__doc__:
-            yield _entry(f"{name}.{each}", member)
+    for module, names in STABLE.items():
+        yield from (f"## {TITLES.get(module, module)}", "", "| | |", "|---|---|")
+        for name in names:
+            yield _entry(name, attrgetter(name)(importlib.import_module(module)))
+        yield ""
 
 
 def _entry(name: str, found: Any) -> str:
