@@ -171,7 +171,7 @@ def jobs(
     if (change := consortium.change(job)) is not None:
         _show_change(consortium, change, as_json=as_json)
         return
-    found = consortium.job(job, PATIENCE)
+    found = _arrived_job(consortium, job)
     if wait:
         found.wait(tell=_aside)
     if as_json:
@@ -210,7 +210,12 @@ def _job(folder: Path, prefix: str) -> "JobHandle":
             f"{prefix}: is a change of the consortium's charter, not a job; compare its code by telephone, and run "
             f"`p2pfl sign {quoted(folder)}`"
         )
-    return consortium.job(prefix, PATIENCE)
+    return _arrived_job(consortium, prefix)
+
+
+def _arrived_job(consortium: "Consortium", prefix: str) -> "JobHandle":
+    """Return a job. Without a running peer no proposal can arrive, so an unknown id is an error at once."""
+    return consortium.job(prefix, PATIENCE if consortium.peer.is_serving else 0.0)
 
 
 def _closes_change(folder: Path, prefix: str, verb: Literal["withdraw", "refuse"], reason: str) -> bool:

@@ -123,6 +123,8 @@ class Consortium:
     def job(self, prefix: str, patience: float = 0.0) -> "JobHandle":
         """Return the job whose id begins with `prefix`; wait up to `patience` seconds for its proposal to arrive.
 
+        It also waits while this member's peer is not up, since that may be starting.
+
         Raises:
             InvalidConfig: there is none, or more than one.
         """
@@ -131,7 +133,7 @@ class Consortium:
             try:
                 return JobHandle(self, self.file.find(prefix).id)
             except InvalidConfig:
-                if time.monotonic() >= until or not self.peer.is_serving:
+                if time.monotonic() >= until:
                     raise
             time.sleep(LOOK)
 

@@ -33,6 +33,18 @@ def test_two_members_run_a_job_and_the_third_gets_no_terms(banks, p2pfl):
         assert path_for(file, peer, job.id, name) is None
 
 
+def test_patience_outlasts_the_start_of_the_own_peer(banks, monkeypatch):
+    job = banks["bank-a"].propose({"kind": "toy"})
+    assert not banks["bank-b"].peer.is_serving
+    monkeypatch.setattr("p2pfl.node.consortium.client.time.sleep", lambda _: banks.carry())
+    assert banks["bank-b"].job(job.id, patience=60).id == job.id
+
+
+def test_a_command_does_not_wait_for_a_job_while_no_peer_runs(banks, p2pfl, monkeypatch):
+    monkeypatch.setattr("p2pfl.node.consortium.client.time.sleep", lambda _: pytest.fail("the command waits"))
+    assert "no such job" in p2pfl("jobs", banks.folders["bank-b"], "0123abcd", code=2)
+
+
 def test_the_commands_say_whom_a_job_waits_for(banks, p2pfl, tmp_path):
     a, b, c = banks.folders.values()
     (tmp_path / "job.toml").write_text('kind = "toy"\ntitle = "from a file"\n')
