@@ -12,6 +12,8 @@ fail() {
 command -v "$python" >/dev/null 2>&1 || fail "$python is not here; install Python 3.11, 3.12 or 3.13, or run make PYTHON=/path/to/python3"
 "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))' ||
     fail "$("$python" --version) is not supported; run make PYTHON=python3.11 (or 3.12, 3.13)"
+[ "$("$python" -c 'import platform; print(platform.system(), platform.machine())')" != "Darwin x86_64" ] ||
+    fail "PyTorch has no current build for Intel Macs; use Linux, or a Mac with Apple silicon and a Python for arm64"
 
 probe=$(mktemp -d)
 trap 'rm -rf "$probe"' EXIT
