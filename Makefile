@@ -3,6 +3,7 @@
 # make check  the fast part of that: format, lint, types, imports
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
 # make test-long  all that `make test` leaves out: the handbook's commands, the rehearsal, many more random cases
+# make coverage  the lines and branches that the quick tests do not reach; ARGS=tests/studies for a part
 # make guards switch off one guard of the protocol after another, and name those that no quick test needs
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
 # make soak   run the simulated network under drawn faults, until stopped or for SOAK_SECONDS; keep what fails
@@ -19,7 +20,7 @@ STAMP := $(VENV)/.installed
 export PIP_EXTRA_INDEX_URL
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo rehearsal test test-side-by-side test-protocol test-long test-gpu guards check fuzz soak matrix bench venv clean interop-packages
+.PHONY: demo rehearsal test test-side-by-side test-protocol test-long test-gpu coverage guards check fuzz soak matrix bench venv clean interop-packages
 .DEFAULT_GOAL := demo
 
 venv: $(STAMP)
@@ -59,6 +60,14 @@ test-protocol: venv
 
 test-long: venv interop-packages
 	$(BIN)/python -m pytest -m long
+
+# Traced code is slower, so tests get more time. The report comes also if a test fails.
+coverage: venv
+	$(BIN)/coverage erase
+	-$(BIN)/coverage run -m pytest -m "not alone and not long" -n 2 --dist worksteal --timeout 900 $(ARGS)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage html --quiet --directory build/coverage
+	$(BIN)/coverage report
 
 guards: venv
 	$(BIN)/python -m tests.guards $(ARGS)

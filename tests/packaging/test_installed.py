@@ -38,17 +38,22 @@ def run(*command: str | Path, folder: Path) -> str:
     return ended.stdout
 
 
-@pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a new virtual environment with p2pfl. It borrows the dependencies of this one."""
+def copy_source(source: Path) -> None:
+    """Copy the files that git tracks, as they are now, into a new folder."""
     if shutil.which("git") is None or not (ROOT / ".git").exists():
         pytest.skip("this needs git, and a copy of the source made by it")
-    made = tmp_path_factory.mktemp("installed")
-    source, environment = made / "source", made / "environment"
     for name in run("git", "ls-files", "-z", folder=ROOT).split("\0"):
         if (ROOT / name).is_file():
             (source / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, source / name)
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a new virtual environment with p2pfl. It borrows the dependencies of this one."""
+    made = tmp_path_factory.mktemp("installed")
+    source, environment = made / "source", made / "environment"
+    copy_source(source)
     run("git", "init", "--quiet", folder=source)
     run("git", "add", "--all", "--force", folder=source)
     who = ("-c", "user.name=test", "-c", "user.email=test@p2pfl.example")

@@ -1,0 +1,45 @@
+"""p2pfl works with the lowest versions that `pyproject.toml` allows. `constraints.txt` hides them from all other tests.
+
+This downloads about 3 GB, most of it for the oldest PyTorch.
+"""
+
+import shutil
+import sys
+
+import pytest
+
+from tests.packaging.test_installed import copy_source, run
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+
+EXTRAS = ("gm", "onnx", "page", "paillier", "report", "sql", "stats")
+TEST_TOOLS = ("pytest", "pytest-timeout", "hypothesis", "onnxruntime", "openpyxl", "statsmodels", "lifelines")
+TESTS = (
+    "tests/test_cli.py",
+    "tests/core",
+    "tests/crypto/test_vectors.py",
+    "tests/learning/test_private_trainer.py",
+    "tests/node/consortium/test_living.py",
+    "tests/report/test_report.py",
+    "tests/tables",
+    "tests/web/test_page.py",
+)
+"""Together they use each library."""
+
+
+def test_the_lowest_versions_pass_tests_that_use_each_library(tmp_path):
+    source, environment, lowest = tmp_path / "source", tmp_path / "environment", tmp_path / "lowest.txt"
+    copy_source(source)
+    # With the system's certificates, as pip has them behind a company's proxy.
+    uv = (sys.executable, "-m", "uv", "--quiet", "--native-tls")
+    extras = [f"--extra={name}" for name in EXTRAS]
+    run(*uv, "pip", "compile", "--resolution=lowest-direct", *extras, "pyproject.toml", "-o", lowest, folder=source)
+    run(*uv, "venv", "--python", sys.executable, environment, folder=source)
+    python = environment / "bin" / "python"
+    try:
+        run(*uv, "pip", "install", "--python", python, "-r", lowest, "--editable", ".", *TEST_TOOLS, folder=source)
+        # Old libraries warn of what is deprecated in the newer ones beside them.
+        options = ("-q", "-m", "not long", "--timeout=900", "-W", "ignore::DeprecationWarning")
+        run(python, "-m", "pytest", *options, *TESTS, folder=source)
+    finally:
+        shutil.rmtree(environment)  # pytest would keep three of these
