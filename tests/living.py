@@ -80,8 +80,10 @@ def make_consortium(path, names=BANKS, charter=None, settings=None):
 class Living:
     """Members' folders and their standing peers. `living[name]` is that member's `p2pfl.Consortium`."""
 
-    def __init__(self, folders):
+    def __init__(self, folders, environments=None):
+        """`environments` has, by member, the environment of a peer that is to run other code than this one."""
         self.folders, self.processes, self._clients = dict(folders), {}, {}
+        self._environments = environments or {}
 
     def __enter__(self):
         return self
@@ -102,7 +104,10 @@ class Living:
         for name in names or self.folders:
             with (self.folders[name].parent / f"{name}.log").open("a") as log:
                 command = [sys.executable, "-m", "p2pfl", "serve", str(self.folders[name])]
-                self.processes[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+                environment = self._environments.get(name)
+                self.processes[name] = subprocess.Popen(
+                    command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
+                )
         up = set(self.processes)
         self.until(lambda: all(up - {name} <= set(self[name].peer.linked) for name in up), "all peers are linked")
         return self

@@ -1,0 +1,114 @@
+"""Release 0.2.0: its stored consortium, commands and names still work, and its peer works together with today's."""
+
+import importlib
+import inspect
+import json
+import os
+import shutil
+import subprocess
+import sys
+from operator import attrgetter
+from pathlib import Path
+
+import pytest
+
+from tests.docs.reference import STABLE
+from tests.living import Living, make_consortium
+
+COMMIT = "e08661f"
+RELEASED = Path(__file__).parent / COMMIT
+ROOT = Path(__file__).resolve().parents[2]
+BANKS = ("bank-a", "bank-b", "bank-c")
+OLD = "bank-c"
+"""The member that has not upgraded."""
+
+
+def test_the_stable_names_are_still_listed_and_have_their_parameters():
+    for entry, parameters in json.loads((RELEASED / "python.json").read_text()).items():
+        module, name = entry.split(":")
+        assert name in STABLE[module]
+        if parameters:
+            today = inspect.signature(attrgetter(name)(importlib.import_module(module))).parameters
+            takes_any = any(each.kind == each.VAR_KEYWORD for each in today.values())
+            assert takes_any or set(parameters) <= today.keys(), entry
+
+
+@pytest.mark.alone
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_stored_consortium_gives_the_same_answers_and_goes_on(tmp_path):
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "TMPDIR": str(tmp_path)}
+    ended = subprocess.run(
+        [sys.executable, RELEASED / "check.py"], env=environment, capture_output=True, text=True, check=False
+    )
+    assert (ended.returncode, ended.stdout) == (0, "kept: all checks passed\n"), ended.stderr
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    """Return an environment in which Python imports the release, taken from git's history."""
+    git, source = shutil.which("git"), tmp_path_factory.mktemp("release")
+    archive = source / "source.tar"
+    command = [git, "archive", "--output", archive, COMMIT, "p2pfl"]
+    if git is None or subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode:
+        pytest.skip(f"this needs git, and a clone that has the commit {COMMIT}")
+    shutil.unpack_archive(archive, source, filter="data")
+    # A peer reads its release from the metadata of its installation.
+    (source / "p2pfl_mesh-0.2.0.dist-info").mkdir()
+    (source / "p2pfl_mesh-0.2.0.dist-info" / "METADATA").write_text("Name: p2pfl-mesh\nVersion: 0.2.0\n")
+    # Without a safe path, `python -m` would take the package in the working folder.
+    environment = {**os.environ, "PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
+    assert python(environment, "-c", "import p2pfl; print(p2pfl.__file__)").startswith(str(source))
+    return environment
+
+
+def python(environment, *words):
+    ended = subprocess.run([sys.executable, *words], env=environment, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended.stdout
+
+
+@pytest.fixture(scope="module")
+def mixed(release, tmp_path_factory):
+    """Three standing peers, of which one runs the release."""
+    with Living(make_consortium(tmp_path_factory.mktemp("mixed"), BANKS), {OLD: release}) as living:
+        yield living.start()
+
+
+def run_job(mixed, release, proposer, keys):
+    """Let each member propose or approve with its own release; return the finished job as bank-a sees it."""
+    opened = f"import p2pfl; bank = p2pfl.Consortium({str(mixed.folders[OLD])!r})"
+    if proposer == OLD:
+        job_id = python(release, "-c", f"{opened}; print(bank.propose({keys!r}).id)").strip()
+        job = mixed["bank-a"].job(job_id, patience=60)
+        mixed.approve(job, "bank-a", "bank-b")
+    else:
+        job = mixed[proposer].propose(keys)
+        mixed.approve(job, "bank-b")
+        python(release, "-c", f"{opened}; bank.job({job.id!r}, patience=60).approve()")
+    mixed.finish(job)
+    assert (job.state, job.members) == ("done", BANKS)
+    assert len({mixed[name].job(job.id).view().result for name in BANKS}) == 1
+    return job
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("proposer", [OLD, "bank-a"])
+def test_a_peer_of_the_release_trains_with_today_s(mixed, release, proposer):
+    keys = {"target": "default", "training": {"rounds": 12}}
+    job = run_job(mixed, release, proposer, keys)
+    folder = mixed.folders["bank-a"]
+    quality = json.loads(python(None, "-m", "p2pfl", "evaluate", folder, "--job", job.id, "--json"))
+    assert quality["metrics"]["auc"] > 0.8
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("proposer", [OLD, "bank-a"])
+def test_a_peer_of_the_release_runs_a_study_with_today_s(mixed, release, proposer):
+    job = run_job(mixed, release, proposer, {"kind": "regression", "formula": "debt ~ age + income + region"})
+    assert len(job.result().to_pandas("coefficients")) == 4
