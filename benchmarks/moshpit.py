@@ -21,8 +21,8 @@ import numpy as np
 from calibration import report
 from numpy.typing import NDArray
 
-from p2pfl.gossip.theory.catalog import schedule
-from p2pfl.gossip.theory.matrix import MixingMatrix, from_dense
+from p2pfl.lab.theory.catalog import schedule
+from p2pfl.lab.theory.matrix import MixingMatrix, from_dense
 
 SIDE, MAX_ROUNDS, TARGETS = 32, 50, (1e-9, 1e-4)
 PUBLISHED_RUNS, DEVIATIONS = 10, 4

@@ -18,15 +18,15 @@ from calibration import report
 from moshpit import DEVIATIONS, PUBLISHED, PUBLISHED_RUNS, rounds_needed
 from torch import Tensor, nn
 
-from p2pfl.gossip.theory.catalog import schedule
-from p2pfl.gossip.theory.compress import compressor
 from p2pfl.gossip.theory.consensus import spectral_gap
-from p2pfl.gossip.theory.matrix import to_dense
-from p2pfl.gossip.theory.schedule import Schedule
 from p2pfl.lab.dense.engine import Engine, Experiment, Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.lab.dense.variants import SideBySide
 from p2pfl.lab.exchange.exchanges import Compressed
+from p2pfl.lab.theory.catalog import schedule
+from p2pfl.lab.theory.compress import compressor
+from p2pfl.lab.theory.matrix import to_dense
+from p2pfl.lab.theory.schedule import Schedule
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Block, Space

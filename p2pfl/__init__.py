@@ -4,11 +4,12 @@ The layers, each importing only those below it:
 
     cli          puts the groups of commands together
     commands     the commands, and what only they print
-    demo         a federation of real peers on this machine
+    demo         a consortium of real peers on this machine   (optional)
+    lab          the simulator: thousands of simulated peers  (optional)
     models       using a trained model: predict, evaluate, export
+    web          the page for browsers
     report       the folder of a run: read, summed up and drawn
-    lab          the convergence lab: thousands of simulated peers
-    simulation   a simulated network in virtual time        (beside node: neither imports the other)
+    simulation   a simulated network in virtual time          (optional; beside node: neither imports the other)
     node         a running peer: sockets, files, processes
     learning     tasks, local training and evaluation, with torch
     studies      statistics and trees over masked sums        (beside learning)

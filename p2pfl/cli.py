@@ -3,6 +3,7 @@
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
 from typing import Annotated, Any, NoReturn
 
 import typer
@@ -27,30 +28,26 @@ from p2pfl.commands.results import results_app
 from p2pfl.commands.service import service_app
 from p2pfl.commands.study import study_app
 from p2pfl.commands.suites import suites_app
-from p2pfl.commands.topology.command import topology_app
+from p2pfl.commands.topology import topology_app
 from p2pfl.commands.vertical import vertical_app
 from p2pfl.core.errors import P2pflError
-from p2pfl.core.extras import missing_extra
+from p2pfl.core.extras import OPTIONAL_PACKAGES, missing_extra
 
 HELP = """Train models and compute statistics with other organizations: without a server, and without pooling data.
 
-Try it on this machine: p2pfl demo
-
-On a first day, one member invites, and the others join. All sign, and keep p2pfl serve up. Then any member proposes a
-training or a study, and the others approve it.
+{try_it}On a first day, one member invites, and the others join. All sign, and keep p2pfl serve up. Then any member
+proposes a training or a study, and the others approve it.
 
 Every command has --help. Add --debug to see the traceback of an error.
 """
 FIRST_DAY = ("demo", "invite", "join", "sign", "doctor", "serve", "propose", "study", "jobs", "approve", "evaluate")
 """The commands at the top of the help, in the order in which a new member needs them."""
-MEMBER, JOBS, MODEL, LAB, SOFTWARE = (
-    "More for members",
-    "More about jobs",
-    "Use a model",
-    "Plan and simulate",
-    "Check the software",
-)
-GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
+MEMBER = "More for members"
+JOBS = "More about jobs"
+MODEL = "Use a model"
+LAB = "Plan and simulate"
+SOFTWARE = "Check the software"
+ALL_GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (joining_app, None, MEMBER),
     (member_app, None, MEMBER),
     (charter_app, "charter", MEMBER),
@@ -73,6 +70,10 @@ GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (replay_app, None, SOFTWARE),
 )
 """Each group, its name on the command line (None: its commands have no common name), and its heading in the help."""
+OPTIONAL = (topology_app, scenario_app, lab_app, demo_app, replay_app)
+"""The groups that need the simulators or the demos, which an installation may leave out."""
+IS_COMPLETE = all(find_spec(package) for package in OPTIONAL_PACKAGES)
+GROUPS = tuple(group for group in ALL_GROUPS if IS_COMPLETE or group[0] not in OPTIONAL)
 
 
 def _unwrapped(text: str | None) -> str:
@@ -91,14 +92,16 @@ class _FirstDayFirst(TyperGroup):
     """The root command. Its help begins with `FIRST_DAY`; typer orders headings by their first command."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        for name in FIRST_DAY:
+        first = [name for name in FIRST_DAY if name in self.commands]
+        for name in first:
             self.commands[name].rich_help_panel = "A first day"  # type: ignore[attr-defined]
-        return [*FIRST_DAY, *(name for name in super().list_commands(ctx) if name not in FIRST_DAY)]
+        return first + [name for name in super().list_commands(ctx) if name not in first]
 
 
 # typer has no setting for this, and makes the option --help itself. Older versions never call the method.
 TyperOption.display_type_rich = _value_in_help  # type: ignore[method-assign, assignment]
-app = typer.Typer(cls=_FirstDayFirst, help=_unwrapped(HELP), no_args_is_help=True, pretty_exceptions_enable=False)
+_help = HELP.format(try_it="Try it on this machine: p2pfl demo\n\n" if IS_COMPLETE else "")
+app = typer.Typer(cls=_FirstDayFirst, help=_unwrapped(_help), no_args_is_help=True, pretty_exceptions_enable=False)
 for _group, _name, _heading in GROUPS:
     for _each in _group.registered_commands:
         _each.help = _unwrapped(_each.callback.__doc__ if _each.callback else None)

@@ -26,12 +26,12 @@ from p2pfl.core.ids import Round
 from p2pfl.core.trace import PeerFinished
 from p2pfl.core.upload_log import Stepped, Uploading
 from p2pfl.demo.launcher import create_federation, free_ports
-from p2pfl.lab.results.runs import ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.node.charter.new_charter import INITIAL_FILE
 from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.checkpoints import Checkpoints
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.simulated_run import ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.node.homes import NAMES, OWN_TASK, Folders, make_folders
 

@@ -17,14 +17,13 @@ from p2pfl.commands.common import (
     ConfigFile,
     ReadingConfig,
     ScenarioName,
-    counted,
     data_of,
     emit,
     say,
 )
 from p2pfl.commands.reading import READ_HINT, ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
     from p2pfl.tables.draft import TableDraft

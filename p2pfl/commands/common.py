@@ -106,11 +106,6 @@ def refuse_options(context: typer.Context, names: Collection[str], why: str) -> 
             raise InvalidConfig(f"{each.opts[0]}: {why}; leave it out")
 
 
-def counted(count: int, what: str) -> str:
-    """Write a number with its noun: 1 round, 3 rounds."""
-    return f"{count} {what}{'' if count == 1 else 's'}"
-
-
 def data_of(config: Path | None) -> Mapping[str, Any]:
     """Return the table `[data]` of a member's `peer.toml`, if it is given."""
     from p2pfl.node.disk.home import open_home

@@ -6,7 +6,8 @@ from typing import Annotated
 
 import typer
 
-from p2pfl.commands.common import RunFolder, counted, say
+from p2pfl.commands.common import RunFolder, say
+from p2pfl.core.text import counted
 
 curves_app = typer.Typer()
 
@@ -23,7 +24,7 @@ def curves(
     follow: Annotated[bool, typer.Option("--follow", help="Go on until Ctrl-C, for peers that still run.")] = False,
 ) -> None:
     """Write the losses and metrics of each round as curves. They stay on this machine."""
-    from p2pfl.lab.trackers import Curves
+    from p2pfl.report.trackers import Curves
 
     folder = (run / "curves" if output is None else output) / to
     sent = Curves(run, to, folder)

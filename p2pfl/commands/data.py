@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import CharterFile, ReadingConfig, counted, say
+from p2pfl.commands.common import CharterFile, ReadingConfig, say
 from p2pfl.commands.reading import READ_HINT, ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import counted
 
 if TYPE_CHECKING:
     from p2pfl.tables.profile import ColumnProfile

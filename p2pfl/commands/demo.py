@@ -188,8 +188,8 @@ def _run(path: Path, numbered: bool, *, debug: bool, **settings: Any) -> None:
 
 def _run_liars(path: Path, numbered: bool, *, debug: bool, liar: str, **settings: Any) -> None:
     """Run one federation in which nobody lies, and one for each lie; print what came of each as soon as it is known."""
-    from p2pfl.commands.text.liar import finding_lines
     from p2pfl.demo.liar import DEMO_LIES, HONEST, run_liar, verify_lie
+    from p2pfl.demo.liar_text import finding_lines
     from p2pfl.demo.run import DemoSettings, first_free
 
     if settings["chaos"]:

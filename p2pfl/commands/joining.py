@@ -30,7 +30,7 @@ from p2pfl.commands.agreeing import (
     verify_key,
     visit_members,
 )
-from p2pfl.commands.common import Changes, MemberFolder, counted, say
+from p2pfl.commands.common import Changes, MemberFolder, say
 from p2pfl.commands.inviting import inviting_app
 from p2pfl.commands.new_member import (
     Announce,
@@ -43,7 +43,7 @@ from p2pfl.commands.new_member import (
     with_member_options,
 )
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
     from p2pfl.core.charter import BaseCharter

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import Changes, ScenarioName, counted, say, show
+from p2pfl.commands.common import Changes, ScenarioName, say, show
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.lab.progress_bar import progress_bar
+from p2pfl.core.text import counted
+from p2pfl.report.progress_bar import progress_bar
 
 if TYPE_CHECKING:
     from p2pfl.lab.results.runs import Run
@@ -80,8 +81,8 @@ def simulate(
     from p2pfl.lab.results.comparison import draw_run
     from p2pfl.lab.settings.scenario_files import load
     from p2pfl.lab.simulate import simulate as run_scenario
-    from p2pfl.lab.trackers import event_writer
     from p2pfl.node.memory import keep_freed_blocks
+    from p2pfl.report.trackers import event_writer
 
     keep_freed_blocks()
     chosen = load(scenario, _with_engine(changes, engine))
@@ -133,8 +134,8 @@ def sweep(
     from p2pfl.lab.settings.scenario_files import load
     from p2pfl.lab.sweep import sweep as run_sweep
     from p2pfl.lab.sweep import varied
-    from p2pfl.lab.trackers import event_writer
     from p2pfl.node.memory import keep_freed_blocks
+    from p2pfl.report.trackers import event_writer
 
     keep_freed_blocks()
     chosen = varied(load(scenario, _with_engine(changes, engine)), vary or ())

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.common import AsJson, MemberFolder, counted, emit, say
+from p2pfl.commands.common import AsJson, MemberFolder, emit, say
 from p2pfl.commands.consortium import Yes, say_all
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.consortium.client import Consortium

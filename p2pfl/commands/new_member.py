@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.commands.common import counted, say
+from p2pfl.commands.common import say
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import quoted
+from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
     from p2pfl.crypto.identity import Identity

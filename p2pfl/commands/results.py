@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from p2pfl.commands.common import RunFolder, counted, say, show
+from p2pfl.commands.common import RunFolder, say, show
 from p2pfl.commands.job_models import (
     ChosenJob,
     chosen_job,
@@ -21,8 +21,8 @@ from p2pfl.commands.job_models import (
 from p2pfl.commands.reading import ReadAnswers
 from p2pfl.commands.study_models import export_study, study_model
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import printable
-from p2pfl.lab.progress_bar import progress_bar
+from p2pfl.core.text import counted, printable
+from p2pfl.report.progress_bar import progress_bar
 
 results_app = typer.Typer()
 
@@ -284,14 +284,14 @@ class _Comparison:
 @results_app.command(epilog="Next: p2pfl evaluate RUN.")
 def report(run: RunFolder, job: ChosenJob = None) -> None:
     """Compute a run's tables and plots again. Needs the extra `report`."""
-    from p2pfl.lab.results.runs import is_complete
+    from p2pfl.node.disk.simulated_run import is_simulated_run
 
     named = chosen_job(run, job)
     if other := other_kind(named):
         say_written(other.implementation.report(other.finished(), None))
         return
     run = run_folder(run, named)
-    if is_complete(run):
+    if is_simulated_run(run):
         from p2pfl.lab.results.comparison import compare, draw_run
         from p2pfl.lab.results.runs import open_simulated
 

@@ -4,12 +4,16 @@ REPORT = "pip install 'p2pfl-mesh[report]'"
 ONNX = "pip install 'p2pfl-mesh[onnx]'"
 _EXTRAS = {"matplotlib": REPORT, "pandas": REPORT, "PIL": REPORT, "onnx": ONNX}
 """What installs a module that an installation of a peer alone does not have."""
+OPTIONAL_PACKAGES = ("p2pfl.lab", "p2pfl.simulation", "p2pfl.demo")
+"""The simulators and the demos. No member needs them, so an installation may leave all three out."""
 
 
 def missing_extra(error: BaseException) -> str | None:
     """Say how to install the optional module whose import failed; None for every other error."""
     if not isinstance(error, ModuleNotFoundError):
         return None
+    if error.name in OPTIONAL_PACKAGES:
+        return f"this needs {error.name}, which this installation leaves out: use a complete one, such as pip makes"
     module = (error.name or "").partition(".")[0]
     how = _EXTRAS.get(module)
     return None if how is None else f"this needs {module}, which is not installed: {how}"

@@ -30,6 +30,11 @@ def elapsed_text(seconds: float) -> str:
     return f"{hours} h" if hours < 48 else f"{hours // 24} days"
 
 
+def counted(count: int, what: str) -> str:
+    """Write a number with its noun: 1 round, 3 rounds."""
+    return f"{count} {what}{'' if count == 1 else 's'}"
+
+
 def printable(text: str) -> str:
     """Return `text` on one line, with line breaks and terminal control characters replaced.
 

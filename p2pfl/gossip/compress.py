@@ -1,7 +1,7 @@
-"""Compatibility module: the names of `p2pfl.gossip.theory.compress` under the path that release 0.1.0 documents."""
+"""The former place of `p2pfl.lab.theory.compress`; programs written for release 0.1.0 import it here."""
 
-from p2pfl.gossip.theory.compress import *  # noqa: F403
-from p2pfl.gossip.theory.compress import Codec, Quantize
+from p2pfl.core.former_paths import forward
 
-Compressor = Codec  # type: ignore[misc]
-Quantise = Quantize
+__getattr__, __dir__ = forward(
+    __name__, "p2pfl.lab.theory.compress", renamed={"Compressor": "Codec", "Quantise": "Quantize"}
+)

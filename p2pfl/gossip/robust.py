@@ -1,3 +1,5 @@
-"""Compatibility module: the names of `p2pfl.gossip.theory.robust` under the path that release 0.1.0 documents."""
+"""The former place of `p2pfl.lab.theory.robust`; programs written for release 0.1.0 import it here."""
 
-from p2pfl.gossip.theory.robust import *  # noqa: F403
+from p2pfl.core.former_paths import forward
+
+__getattr__, __dir__ = forward(__name__, "p2pfl.lab.theory.robust")

@@ -24,10 +24,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from p2pfl.gossip.theory.catalog import schedule as schedule
-    from p2pfl.gossip.theory.compress import Compressor as Compressor
-    from p2pfl.gossip.theory.robust import Pool as Pool
-    from p2pfl.gossip.theory.robust import Rule as Rule
     from p2pfl.lab.attacks import Attack as Attack
     from p2pfl.lab.attacks import Scene as Scene
     from p2pfl.lab.dense.engine import Engine as Engine
@@ -40,6 +36,10 @@ if TYPE_CHECKING:
     from p2pfl.lab.settings.contracts import Topology as Topology
     from p2pfl.lab.settings.plugins import schedule_of as schedule_of
     from p2pfl.lab.settings.rates import RateSchedule as RateSchedule
+    from p2pfl.lab.theory.catalog import schedule as schedule
+    from p2pfl.lab.theory.compress import Compressor as Compressor
+    from p2pfl.lab.theory.robust import Pool as Pool
+    from p2pfl.lab.theory.robust import Rule as Rule
     from p2pfl.learning.algorithms import Algorithm as Algorithm
     from p2pfl.learning.algorithms import LocalSgd as LocalSgd
     from p2pfl.learning.algorithms import State as State
@@ -50,25 +50,25 @@ if TYPE_CHECKING:
 _HOMES = {
     "Algorithm": "p2pfl.learning.algorithms",
     "Attack": "p2pfl.lab.attacks",
-    "Compressor": "p2pfl.gossip.theory.compress",
+    "Compressor": "p2pfl.lab.theory.compress",
     "Engine": "p2pfl.lab.dense.engine",
     "Experiment": "p2pfl.lab.dense.engine",
     "LocalSgd": "p2pfl.learning.algorithms",
     "LocalWork": "p2pfl.learning.algorithms.engine",
     "Mixing": "p2pfl.lab.dense.engine",
     "Partition": "p2pfl.lab.settings.contracts",
-    "Pool": "p2pfl.gossip.theory.robust",
+    "Pool": "p2pfl.lab.theory.robust",
     "RateSchedule": "p2pfl.lab.settings.rates",
     "Request": "p2pfl.learning.algorithms.engine",
     "RoundState": "p2pfl.lab.results.observing",
-    "Rule": "p2pfl.gossip.theory.robust",
+    "Rule": "p2pfl.lab.theory.robust",
     "Scene": "p2pfl.lab.attacks",
     "Shares": "p2pfl.lab.dense.sampling",
     "Space": "p2pfl.learning.space",
     "State": "p2pfl.learning.algorithms",
     "Topology": "p2pfl.lab.settings.contracts",
     "Uniform": "p2pfl.lab.dense.sampling",
-    "schedule": "p2pfl.gossip.theory.catalog",
+    "schedule": "p2pfl.lab.theory.catalog",
     "schedule_of": "p2pfl.lab.settings.plugins",
 }
 

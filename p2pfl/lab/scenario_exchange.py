@@ -13,7 +13,6 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.longest_update import SLACK
-from p2pfl.gossip.theory.robust import Mean, MedianOfGroups, NormChecked, Pool, Rule, rule
 from p2pfl.lab.dense.engine import Exchange, Mixing
 from p2pfl.lab.dense.variants import SideBySide
 from p2pfl.lab.exchange.costs import Bill
@@ -25,6 +24,7 @@ from p2pfl.lab.exchange.reaching import Reached, reaches_of
 from p2pfl.lab.settings.plugins import OwnPool, OwnRule, load_own
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
+from p2pfl.lab.theory.robust import Mean, MedianOfGroups, NormChecked, Pool, Rule, rule
 from p2pfl.learning.algorithms import ChocoSgd
 from p2pfl.learning.loading.class_files import is_own
 

@@ -12,10 +12,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.options import options_for
-from p2pfl.gossip.theory.catalog import schedule as make_schedule
-from p2pfl.gossip.theory.compress import Compressor, Identity, compressor
 from p2pfl.gossip.theory.graphs import parse
-from p2pfl.gossip.theory.schedule import Schedule
 from p2pfl.lab.attacks import poisoned
 from p2pfl.lab.dense.kernels.optimizers import is_steered
 from p2pfl.lab.dense.plugin_checks import called
@@ -29,6 +26,9 @@ from p2pfl.lab.settings.own_table import TARGET, table_of
 from p2pfl.lab.settings.plugins import OwnCompressor, attack_of, load_own, schedule_of, shares_of
 from p2pfl.lab.settings.rates import RATES, Constant, RateSchedule
 from p2pfl.lab.settings.scenario import Averaging, Scenario
+from p2pfl.lab.theory.catalog import schedule as make_schedule
+from p2pfl.lab.theory.compress import Compressor, Identity, compressor
+from p2pfl.lab.theory.schedule import Schedule
 from p2pfl.learning.algorithms import Algorithm, ChocoSgd, PartialSharing
 from p2pfl.learning.algorithms.factory import make_algorithm
 from p2pfl.learning.constants import float_buffers, hold

@@ -13,7 +13,6 @@ from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
 from p2pfl.lab.dense.threads import torch_threads
 from p2pfl.lab.dense_run import DenseRun
 from p2pfl.lab.peers.engine import run_peers
-from p2pfl.lab.progress_bar import Watch, watching
 from p2pfl.lab.results.curves import Curve, StoppingRule, evaluated_rounds
 from p2pfl.lab.results.observing import Observe, Observer
 from p2pfl.lab.results.runs import UNFINISHED_FILE, Run, is_complete, open_simulated, save
@@ -25,6 +24,7 @@ from p2pfl.lab.setup import Setup
 from p2pfl.learning.devices import usable
 from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import layout
+from p2pfl.report.progress_bar import Watch, watching
 
 
 def simulate(

@@ -14,13 +14,13 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.lab.backends import BACKENDS
-from p2pfl.lab.progress_bar import Watch, watching
 from p2pfl.lab.results.observing import Observe
 from p2pfl.lab.results.runs import Run, is_complete, open_simulated
 from p2pfl.lab.settings.dotted import get, put
 from p2pfl.lab.settings.named_files import located
 from p2pfl.lab.settings.scenario import Scenario, current_key
 from p2pfl.lab.settings.scenario_files import parse_value
+from p2pfl.report.progress_bar import Watch, watching
 
 MAX_POINTS = 10_000
 """The largest number of runs in a sweep: a guess, more than anybody waits for."""

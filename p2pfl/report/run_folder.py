@@ -17,7 +17,6 @@ from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.core.settings import parse_toml
 from p2pfl.core.text import quoted
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, PeerStarted, RoundEnded
-from p2pfl.lab.results.runs import is_complete
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.task import Task, make_model
@@ -36,6 +35,7 @@ from p2pfl.node.disk.run_files import (
     START_FILE,
 )
 from p2pfl.node.disk.run_owner import owner_of
+from p2pfl.node.disk.simulated_run import is_simulated_run
 from p2pfl.node.disk.start_file import start_in
 from p2pfl.node.disk.store import is_held, read_text
 from p2pfl.node.disk.tracefile import TRACE_FILE, first_round, read_trace
@@ -184,9 +184,9 @@ def _members_run(home: Home) -> Run:
 
 
 def _no_run(path: Path) -> str:
-    if is_complete(path):
+    if is_simulated_run(path):
         return f"{path}: is a simulated run, which saves no models; p2pfl report shows it"
-    if any(is_complete(each) for each in path.glob("*")) and not _runs_in(path):
+    if any(is_simulated_run(each) for each in path.glob("*")) and not _runs_in(path):
         todo = f"show them with p2pfl compare {quoted(path)}, or one of them with p2pfl report"
         return f"{path}: contains simulated runs; {todo}"
     what = f"a run contains {CHARTER_FILE} and {PEERS_FOLDER}/, and a member's folder {CONFIG_FILE}"

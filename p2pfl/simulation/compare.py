@@ -1,4 +1,5 @@
 """The former place of `p2pfl.lab.results.comparison`; programs written for release 0.1.0 import it here."""
 
-from p2pfl.lab.results.comparison import *  # noqa: F403
-from p2pfl.lab.results.labels import *  # noqa: F403
+from p2pfl.core.former_paths import forward
+
+__getattr__, __dir__ = forward(__name__, "p2pfl.lab.results.comparison", "p2pfl.lab.results.labels")

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from p2pfl import cli
-from p2pfl.commands.text.liar import finding_lines
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Entry, Evaluated, Event, MemberConvicted, Note, PeerFinished, Refused, RoundEnded
 from p2pfl.demo.liar import DEMO_LIES, find, verify_lie
+from p2pfl.demo.liar_text import finding_lines
 from p2pfl.simulation.liars import LIES
 
 

@@ -5,15 +5,6 @@ import pytest
 import torch
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.robust import (
-    CoordinateMedian,
-    GeometricMedian,
-    Krum,
-    Mean,
-    MultiKrum,
-    SelfCenteredClipping,
-    TrimmedMean,
-)
 from p2pfl.lab.attacks import (
     ATTACKS,
     PATCH,
@@ -25,6 +16,15 @@ from p2pfl.lab.attacks import (
     poisoned,
     success,
     triggered,
+)
+from p2pfl.lab.theory.robust import (
+    CoordinateMedian,
+    GeometricMedian,
+    Krum,
+    Mean,
+    MultiKrum,
+    SelfCenteredClipping,
+    TrimmedMean,
 )
 from p2pfl.learning.task import Examples
 

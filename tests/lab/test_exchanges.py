@@ -5,17 +5,6 @@ import pytest
 import torch
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.catalog import schedule
-from p2pfl.gossip.theory.compress import Identity, Quantize, RandK, TopK
-from p2pfl.gossip.theory.matrix import to_dense
-from p2pfl.gossip.theory.robust import (
-    CoordinateMedian,
-    GeometricMedian,
-    Mean,
-    MedianOfGroups,
-    SelfCenteredClipping,
-    TrimmedMean,
-)
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.dense.engine import Mixing
 from p2pfl.lab.dense.variants import SideBySide
@@ -23,6 +12,17 @@ from p2pfl.lab.exchange import exchanges
 from p2pfl.lab.exchange.exchanges import Attacked, Compressed, Robust
 from p2pfl.lab.exchange.matrices import Relabeled, senders
 from p2pfl.lab.exchange.presence import Presence, Present
+from p2pfl.lab.theory.catalog import schedule
+from p2pfl.lab.theory.compress import Identity, Quantize, RandK, TopK
+from p2pfl.lab.theory.matrix import to_dense
+from p2pfl.lab.theory.robust import (
+    CoordinateMedian,
+    GeometricMedian,
+    Mean,
+    MedianOfGroups,
+    SelfCenteredClipping,
+    TrimmedMean,
+)
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Block, Space
 from tests.lab.stand_ins import Fixed, Matrix, ring

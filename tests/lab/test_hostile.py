@@ -6,12 +6,12 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.gossip.theory.compress import Quantize, RandK, TopK
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import points
+from p2pfl.lab.theory.compress import Quantize, RandK, TopK
 
 PEERS, PARAMETERS, HEAD = 10, 4810, 650
 

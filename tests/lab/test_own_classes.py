@@ -14,7 +14,6 @@ import torch
 import p2pfl.lab
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.gossip.theory.robust import Rule
 from p2pfl.lab import backends
 from p2pfl.lab.results.labels import labels_of
 from p2pfl.lab.settings.named_files import CLASSES
@@ -24,6 +23,7 @@ from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
+from p2pfl.lab.theory.robust import Rule
 from p2pfl.learning.algorithms import Algorithm
 from p2pfl.learning.loading.class_files import ClassFile
 from tests.lab.stand_ins import Fixed, ring

@@ -6,10 +6,6 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.gossip.theory.catalog import SCHEDULES
-from p2pfl.gossip.theory.compress import COMPRESSORS
-from p2pfl.gossip.theory.robust import RULES
-from p2pfl.gossip.theory.weights import WEIGHTS
 from p2pfl.lab import sweep as module
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.settings.dotted import put
@@ -17,6 +13,10 @@ from p2pfl.lab.settings.explain import CHARTER_TABLES, WITHOUT_EFFECT, documente
 from p2pfl.lab.settings.scenario import NOT_SIMULATED, Scenario
 from p2pfl.lab.settings.scenario_files import load, names
 from p2pfl.lab.sweep import points, varied
+from p2pfl.lab.theory.catalog import SCHEDULES
+from p2pfl.lab.theory.compress import COMPRESSORS
+from p2pfl.lab.theory.robust import RULES
+from p2pfl.lab.theory.weights import WEIGHTS
 from p2pfl.learning.algorithms import ALGORITHMS
 
 TASK = """

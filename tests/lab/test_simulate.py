@@ -12,8 +12,6 @@ import torch
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import validate
-from p2pfl.gossip.theory.catalog import schedule
-from p2pfl.gossip.theory.matrix import to_dense
 from p2pfl.lab.exchange.costs import load_of
 from p2pfl.lab.exchange.presence import Presence, Present, among
 from p2pfl.lab.results.runs import ROUNDS_FILE, SUMMARY_FILE, is_complete, open_all, open_simulated, save
@@ -21,6 +19,8 @@ from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
+from p2pfl.lab.theory.catalog import schedule
+from p2pfl.lab.theory.matrix import to_dense
 
 PEERS, PARAMETERS = 6, 4810
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from p2pfl.commands.common import UNMASKED, counted
+from p2pfl.commands.common import UNMASKED
 from p2pfl.commands.text.change import describe_one_liar
 from p2pfl.commands.text.privacy import describe_noise
 from p2pfl.core.charter import BaseCharter, Charter
@@ -10,7 +10,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.core.terms import WEIGHT_CLASSES, AveragingTerms
-from p2pfl.core.text import size_text
+from p2pfl.core.text import counted, size_text
 from p2pfl.crypto.charter.signatures import charter_faults
 from p2pfl.crypto.masking.projections import PROJECTIONS
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE

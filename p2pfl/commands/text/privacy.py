@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
 
-from p2pfl.commands.common import counted
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Budget, epsilon_of, noise_for
+from p2pfl.core.text import counted
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.grouping import group_sizes
 from p2pfl.gossip.overlay.topology import overlay_of

@@ -1,1 +1,1 @@
-"""Analysis of averaging that no running peer needs: topologies, mixing speed, compression, robust rules and leakage."""
+"""What members compute about a topology: its graph, how fast it mixes, and what its sums leak."""

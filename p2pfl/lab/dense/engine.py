@@ -48,7 +48,7 @@ class Algorithm(Protocol):
 
 
 class Schedule(Protocol):
-    """The mixing matrix of each round; see `p2pfl.gossip.theory.schedule`."""
+    """The mixing matrix of each round; see `p2pfl.lab.theory.schedule`."""
 
     @property
     def period(self) -> int | None:

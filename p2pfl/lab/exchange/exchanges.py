@@ -19,13 +19,13 @@ from torch import Tensor
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.masking.ring import MAX_CLIPPED, Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.gossip.theory.compress import Compressor, RandK
-from p2pfl.gossip.theory.robust import MedianOfGroups, Pool, Rule
 from p2pfl.lab.attacks import Lie, Scene
 from p2pfl.lab.dense.engine import Exchange, Schedule
 from p2pfl.lab.dense.mix import Mixer
 from p2pfl.lab.dense.sampling import derived
 from p2pfl.lab.exchange.matrices import diagonal, groups_of, seed_slices, senders
+from p2pfl.lab.theory.compress import Compressor, RandK
+from p2pfl.lab.theory.robust import MedianOfGroups, Pool, Rule
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space
 

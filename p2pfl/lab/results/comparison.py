@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 from rich.cells import cell_len
@@ -18,11 +18,9 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import size_text
 from p2pfl.lab.results.figures import comparison_figure, files_of, png, run_figure, spread, trend_figure
 from p2pfl.lab.results.labels import labels_of, metric_words, trend_of
+from p2pfl.lab.results.results import Results
 from p2pfl.lab.results.tables import html_of, latex_of
 from p2pfl.node.disk.store import write_atomic
-
-if TYPE_CHECKING:
-    from p2pfl.lab.results.runs import Run
 
 NEAR = 0.95
 """The column `rounds to` counts the rounds to this fraction of the best final value. A guess."""
@@ -52,7 +50,7 @@ class Comparison:
     metric: str
     table: pd.DataFrame
     level: float
-    runs: tuple[Run, ...]
+    runs: tuple[Results, ...]
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the table. If it is wider than the terminal, yield several tables, each with the names of the runs."""
@@ -114,7 +112,7 @@ class Comparison:
         return columns
 
 
-def compare(runs: Sequence[Run], metric: str | None = None) -> Comparison:
+def compare(runs: Sequence[Results], metric: str | None = None) -> Comparison:
     """Compare runs.
 
     Args:
@@ -139,7 +137,7 @@ def compare(runs: Sequence[Run], metric: str | None = None) -> Comparison:
     return Comparison(tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs))
 
 
-def cost_words(runs: Sequence[Run]) -> str:
+def cost_words(runs: Sequence[Results]) -> str:
     """Return a sentence that says whether bytes and seconds of these runs are counted or modelled."""
     counted = [run.scenario.engine == "simnet" and run.scenario.training.algorithm != "ad-psgd" for run in runs]
     modelled = "are modelled: p2pfl scenario explain, [cost]."
@@ -176,7 +174,7 @@ def save_comparison(comparison: Comparison, folder: Path) -> tuple[Path, ...]:
     return tuple(folder / name for name in contents)
 
 
-def draw_run(run: Run, *, pdf: bool = True) -> tuple[Path, ...]:
+def draw_run(run: Results, *, pdf: bool = True) -> tuple[Path, ...]:
     """Draw a run's curves into its folder, as PNG, SVG and, if wanted, PDF. Return the paths of the files.
 
     Raises:
@@ -190,7 +188,7 @@ def draw_run(run: Run, *, pdf: bool = True) -> tuple[Path, ...]:
     return tuple(run.path / name for name in files)
 
 
-def _row(run: Run, label: str, metric: str, level: float) -> dict[str, Any]:
+def _row(run: Results, label: str, metric: str, level: float) -> dict[str, Any]:
     curve, final = spread(run, metric), run.summary["final"]
 
     def end(key: str) -> float:
@@ -207,7 +205,7 @@ def _row(run: Run, label: str, metric: str, level: float) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _worst(run: Run, metric: str) -> float:
+def _worst(run: Results, metric: str) -> float:
     """Return the final value of the worst evaluated peer, as the median over seeds; nan if peers were not evaluated."""
     own = metric.removeprefix("peer_")
     if own not in run.peers:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.results.runs import Run
-from p2pfl.lab.trackers import event_writer
+from p2pfl.report.trackers import event_writer
 
 EVENTS_FOLDER = "tensorboard"
 _PLACES = ("seed", "round")

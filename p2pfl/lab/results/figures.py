@@ -10,7 +10,6 @@ import io
 import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 from matplotlib import rc_context
@@ -22,9 +21,7 @@ from matplotlib.transforms import ScaledTranslation, blended_transform_factory
 from numpy.typing import NDArray
 
 from p2pfl.lab.results.labels import metric_words
-
-if TYPE_CHECKING:
-    from p2pfl.lab.results.runs import Run
+from p2pfl.lab.results.results import Results
 
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 STYLES = ("-", "--", "-.", ":")
@@ -50,7 +47,7 @@ class Spread:
     high: Floats
 
 
-def spread(run: Run, column: str, x: str = "round") -> Spread:
+def spread(run: Results, column: str, x: str = "round") -> Spread:
     """Return a column's median and quartiles over seeds, for rounds in which half of the seeds have a value."""
     rows = run.frame[[*dict.fromkeys(["round", x, column])]]
     seeds = len(run.scenario.seeds)
@@ -65,7 +62,7 @@ def spread(run: Run, column: str, x: str = "round") -> Spread:
     return Spread(np.array(places), low, median, high)
 
 
-def run_figure(run: Run) -> Figure:
+def run_figure(run: Results) -> Figure:
     """Draw the metric of a run per round, for the mean model and the peers' own models, and the consensus distance."""
     figure = Figure(figsize=(WIDTH * 0.8, HEIGHT), layout="constrained")
     left, right = figure.subplots(1, 2)
@@ -90,7 +87,7 @@ def run_figure(run: Run) -> Figure:
     return figure
 
 
-def comparison_figure(runs: Sequence[Run], labels: Sequence[str], metric: str) -> Figure:
+def comparison_figure(runs: Sequence[Results], labels: Sequence[str], metric: str) -> Figure:
     """Draw the metric and the consensus distance of runs per round, and their final values, the best on top.
 
     The names beside the last panel are the legend of all three.
@@ -136,7 +133,7 @@ def comparison_figure(runs: Sequence[Run], labels: Sequence[str], metric: str) -
 
 
 def trend_figure(
-    runs: Sequence[Run], values: Sequence[float], groups: Sequence[str], key: str, metric: str
+    runs: Sequence[Results], values: Sequence[float], groups: Sequence[str], key: str, metric: str
 ) -> Figure:  # fmt: skip
     """Draw final values over the values of a setting, with a curve for each combination of the other settings."""
     kinds = dict.fromkeys(groups)
@@ -185,7 +182,7 @@ def _plain(text: str) -> str:
     return text.replace("$", r"\$")
 
 
-def _seeds_of(runs: Sequence[Run], *, bands: bool) -> str:
+def _seeds_of(runs: Sequence[Results], *, bands: bool) -> str:
     counts = {len(run.scenario.seeds) for run in runs}
     words = seeds_words(counts.pop()) if len(counts) == 1 else "median and quartiles over seeds"
     return words if bands else words.replace("median and quartiles", "median, and quartiles at the end,")
@@ -212,7 +209,7 @@ def _saved(figure: Figure, kind: str) -> bytes:
     return buffer.getvalue()
 
 
-def _ranked(runs: Sequence[Run], metric: str) -> list[int]:
+def _ranked(runs: Sequence[Results], metric: str) -> list[int]:
     """Return the indices of the runs, the best final value first; those without one last."""
     sign = 1.0 if runs[0].less_is_better(metric) else -1.0
     ends = [spread(run, metric).median for run in runs]

@@ -7,16 +7,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
-from p2pfl.gossip.theory.compress import COMPRESSORS
-from p2pfl.gossip.theory.robust import RULES
+from p2pfl.lab.results.results import Results
 from p2pfl.lab.settings.dotted import flat
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.theory.compress import COMPRESSORS
+from p2pfl.lab.theory.robust import RULES
 from p2pfl.learning.loading.class_files import is_own, short
-
-if TYPE_CHECKING:
-    from p2pfl.lab.results.runs import Run
 
 MIN_TREND = 3
 """The fewest values of a setting that make a trend."""
@@ -27,7 +25,7 @@ MAX_IN_NAME = 4
 NOT_COMPARED = ("name", "description", "sweep")
 
 
-def differences(runs: Sequence[Run]) -> list[dict[str, Any]]:
+def differences(runs: Sequence[Results]) -> list[dict[str, Any]]:
     """Return each run's values of the settings in which runs differ; None where a setting does not matter to a run."""
     each = [
         {key: value for key, value in flat(run.scenario.settings()) if key.partition(".")[0] not in NOT_COMPARED}
@@ -65,7 +63,7 @@ def _fields(kind: type | None) -> list[str]:
     return [] if kind is None else [field.name for field in dataclasses.fields(cast(Any, kind))]
 
 
-def labels_of(runs: Sequence[Run]) -> list[str]:
+def labels_of(runs: Sequence[Results]) -> list[str]:
     """Name runs by the settings in which they differ, or by their folders if they do not differ.
 
     Runs of several scenarios that differ in many settings are named by their scenario, and by the settings in which the
@@ -101,7 +99,7 @@ class Trend:
     groups: tuple[str, ...]
 
 
-def trend_of(runs: Sequence[Run]) -> Trend | None:
+def trend_of(runs: Sequence[Results]) -> Trend | None:
     """Return the first numeric setting with enough values among runs that are otherwise equal; None without one."""
     found = differences(runs)
     for key in found[0]:

@@ -21,6 +21,7 @@ from p2pfl.core.metrics import less_is_better
 from p2pfl.lab.settings.dotted import flat
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
+from p2pfl.node.disk.simulated_run import ROUNDS_FILE, SUMMARY_FILE, is_simulated_run
 from p2pfl.node.disk.store import read_text, write_atomic
 
 if TYPE_CHECKING:
@@ -28,8 +29,8 @@ if TYPE_CHECKING:
 
     from p2pfl.lab.results.comparison import Comparison
 
-SCENARIO_FILE, SUMMARY_FILE = "scenario.toml", "summary.json"
-ROUNDS_FILE, PEERS_FILE = "rounds.parquet", "peers.parquet"
+SCENARIO_FILE = "scenario.toml"
+PEERS_FILE = "peers.parquet"
 UNFINISHED_FILE = "unfinished.bin"
 
 BACKDOOR = "backdoor"
@@ -119,7 +120,7 @@ def made_folder(path: Path) -> Path:
 
 def is_complete(path: Path, *, observed: bool = False) -> bool:
     """Return whether a folder contains a run that has ended, and that a callback observed if `observed` is set."""
-    if not ((path / SUMMARY_FILE).is_file() and (path / ROUNDS_FILE).is_file()):
+    if not is_simulated_run(path):
         return False
     return not observed or bool(_summary(path).get("observed"))
 

@@ -17,11 +17,11 @@ from p2pfl.core.terms import (
     TrainingTerms,
 )
 from p2pfl.gossip.group.feasibility import averaging_faults, privacy_faults
-from p2pfl.gossip.theory.catalog import SCHEDULES
-from p2pfl.gossip.theory.robust import MedianOfGroups, NormChecked
 from p2pfl.lab.settings.noise import noise_of_scenario
 from p2pfl.lab.settings.plugins import attack_of
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.theory.catalog import SCHEDULES
+from p2pfl.lab.theory.robust import MedianOfGroups, NormChecked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.loading.class_files import is_own, short
 

@@ -11,7 +11,7 @@ import networkx as nx
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.gossip.theory.matrix import Stochastic
+from p2pfl.lab.theory.matrix import Stochastic
 from p2pfl.learning.task import Data
 
 

@@ -17,14 +17,14 @@ from pydantic import BaseModel
 
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import AveragingTerms, SecurityTerms, TrainingTerms
-from p2pfl.gossip.theory.catalog import SCHEDULES, describe, options_of
-from p2pfl.gossip.theory.compress import COMPRESSORS
-from p2pfl.gossip.theory.robust import RULES
-from p2pfl.gossip.theory.weights import WEIGHTS
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.settings.matrix_file import MATRIX, MATRIX_WORDS
 from p2pfl.lab.settings.rates import RATES
 from p2pfl.lab.settings.scenario import NOT_SIMULATED, Scenario
+from p2pfl.lab.theory.catalog import SCHEDULES, describe, options_of
+from p2pfl.lab.theory.compress import COMPRESSORS
+from p2pfl.lab.theory.robust import RULES
+from p2pfl.lab.theory.weights import WEIGHTS
 from p2pfl.learning.algorithms import ALGORITHMS
 
 CHARTER_TABLES: Mapping[str, type[Settings]] = {

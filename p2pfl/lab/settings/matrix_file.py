@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.matrix import Stochastic
 from p2pfl.lab.dense.plugin_checks import NEAR
 from p2pfl.lab.settings.contracts import Topology
+from p2pfl.lab.theory.matrix import Stochastic
 from p2pfl.node.disk.store import read_text
 
 MATRIX = "matrix"

@@ -16,17 +16,17 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.options import options_for
-from p2pfl.gossip.theory.compress import Compressor
-from p2pfl.gossip.theory.matrix import MixingMatrix, Stochastic, from_dense
-from p2pfl.gossip.theory.robust import Pool, Rule, Weights
-from p2pfl.gossip.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule
-from p2pfl.gossip.theory.weights import matrix_of_graph
 from p2pfl.lab.attacks import ATTACKS, Attack, Scene
 from p2pfl.lab.dense.plugin_checks import NEAR, called
 from p2pfl.lab.dense.sampling import Shares, derived
 from p2pfl.lab.settings.contracts import Partition, Topology
 from p2pfl.lab.settings.named_files import CLASSES
 from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.theory.compress import Compressor
+from p2pfl.lab.theory.matrix import MixingMatrix, Stochastic, from_dense
+from p2pfl.lab.theory.robust import Pool, Rule, Weights
+from p2pfl.lab.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule
+from p2pfl.lab.theory.weights import matrix_of_graph
 from p2pfl.learning.loading.class_files import ClassFile, is_own
 from p2pfl.learning.task import Data, Examples
 

@@ -21,11 +21,11 @@ from p2pfl.core.charter import check_name
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import MAX_EPSILON, AveragingTerms, SecurityTerms, TrainingTerms
-from p2pfl.gossip.theory.compress import COMPRESSORS
-from p2pfl.gossip.theory.robust import RULES, rule, verify_masks
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.settings.named_files import identified
 from p2pfl.lab.settings.rates import RATES
+from p2pfl.lab.theory.compress import COMPRESSORS
+from p2pfl.lab.theory.robust import RULES, rule, verify_masks
 from p2pfl.learning.loading.class_files import is_own
 from p2pfl.learning.loading.notebook import save_task
 

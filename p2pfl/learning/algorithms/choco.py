@@ -15,7 +15,7 @@ from p2pfl.learning.space import Space
 
 Compressor = Callable[[NDArray[Any], np.random.Generator], tuple[NDArray[Any], NDArray[np.int64]]]
 """Compresses rows [n, P]; returns what receivers decode, [n, P], and the bytes sent, int64 [n]; see
-`p2pfl.gossip.theory.compress`. Rows have the dtype of the models."""
+`p2pfl.lab.theory.compress`. Rows have the dtype of the models."""
 
 STREAM = int.from_bytes(b"choco", "big")
 

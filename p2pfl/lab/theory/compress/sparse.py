@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig, Malformed
-from p2pfl.gossip.theory.compress.base import FLOAT, Codec, Floats, Parts
-from p2pfl.gossip.theory.compress.bits import bits_for, bytes_for, pack, unpack
+from p2pfl.lab.theory.compress.base import FLOAT, Codec, Floats, Parts
+from p2pfl.lab.theory.compress.bits import bits_for, bytes_for, pack, unpack
 
 
 @dataclass(frozen=True)

@@ -60,10 +60,10 @@ def topology(
     than 5 do not. The cosine compares the best estimate by c colluders with the update: 1 is the update itself, 0 means
     that they learn nothing.
     """
-    from p2pfl.commands.topology.report import analyze, topologies, verify_weights
-    from p2pfl.commands.topology.schedule_report import analyze_schedule, is_schedule
-    from p2pfl.commands.topology.text import render_schedule, render_topology
     from p2pfl.lab.settings.scenario_files import parse_change
+    from p2pfl.lab.topology.report import analyze, topologies, verify_weights
+    from p2pfl.lab.topology.schedule_report import analyze_schedule, is_schedule
+    from p2pfl.lab.topology.text import render_schedule, render_topology
 
     if name is None:
         refuse_options(context, context.params.keys(), "applies to a topology, and none is named")
@@ -95,7 +95,7 @@ def topology(
         )
         report_json, table = graph.to_json(), render_topology(graph)
     if plot is not None:
-        from p2pfl.commands.topology.figures import schedule_figure, topology_figure
+        from p2pfl.lab.topology.figures import schedule_figure, topology_figure
         from p2pfl.report.drawing import png
 
         plot.write_bytes(png(schedule_figure(schedule) if is_schedule(name) else topology_figure(graph)))

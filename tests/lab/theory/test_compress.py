@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import InvalidConfig, Malformed
-from p2pfl.gossip.theory.compress import (
+from p2pfl.lab.theory.compress import (
     COMPRESSORS,
     Identity,
     LowRank,

@@ -7,12 +7,11 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl.commands.common import counted
-from p2pfl.commands.topology.report import MAX_SOLVED, Mode, TopologyReport
-from p2pfl.commands.topology.schedule_report import BYTES_PER_PARAMETER, ScheduleReport
-from p2pfl.core.text import size_text
-from p2pfl.gossip.theory.catalog import SCHEDULES, describe
-from p2pfl.gossip.theory.matrix import Stochastic
+from p2pfl.core.text import counted, size_text
+from p2pfl.lab.theory.catalog import SCHEDULES, describe
+from p2pfl.lab.theory.matrix import Stochastic
+from p2pfl.lab.topology.report import MAX_SOLVED, Mode, TopologyReport
+from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, ScheduleReport
 
 KINDS: Mapping[Stochastic, str] = {
     "doubly": "rows and columns sum to 1: peers agree on the exact mean",

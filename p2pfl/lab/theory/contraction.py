@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.gossip.theory.consensus import consensus_rounds
-from p2pfl.gossip.theory.matrix import MixingMatrix, to_dense
-from p2pfl.gossip.theory.schedule import Schedule
+from p2pfl.lab.theory.matrix import MixingMatrix, to_dense
+from p2pfl.lab.theory.schedule import Schedule
 
 DRAWS = 200
 """Random schedules are averaged over this many rounds. Then the value of `stars` on 20 peers is accurate to about 0.01

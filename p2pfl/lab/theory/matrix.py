@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.base_graph import Links
+from p2pfl.lab.theory.base_graph import Links
 
 Stochastic = Literal["doubly", "row", "column"]
 """Which sums of a mixing matrix are 1. Row sums of 1 keep equal vectors equal. Column sums of 1 preserve the sum over

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory import random_topologies, topologies
 from p2pfl.gossip.theory.graphs import GRAPHS
-from p2pfl.gossip.theory.schedule import Schedule
+from p2pfl.lab.theory import random_topologies, topologies
+from p2pfl.lab.theory.schedule import Schedule
 
 SCHEDULES: Mapping[str, Callable[..., Schedule]] = {
     **{name: partial(topologies.static, name) for name in GRAPHS},

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.compress.base import FLOAT, Codec, Floats, Parts
+from p2pfl.lab.theory.compress.base import FLOAT, Codec, Floats, Parts
 
 
 @dataclass(frozen=True)

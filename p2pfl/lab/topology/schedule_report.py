@@ -11,16 +11,16 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.gossip.theory.catalog import SCHEDULES, schedule
-from p2pfl.gossip.theory.contraction import DRAWS, Contraction, contraction
 from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS
-from p2pfl.gossip.theory.matrix import MixingMatrix, Stochastic
-from p2pfl.gossip.theory.schedule import Schedule
 from p2pfl.lab.exchange.costs import load_of
 from p2pfl.lab.scenario_exchange import GROUPED
 from p2pfl.lab.settings.matrix_file import MATRIX
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import topology_of
+from p2pfl.lab.theory.catalog import SCHEDULES, schedule
+from p2pfl.lab.theory.contraction import DRAWS, Contraction, contraction
+from p2pfl.lab.theory.matrix import MixingMatrix, Stochastic
+from p2pfl.lab.theory.schedule import Schedule
 from p2pfl.learning.loading.class_files import is_own, short
 
 CHANGING = tuple(name for name in SCHEDULES if name not in {"groups", "graph", *GRAPHS})

@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round as Number
 from p2pfl.gossip.group.grouping import groups, stars
-from p2pfl.gossip.theory.catalog import SCHEDULES, describe, schedule
 from p2pfl.gossip.theory.consensus import metropolis_hastings, spectral_gap
-from p2pfl.gossip.theory.fastest import MAX_OPTIMIZED, fastest_weights
 from p2pfl.gossip.theory.graphs import GRAPHS, parse
-from p2pfl.gossip.theory.matrix import MixingMatrix, from_dense, to_dense
-from p2pfl.gossip.theory.schedule import Schedule
-from p2pfl.gossip.theory.weights import matrix_of_graph
+from p2pfl.lab.theory.catalog import SCHEDULES, describe, schedule
+from p2pfl.lab.theory.fastest import MAX_OPTIMIZED, fastest_weights
+from p2pfl.lab.theory.matrix import MixingMatrix, from_dense, to_dense
+from p2pfl.lab.theory.schedule import Schedule
+from p2pfl.lab.theory.weights import matrix_of_graph
 
 NAMES = sorted(set(SCHEDULES) - {"graph"})
 WHOLE = {"doubly": (0, 1), "row": (1,), "column": (0,)}

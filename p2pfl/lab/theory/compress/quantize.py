@@ -7,8 +7,8 @@ from typing import cast
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig, Malformed
-from p2pfl.gossip.theory.compress.base import FLOAT, Codec, Floats, Parts
-from p2pfl.gossip.theory.compress.bits import bytes_for, pack, unpack
+from p2pfl.lab.theory.compress.base import FLOAT, Codec, Floats, Parts
+from p2pfl.lab.theory.compress.bits import bytes_for, pack, unpack
 
 
 @dataclass(frozen=True)

@@ -9,11 +9,11 @@ import networkx as nx
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.base_graph import Links, base_graph, simple_base_graph
 from p2pfl.gossip.theory.graphs import GRAPHS
-from p2pfl.gossip.theory.matrix import MAX_ENTRIES, MixingMatrix, all_average, from_groups, from_links, from_offsets
-from p2pfl.gossip.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule, round_generator
-from p2pfl.gossip.theory.weights import WEIGHTS, matrix_of_graph, rule_of
+from p2pfl.lab.theory.base_graph import Links, base_graph, simple_base_graph
+from p2pfl.lab.theory.matrix import MAX_ENTRIES, MixingMatrix, all_average, from_groups, from_links, from_offsets
+from p2pfl.lab.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule, round_generator
+from p2pfl.lab.theory.weights import WEIGHTS, matrix_of_graph, rule_of
 
 
 def static(name: str, n: int, seed: int, *, weights: str = "metropolis-hastings", **options: Any) -> Schedule:

@@ -9,7 +9,7 @@ import networkx as nx
 import numpy as np
 
 from p2pfl.core.canonical import canonical
-from p2pfl.gossip.theory.matrix import MixingMatrix, Stochastic
+from p2pfl.lab.theory.matrix import MixingMatrix, Stochastic
 
 
 class Schedule(Protocol):

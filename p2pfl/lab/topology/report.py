@@ -9,15 +9,12 @@ from typing import Any
 
 import networkx as nx
 
-from p2pfl.commands.common import counted
-from p2pfl.commands.topology.schedule_report import BYTES_PER_PARAMETER, CHANGING
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
-from p2pfl.core.text import size_text
+from p2pfl.core.text import counted, size_text
 from p2pfl.gossip.group.grouping import groups
 from p2pfl.gossip.overlay.topology import diameter
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, min_masked
-from p2pfl.gossip.theory.catalog import describe, verify_options
 from p2pfl.gossip.theory.consensus import consensus_rounds, spectral_gap
 from p2pfl.gossip.theory.graphs import GRAPHS, MAX_PEERS, draw, parse
 from p2pfl.gossip.theory.leakage import (
@@ -30,8 +27,10 @@ from p2pfl.gossip.theory.leakage import (
     rounds_until_isolated,
     worst_cosine,
 )
-from p2pfl.gossip.theory.matrix import Stochastic, to_dense
-from p2pfl.gossip.theory.weights import WEIGHTS, matrix_of_graph, rule_of
+from p2pfl.lab.theory.catalog import describe, verify_options
+from p2pfl.lab.theory.matrix import Stochastic, to_dense
+from p2pfl.lab.theory.weights import WEIGHTS, matrix_of_graph, rule_of
+from p2pfl.lab.topology.schedule_report import BYTES_PER_PARAMETER, CHANGING
 
 MAX_BYTES = 16 << 20
 """The largest file of a graph that is read. A list of all edges between 1000 nodes takes 4 MB."""
@@ -91,7 +90,7 @@ class TopologyReport:
         links: pairs of nodes.
         degrees: the smallest, the mean and the largest number of neighbors.
         diameter: the largest number of hops between two peers.
-        weights: of the links, a key of `p2pfl.gossip.theory.weights.WEIGHTS`.
+        weights: of the links, a key of `p2pfl.lab.theory.weights.WEIGHTS`.
         kind: whether the rows, the columns or both of the mixing matrix sum to 1.
         spectral_gap: of the mixing matrix.
         consensus_rounds: rounds of averaging with neighbors until the consensus distance is a thousandth of the first;
@@ -162,9 +161,9 @@ def analyze(
         colluders: how many members may collude.
         alpha_min: the smallest weight of a contribution, relative to the largest.
         parameters: how many values the model has.
-        weights: of the links, a key of `p2pfl.gossip.theory.weights.WEIGHTS` but push; by default
+        weights: of the links, a key of `p2pfl.lab.theory.weights.WEIGHTS` but push; by default
             metropolis-hastings.
-        options: of a named graph, see `p2pfl.gossip.theory.catalog.options_of`; weights have an argument of their own.
+        options: of a named graph, see `p2pfl.lab.theory.catalog.options_of`; weights have an argument of their own.
 
     Raises:
         InvalidConfig: there is no such graph, it does not take these weights or options, or a number is out of range.

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from p2pfl.gossip.theory.catalog import schedule
 from p2pfl.gossip.theory.consensus import spectral_gap
-from p2pfl.gossip.theory.contraction import DRAWS, contraction
-from p2pfl.gossip.theory.matrix import to_dense
+from p2pfl.lab.theory.catalog import schedule
+from p2pfl.lab.theory.contraction import DRAWS, contraction
+from p2pfl.lab.theory.matrix import to_dense
 
 
 @pytest.mark.parametrize("n", [2, 7, 16])

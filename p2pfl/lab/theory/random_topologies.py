@@ -13,10 +13,10 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round as Number
 from p2pfl.gossip.group.grouping import groups, stars
-from p2pfl.gossip.theory.base_graph import Links
 from p2pfl.gossip.theory.graphs import GRAPHS
-from p2pfl.gossip.theory.matrix import MixingMatrix, from_groups, from_links
-from p2pfl.gossip.theory.schedule import RandomSchedule, Schedule, round_generator
+from p2pfl.lab.theory.base_graph import Links
+from p2pfl.lab.theory.matrix import MixingMatrix, from_groups, from_links
+from p2pfl.lab.theory.schedule import RandomSchedule, Schedule, round_generator
 
 
 def el_oracle(n: int, seed: int, *, sends: int | None = None) -> Schedule:

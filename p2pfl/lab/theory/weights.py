@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.base_graph import Links
-from p2pfl.gossip.theory.fastest import fastest_weights
-from p2pfl.gossip.theory.matrix import MixingMatrix, Stochastic, from_links, verify_size
+from p2pfl.lab.theory.base_graph import Links
+from p2pfl.lab.theory.fastest import fastest_weights
+from p2pfl.lab.theory.matrix import MixingMatrix, Stochastic, from_links, verify_size
 
 WEIGHTS: Mapping[str, str] = {
     "metropolis-hastings": "1 / (1 + the larger degree of the link's two ends) (Xiao, Boyd, Kim 2007)",
@@ -34,7 +34,7 @@ def matrix_of_graph(graph: nx.Graph, weights: str) -> tuple[MixingMatrix, Stocha
       oscillate.
     * uniform: 1 / (1 + d_i) in row i, the unweighted mean of a neighborhood. Rows sum to 1, and columns only if all
       degrees are equal. In a directed graph the neighbors of i are the nodes that send to i.
-    * optimal: see `p2pfl.gossip.theory.fastest.fastest_weights`. Weights may be negative.
+    * optimal: see `p2pfl.lab.theory.fastest.fastest_weights`. Weights may be negative.
     * file: the weight in the graph's file. For a directed link it is what the receiver gives the sender.
     * push, for directed graphs only: 1 / (1 + the number of receivers of j) in column j. Columns sum to 1 (Kempe et al.
       2003).

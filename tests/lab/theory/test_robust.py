@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.robust import (
+from p2pfl.lab.theory.robust import (
     RULES,
     CoordinateMedian,
     GeometricMedian,

@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 
 from benchmarks import moshpit
-from p2pfl.gossip.theory.catalog import schedule
 from p2pfl.gossip.theory.consensus import spectral_gap
-from p2pfl.gossip.theory.matrix import from_groups, to_dense
-from p2pfl.gossip.theory.schedule import Schedule
+from p2pfl.lab.theory.catalog import schedule
+from p2pfl.lab.theory.matrix import from_groups, to_dense
+from p2pfl.lab.theory.schedule import Schedule
 
 ROUNDING = 1e-12
 

@@ -9,9 +9,9 @@ import numpy as np
 from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 
-from p2pfl.commands.topology.report import TopologyReport, first_groups
-from p2pfl.commands.topology.schedule_report import ScheduleReport
-from p2pfl.commands.topology.text import title_of
+from p2pfl.lab.topology.report import TopologyReport, first_groups
+from p2pfl.lab.topology.schedule_report import ScheduleReport
+from p2pfl.lab.topology.text import title_of
 from p2pfl.report.drawing import (
     BLACK,
     BLUE,

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from p2pfl.cli import main
-from p2pfl.commands.topology.figures import schedule_figure
-from p2pfl.commands.topology.report import analyze
-from p2pfl.commands.topology.schedule_report import CHANGING, analyze_schedule
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.catalog import SCHEDULES, options_of
 from p2pfl.gossip.theory.graphs import GRAPHS
-from p2pfl.gossip.theory.weights import WEIGHTS
+from p2pfl.lab.theory.catalog import SCHEDULES, options_of
+from p2pfl.lab.theory.weights import WEIGHTS
+from p2pfl.lab.topology.figures import schedule_figure
+from p2pfl.lab.topology.report import analyze
+from p2pfl.lab.topology.schedule_report import CHANGING, analyze_schedule
 from p2pfl.report.drawing import png
-from tests.commands.test_topology_text import printed
+from tests.lab.test_topology_text import printed
 
 GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "scenarios.md"
 

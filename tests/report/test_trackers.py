@@ -8,9 +8,9 @@ from p2pfl.cli import main
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Entry, Evaluated, Note, RoundEnded
-from p2pfl.lab.trackers import CurveLogger, Curves, points_of
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.report.trackers import CurveLogger, Curves, points_of
 
 
 def ended(number, loss):
@@ -45,7 +45,7 @@ POINTS = {}
 
 def test_points_are_followed(member, monkeypatch):
     path, trace = member
-    monkeypatch.setattr("p2pfl.lab.trackers.LOGGERS", {"list": Listing})
+    monkeypatch.setattr("p2pfl.report.trackers.LOGGERS", {"list": Listing})
     curves = Curves(path, "list", path)
     round_one = {"train_loss": 0.75, "group_loss": 0.25, "seconds": 1.5, "members": 2.0}
     assert curves.send_new() == 5

@@ -10,10 +10,10 @@ from types import MappingProxyType
 from typing import Any, cast
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.gossip.theory.compress.base import FLOAT, Codec, Compressor, Floats, Identity, Parts
-from p2pfl.gossip.theory.compress.low_rank import LowRank
-from p2pfl.gossip.theory.compress.quantize import Quantize, SignNorm
-from p2pfl.gossip.theory.compress.sparse import RandK, TopK
+from p2pfl.lab.theory.compress.base import FLOAT, Codec, Compressor, Floats, Identity, Parts
+from p2pfl.lab.theory.compress.low_rank import LowRank
+from p2pfl.lab.theory.compress.quantize import Quantize, SignNorm
+from p2pfl.lab.theory.compress.sparse import RandK, TopK
 
 __all__ = [
     "COMPRESSORS",

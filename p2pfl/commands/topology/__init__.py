@@ -1,1 +1,0 @@
-"""`p2pfl topology`: its reports, tables and pictures."""

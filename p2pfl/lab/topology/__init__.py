@@ -1,0 +1,1 @@
+"""What `p2pfl topology` computes, prints and draws."""
