@@ -299,8 +299,7 @@ class Charter(BaseCharter):
         terms = None if self.privacy is None else self.privacy.examples
         if terms is None:
             return None
-        rate, steps = min(1.0, self.training.batch_size / terms.samples_min), self.training.local_steps
-        return ExampleBudget(terms.noise, terms.epsilon, terms.delta, rate, steps, self.model.parameters)
+        return ExampleBudget.of(terms, self.training, self.model.parameters)
 
     @property
     def rounds(self) -> int:

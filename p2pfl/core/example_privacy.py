@@ -1,25 +1,37 @@
 """Differential privacy of a single training example: how much a member's local steps reveal.
 
-A local step releases the sum of a minibatch's gradients, each of L2 norm `clip` at most, plus noise. Two runs are
-*neighbors* if they differ in one example of one member: it is either there, or its gradient is zero in every step. The
-number of examples is public.
+A local step releases the sum of a minibatch's gradients, each of L2 norm `clip` at most, plus noise. Each example is in
+a minibatch independently of all others, with a probability of at most `rate`, and nobody knows which examples were
+drawn (Poisson sampling). That reduces the cost of a step; `sampled_divergence` has the formula.
 
-Each example is in a minibatch with probability `rate`, independently of all others, and nobody knows which examples
-were drawn (Poisson sampling). That reduces the cost of a step; `sampled_divergence` has the formula.
+With `privacy.examples.rate`, two runs are *neighbors* if one member has one example more. The member also releases its
+number of examples, once and with noise, and uses only that noisy count. With `samples_min` the number is public, and in
+the neighboring run the example's gradient is zero in every step.
+
+Renyi divergences of one order add up over the count and all steps, even if a step depends on earlier results (Mironov
+2017, arXiv 1702.07476, proposition 1).
 """
 
 import math
+from bisect import bisect_left
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import SAMPLING_ERROR, max_allowed
+from p2pfl.core.terms import ExampleTerms, TrainingTerms
 
 ORDERS = (*range(2, 129), 160, 192, 256, 384, 512, 768, 1024)
 """The orders of the Renyi divergences. Only whole orders have an exact formula. Epsilon is the minimum over all orders;
 those above 128 matter only for a small epsilon, so a guessed selection is enough."""
+COUNT_NOISE = 60.0
+"""The deviation of the noise in a member's count of its examples, times epsilon. At epsilon 3 that is 20 examples, and
+the steps need 0.3% more noise to pay for it."""
+_MAX_PARAMETERS = 2**40
+"""More values than any model has. `least_noise` allows for the sampling errors of so many."""
 
 
-@cache
+@lru_cache(maxsize=256)
 def sampled_divergence(rate: float, noise: float) -> tuple[float, ...]:
     """Return, for each of `ORDERS`, the Renyi divergence between a step with an example and the step without it.
 
@@ -44,16 +56,38 @@ def _log_moment(rate: float, noise: float, order: int) -> float:
         return (order * order - order) / (2.0 * noise * noise)
     log_in, log_out = math.log(rate), math.log1p(-rate)
     terms: list[float] = [
-        math.log(math.comb(order, k)) + k * log_in + (order - k) * log_out + (k * k - k) / (2.0 * noise * noise)
-        for k in range(order + 1)
+        log_binomial + k * log_in + (order - k) * log_out + (k * k - k) / (2.0 * noise * noise)
+        for k, log_binomial in enumerate(_log_binomials(order))
     ]
     largest = max(terms)
     return largest + math.log(math.fsum(math.exp(term - largest) for term in terms))
 
 
+@cache
+def _log_binomials(order: int) -> tuple[float, ...]:
+    binomials = [1]
+    for k in range(order):
+        binomials.append(binomials[-1] * (order - k) // (k + 1))
+    return tuple(math.log(binomial) for binomial in binomials)
+
+
+def count_deviation(epsilon: float) -> float:
+    """Return the standard deviation of the noise in a member's count of its examples, in examples."""
+    return min(max(COUNT_NOISE / epsilon, 1.0), 2.0**24)  # within what the sampler can draw
+
+
+def conversion_cost(order: int, delta: float) -> float:
+    """Return what is added to a Renyi divergence of this order to give an epsilon at `delta`.
+
+    This is log(1 - 1 / a) - (log(delta) + log(a)) / (a - 1) for the order a (Canonne, Kamath and Steinke 2020, arXiv
+    2004.00010, proposition 12).
+    """
+    return math.log1p(-1 / order) - (math.log(delta) + math.log(order)) / (order - 1)
+
+
 @dataclass(frozen=True, slots=True)
 class ExampleBudget:
-    """How much all local steps together may reveal of one example.
+    """How much the count and all local steps together may reveal of one example.
 
     Attributes:
         noise: the standard deviation of the noise in a step's sum of gradients, as a multiple of the sensitivity.
@@ -62,6 +96,7 @@ class ExampleBudget:
         rate: the largest probability of any member that an example is in a step.
         steps: the local steps in a round.
         values: the length of the gradient.
+        count_deviation: the standard deviation of the noise in the number of examples; None if that number is public.
     """
 
     noise: float
@@ -70,30 +105,82 @@ class ExampleBudget:
     rate: float
     steps: int
     values: int
+    count_deviation: float | None = None
+
+    @classmethod
+    def of(cls, terms: ExampleTerms, training: TrainingTerms, values: int) -> "ExampleBudget":
+        """Return the budget that terms give to a model with this many values."""
+        rate = terms.largest_rate(training.batch_size)
+        deviation = None if terms.rate is None else count_deviation(terms.epsilon)
+        return cls(terms.noise, terms.epsilon, terms.delta, rate, training.local_steps, values, deviation)
+
+    def divergences(self, steps: int) -> list[float]:
+        """Return, for each of `ORDERS`, the Renyi divergence of the count and this many steps together.
+
+        One example changes the count by 1. Under a discrete Gaussian of deviation d, that costs a / (2 d^2) at the
+        order a (Canonne, Kamath and Steinke 2020, theorem 4).
+        """
+        count_rho = 0.0 if self.count_deviation is None else 1 / (2 * self.count_deviation**2)
+        of_one_step = zip(ORDERS, sampled_divergence(self.rate, self.noise), strict=True)
+        return [order * count_rho + steps * divergence for order, divergence in of_one_step]
+
+    def job_divergence(self, order: int) -> float:
+        """Return the most that a job can cost at one of `ORDERS`: the Renyi divergence of the count and `max_steps`.
+
+        That can be more than the cost of the job's rounds, because a member that restarts repeats some steps.
+
+        Raises:
+            ValueError: the order is not in `ORDERS`.
+        """
+        return self.divergences(self.max_steps)[ORDERS.index(order)]
 
     def spent(self, steps: int) -> float:
-        """Return the epsilon of this many steps; infinity if the sampling errors of their noise exceed delta.
-
-        This is the minimum over orders a of  steps * divergence - (log(delta) + log(a)) / (a - 1) + log(1 - 1 / a)
-        (Canonne, Kamath and Steinke 2020, arXiv 2004.00010, proposition 12).
-        """
-        if steps <= 0:
+        """Return the epsilon of the count and this many steps; infinity if their sampling errors exceed delta."""
+        if steps <= 0 and self.count_deviation is None:
             return 0.0
-        delta = self.delta - (1.0 + math.exp(self.epsilon)) * steps * self.values * SAMPLING_ERROR
+        noise_values = steps * self.values + 1
+        delta = self.delta - (1.0 + math.exp(self.epsilon)) * noise_values * SAMPLING_ERROR
         if delta <= 0:
             return math.inf
-        divergences = zip(ORDERS, sampled_divergence(self.rate, self.noise), strict=True)
-        epsilons: list[float] = [
-            steps * divergence - (math.log(delta) + math.log(order)) / (order - 1) + math.log1p(-1 / order)
-            for order, divergence in divergences
-        ]
-        return max(0.0, min(epsilons))
+        divergences = zip(ORDERS, self.divergences(steps), strict=True)
+        return max(0.0, min(divergence + conversion_cost(order, delta) for order, divergence in divergences))
 
     def allows(self, steps: int) -> bool:
         """Return whether this many local steps stay within the budget."""
         return self.spent(steps) <= self.epsilon
 
     @property
+    def max_steps(self) -> int:
+        """The largest number of local steps that the budget allows, up to 2^62."""
+        return bisect_left(range(1, 2**62), True, key=lambda steps: not self.allows(steps))
+
+    @property
     def max_rounds(self) -> int:
         """The largest number of rounds that the budget allows."""
         return max_allowed(lambda rounds: self.allows(rounds * self.steps))
+
+
+def least_noise(epsilon: float, delta: float, rate: float, steps: int) -> float:
+    """Return the least `privacy.examples.noise` of three digits that pays for the noisy count and this many steps.
+
+    Args:
+        epsilon: the budget, above 0 and at most `p2pfl.core.terms.MAX_EPSILON`.
+        delta: the probability that the guarantee may fail.
+        rate: `privacy.examples.rate`.
+        steps: the local steps of all rounds together.
+
+    Raises:
+        InvalidConfig: no noise below 1,000 is enough.
+    """
+    noises = [float(f"{digits}e{exponent}") for exponent in range(-4, 1) for digits in range(100, 1000)]
+
+    def is_enough(noise: float) -> bool:
+        budget = ExampleBudget(noise, epsilon, delta, rate, 1, _MAX_PARAMETERS, count_deviation(epsilon))
+        return budget.allows(max(1, steps))
+
+    place = bisect_left(noises, True, key=is_enough)
+    if place == len(noises):
+        raise InvalidConfig(
+            f"epsilon = {epsilon:g} is too small for {steps} local steps with any noise; raise it, or lower the rounds"
+        )
+    return noises[place]

@@ -48,6 +48,8 @@ MAX_IN_BYTES = 16
 """The largest `group_size` with `bits = 8`. Then a sum of 31 members has room for 9 different values of each."""
 MAX_EPSILON = 128.0
 """Far above any value that protects. The error of sampling noise grows with e^epsilon, and is negligible up to here."""
+TABULAR_3 = "0ca1d830b4a2d61d3821380812b22b56c891cb5887bcd37a81fc87454646cd5d"
+"""The `task.sha256` of version 3 of the task `tabular`."""
 
 
 def _check_file(name: str) -> str:
@@ -73,6 +75,11 @@ class TaskTerms(Settings):
     def all_member_rounds(self) -> int:
         """How many rounds at the start have all members in one group: one if they agree on the scaling, else none."""
         return int(self.table is not None and self.table.scaling == "session")
+
+    @property
+    def is_tabular_3(self) -> bool:
+        """Whether the task is version 3 of `tabular`, which reads, scales and holds out each row by itself."""
+        return self.source == "tabular" and self.sha256 == TABULAR_3
 
     @field_validator("source")
     @classmethod
@@ -334,15 +341,31 @@ class ExampleTerms(Settings):
         epsilon: the privacy budget. Training ends before the round that would exceed it.
         delta: the probability that the guarantee may fail. 1e-5 is customary (Abadi et al. 2016, arXiv 1607.00133), and
             it should be well below 1 / (number of examples).
-        samples_min: the fewest training examples of any member. A peer with fewer does not start, because it would use
-            each example more often than the budget assumes.
+        rate: the largest probability that an example is in a step. Each member then counts its examples with noise,
+            and nothing that it sends uses their exact number.
+        samples_min: in place of `rate`, the fewest training examples of any member. A peer with fewer does not start,
+            because it would use each example more often than the budget assumes. The number of examples is not hidden.
     """
 
     noise: Annotated[float, Field(ge=1e-2, le=1e3, allow_inf_nan=False)]
     clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)]
     epsilon: Annotated[float, Field(gt=0, le=MAX_EPSILON, allow_inf_nan=False)]
     delta: Annotated[float, Field(ge=1e-12, le=0.01, allow_inf_nan=False)] = 1e-5
-    samples_min: Annotated[int, Field(ge=1, le=2**53)]
+    rate: Annotated[float, Field(ge=1e-9, le=1, allow_inf_nan=False)] | None = None
+    samples_min: Annotated[int, Field(ge=1, le=2**53)] | None = None
+
+    @model_validator(mode="after")
+    def _check_sampling(self) -> "ExampleTerms":
+        if (self.rate is None) == (self.samples_min is None):
+            raise ValueError("give either rate or samples_min; rate = 0.25 suits a table, and hides its number of rows")
+        return self
+
+    def largest_rate(self, batch_size: int) -> float:
+        """Return the largest probability, at any member, that an example is in a step."""
+        if self.samples_min is not None:
+            return min(1.0, batch_size / self.samples_min)
+        assert self.rate is not None
+        return self.rate
 
 
 class PrivacyTerms(Settings):

@@ -51,10 +51,12 @@ def _describe_examples(charter: Charter) -> Iterator[str]:
         f"examples  the gradient of each example is clipped to norm {terms.clip:g}, and each local step adds noise of "
         f"{terms.noise:g} times that"
     )
-    yield (
-        f"sampling  a step uses each example with a probability of at most {budget.rate:.3g}: on average "
-        f"{training.batch_size} of at least {terms.samples_min} examples of a member"
-    )
+    sampling = f"sampling  a step uses each example with a probability of at most {budget.rate:.3g}"
+    if budget.count_deviation is None:
+        yield f"{sampling}: on average {training.batch_size} of at least {terms.samples_min} examples of a member"
+    else:
+        yield f"{sampling}, and on average at most about {training.batch_size} examples"
+        yield f"count     each member counts its examples once, with noise of deviation {budget.count_deviation:.3g}"
     yield "protects  against everybody who sees what the member sends, even without masks"
     yield (
         f"budget    epsilon {budget.epsilon:g} at delta {budget.delta:g} for one example: enough for "

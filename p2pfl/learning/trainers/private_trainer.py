@@ -116,6 +116,8 @@ class PrivateTrainer(Trainer):
             device=device,
         )
         count, terms = len(data.train), example_noise.terms
+        if terms.samples_min is None:
+            raise InvalidConfig("privacy.examples.rate needs the noisy number of examples; set samples_min instead")
         if count < terms.samples_min:
             raise InvalidConfig(
                 f"{count} training examples, and privacy.examples.samples_min is {terms.samples_min}: each would be "

@@ -249,7 +249,7 @@ def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
     examples = len(read_data(task_of_member(load_agreed_task(charter, job.files).task, charter, data), data).train)
     if not examples:  # a task with its own loop need not tell
         return 0, (f"the task has opened the data set {job.dataset.name}",)
-    if private is not None and examples < private.samples_min:
+    if private is not None and private.samples_min is not None and examples < private.samples_min:
         raise InvalidConfig(
             f"the data set {job.dataset.name} has {examples} training examples, fewer than "
             f"privacy.examples.samples_min = {private.samples_min}, so the noise would not protect them; refuse the job"
