@@ -7,9 +7,24 @@ from p2pfl.core.ids import PeerId
 
 
 class P2pflError(Exception):
-    """The base class of all exceptions of this package. `exit_code` is the exit code of the command line."""
+    """The base class of all exceptions of this package. `exit_code` is the exit code of the command line.
+
+    A message is `PROBLEM; ADVICE`. Pass `advice` by itself where a caller shows the two apart, or replaces one.
+
+    Attributes:
+        problem: what is wrong, and where.
+        advice: what to do; may be empty.
+    """
 
     exit_code = 1
+
+    def __init__(self, *args: object, advice: str = "") -> None:
+        super().__init__(*args)
+        if advice:
+            self.problem, self.advice = str(args[0]), advice
+            self.args = (f"{self.problem}; {advice}",)
+        else:
+            self.problem, _, self.advice = str(args[0] if args else "").partition("; ")
 
 
 class LocalError(P2pflError):

@@ -1,0 +1,93 @@
+"""What the owner of a table is told about it. Notes may quote cells, so they never leave the owner's machine."""
+
+from collections.abc import Iterable
+from typing import Any, Literal
+
+from p2pfl.tables.faults import listed
+
+NoteKind = Literal[
+    # How the file was read.
+    "layout",  # its encoding, sheet or header, or a column's name
+    "no_row",  # a line that is no part of the table, such as totals
+    "decimal",
+    "percent",
+    "currency",
+    "dates",
+    "spelling",  # a text that is read as another
+    "missing",  # a text that is read as a missing value
+    # What did not fit the terms, or the kept answers.
+    "clipped",
+    "other",  # a value that counts as other
+    "unreadable",  # a cell that is read as missing
+    "row_left_out",
+    "unit",  # the numbers may have another unit than the terms
+    "misfit",  # the file does not fit the kept answers
+    "suspect",  # anything else that looks wrong
+    # What the author of a draft should review.
+    "target",
+    "column_left_out",
+    "maybe_no_key",  # a column that was left out as a key
+    "outside_draft",
+    "review",
+]
+WARNINGS: frozenset[NoteKind] = frozenset(
+    {"clipped", "other", "unreadable", "row_left_out", "unit", "misfit", "suspect"}
+)
+"""The kinds that a person should see before a job is approved, and beside its result."""
+
+
+class Note(str):
+    """A line for the owner of a table. Programs choose notes by `kind` and `column`, and never by their words.
+
+    A note is also the line itself, because released programs get notes as texts.
+
+    Attributes:
+        kind: what it is about.
+        text: the line without the column's name.
+        column: the column that it is about; None for the whole file, or for several columns.
+        setting: the key of `reading` that it advises to set, if any.
+    """
+
+    __slots__ = ("column", "kind", "setting", "text")
+    kind: NoteKind
+    text: str
+    column: str | None
+    setting: str | None
+
+    def __new__(cls, kind: NoteKind, text: str, column: str | None = None, setting: str | None = None) -> "Note":
+        """Make the line `COLUMN: TEXT`."""
+        note = super().__new__(cls, text if column is None else f"{column}: {text}")
+        note.kind = kind
+        note.text = text
+        note.column = column
+        note.setting = setting
+        return note
+
+    def __getnewargs__(self) -> tuple[Any, ...]:
+        """Return what a copy is made from."""
+        return self.kind, self.text, self.column, self.setting
+
+    @property
+    def is_warning(self) -> bool:
+        """Whether the model may be the worse for what the note tells."""
+        return self.kind in WARNINGS
+
+    def about(self, column: str) -> "Note":
+        """Return this note for a column."""
+        return Note(self.kind, self.text, column, self.setting)
+
+    def after(self, place: str) -> "Note":
+        """Return this note as one about a whole file, with the name of a file or of columns in front."""
+        return Note(self.kind, f"{place}: {self}", None, self.setting)
+
+
+def merged(notes: Iterable[Note]) -> tuple[Note, ...]:
+    """Return notes about columns as one line for all columns that have the same."""
+    alike: dict[str, list[Note]] = {}
+    for note in notes:
+        alike.setdefault(note.text, []).append(note)
+    lines = []
+    for text, group in alike.items():
+        names = listed(tuple(note.column or "" for note in group))
+        lines.append(Note(group[0].kind, text, None, group[0].setting).after(names))
+    return tuple(lines)
