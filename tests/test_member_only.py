@@ -59,8 +59,8 @@ def test_every_module_that_is_left_can_be_imported(folder):
 def test_a_member_uses_its_jobs_and_rehearses_a_study(folder):
     jobs = dict(line.split() for line in (folder / "jobs.txt").read_text().splitlines())
     assert "in force" in output(folder, "-m", "p2pfl.cli", "status", "bank-a")
-    for command in (["evaluate"], ["export", "--output", "exported.safetensors"], ["report"]):
-        assert output(folder, "-m", "p2pfl.cli", *command, "bank-a", "--job", jobs["training"])
+    for command in (["evaluate", "bank-a"], ["export", "bank-a", "exported.safetensors"], ["report", "bank-a"]):
+        assert output(folder, "-m", "p2pfl.cli", *command, "--job", jobs["training"])
     assert (folder / "exported.safetensors").is_file()
     assert "bank-c" in output(folder, "-c", STUDY)
 

@@ -310,7 +310,7 @@ def _named(changes: "Sequence[Change]", word: str, option: str) -> "Change":
 def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | None":
     """Return the draft of the change that this member means; None if there is none."""
     from p2pfl.commands.text.change import change_line, describe_change
-    from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
+    from p2pfl.crypto.charter import comparison_code, is_code
     from p2pfl.node.charter.drafts import Drafts
 
     drafts, name = Drafts(home), home.config.name

@@ -11,9 +11,9 @@ from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.errors import BadSignature, InvalidConfig, Malformed
 from p2pfl.core.ids import PeerId
 from p2pfl.core.statements import DOMAIN, message_to_sign
+from p2pfl.crypto import sm2
 from p2pfl.crypto.identity import SIGNATURE_BYTES, Identity, verify_signature
-from p2pfl.crypto.sm2 import signature as sm2_signature
-from p2pfl.crypto.sm2.signature import Sm2SigningKey, verify_sm2_signature
+from p2pfl.crypto.sm2 import Sm2SigningKey, verify_sm2_signature
 from p2pfl.crypto.suite import SUITES
 
 
@@ -35,7 +35,7 @@ class Signer:
 
 def signature_bytes(suite: str) -> int:
     """Return the length of the signatures that `Signer.sign` makes under a suite."""
-    return SIGNATURE_BYTES + (sm2_signature.SIGNATURE_BYTES if SUITES[suite].sm2_signatures else 0)
+    return SIGNATURE_BYTES + (sm2.SIGNATURE_BYTES if SUITES[suite].sm2_signatures else 0)
 
 
 def verify_statement(suite: str, member: Member, domain: str, message: bytes, signature: bytes) -> None:

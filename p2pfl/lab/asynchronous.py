@@ -77,7 +77,7 @@ def run_asynchronous(
     scenario: Scenario, setup: Setup, number: int, evaluated: set[int], watch: Callable[[int], None] | None,
     observer: Observer,
 ) -> Curve:  # fmt: skip
-    """Run one seed; see `p2pfl.lab.peers.engine.run_peers`.
+    """Run one seed; see `p2pfl.lab.peers.run_peers`.
 
     Raises:
         InvalidConfig: AD-PSGD does not support a setting.

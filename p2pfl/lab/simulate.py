@@ -12,7 +12,7 @@ from p2pfl.lab.asynchronous import run_asynchronous, verify_asynchronous
 from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
 from p2pfl.lab.dense.threads import torch_threads
 from p2pfl.lab.dense_run import DenseRun
-from p2pfl.lab.peers.engine import run_peers
+from p2pfl.lab.peers import run_peers
 from p2pfl.lab.results.curves import Curve, StoppingRule, evaluated_rounds
 from p2pfl.lab.results.observing import Observe, Observer
 from p2pfl.lab.results.runs import UNFINISHED_FILE, Run, is_complete, open_simulated, save

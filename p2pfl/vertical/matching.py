@@ -11,8 +11,16 @@ from pydantic import Field
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.core.settings import Settings
 from p2pfl.crypto.draws import Array, expanded
-from p2pfl.crypto.matching import table
-from p2pfl.crypto.matching.tags import POINT_BYTES, Key, curve_of, names
+from p2pfl.crypto.matching import (
+    POINT_BYTES,
+    Key,
+    curve_of,
+    names,
+    read_table,
+    shares_of_zero,
+    table_cells,
+    write_table,
+)
 from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
 from p2pfl.vertical.people import People
 from p2pfl.vertical.side import Side, got, put, tell, told
@@ -72,11 +80,11 @@ def ask(side: Side, ids: Sequence[bytes], sizes: dict[str, Size]) -> Script[Arra
         yield Write(partner, blinded)
     del blinded
     for partner in side.partners:
-        tables[partner] = yield from got(partner, "<u8", table.table_cells(sizes[partner].ids), 1)
+        tables[partner] = yield from got(partner, "<u8", table_cells(sizes[partner].ids), 1)
 
     def look_up(partner: str, points: bytes) -> tuple[Array, Array]:
         tags = key.unblind(points, 1)
-        return table.read(tables[partner], tags)[:, 0], names(tags)
+        return read_table(tables[partner], tags)[:, 0], names(tags)
 
     total, done = np.zeros(len(ids), np.uint64), 0
     row_names = {partner: np.empty(len(ids), "V16") for partner in side.partners}
@@ -110,12 +118,12 @@ def answer(side: Side, ids: Sequence[bytes], asked: int) -> Script[Array | None]
     key = Key.new(side.suite, side.salt, side.entropy)
 
     def entries(some: Sequence[bytes]) -> tuple[Array, Array]:
-        return key.tags(some, 1), table.shares_of_zero(side.suite, pair_keys, some)
+        return key.tags(some, 1), shares_of_zero(side.suite, pair_keys, some)
 
     made = yield Work([partial(entries, ids[part]) for part in pieces(side.suite.name, len(ids))], "hiding the ids")
     tags, shares = (np.concatenate(each) for each in zip(*made, strict=True))
     del made
-    yield put(holder, (yield from computed(table.write, side.suite, tags, shares, side.entropy)), "<u8")
+    yield put(holder, (yield from computed(write_table, side.suite, tags, shares, side.entropy)), "<u8")
 
     points = yield from got(holder, f"V{POINT_BYTES}", asked)
     if seed is not None:  # The label holder must not know which answer belongs to which id.

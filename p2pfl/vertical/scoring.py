@@ -10,8 +10,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.crypto.draws import Array, Entropy
-from p2pfl.crypto.matching import table
-from p2pfl.crypto.matching.tags import Key
+from p2pfl.crypto.matching import Key, read_table, table_cells, write_table
 from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.vertical.script import Progress
 from p2pfl.vertical.matching import pieces
@@ -44,7 +43,7 @@ def words_of(model: Model, partner: str) -> int:
 
 def scoring_table(suite: Suite, part: Part, people: People, entropy: Entropy, progress: Progress) -> ScoringTable:
     """Return a new table. `people` has one row for each person."""
-    if 8 * table.table_cells(len(people.ids)) * part.words >= MAX_TABLE_BYTES:
+    if 8 * table_cells(len(people.ids)) * part.words >= MAX_TABLE_BYTES:
         raise InvalidConfig(f"{len(people.ids):,} people are too many for trees that ask so many questions")
     given, values = part.of(people.x).T, np.zeros((len(people.ids), part.words), "<u8")
     data = np.packbits(given, 1) if part.score is None else np.ascontiguousarray(given, "<f8").view(np.uint8)
@@ -54,7 +53,7 @@ def scoring_table(suite: Suite, part: Part, people: People, entropy: Entropy, pr
     for done, some in enumerate(parts):
         progress("preparing to score", done, len(parts))
         tags.append(key.tags(people.ids[some], values.shape[1]))
-    return ScoringTable(salt, secret, table.write(suite, np.concatenate(tags), values, entropy))
+    return ScoringTable(salt, secret, write_table(suite, np.concatenate(tags), values, entropy))
 
 
 def found_in(cells: Array, tags: Array, model: Model, partner: str) -> tuple[Array, Array]:
@@ -63,7 +62,7 @@ def found_in(cells: Array, tags: Array, model: Model, partner: str) -> tuple[Arr
     Raises:
         Malformed: a score is no number.
     """
-    values = table.read(cells, tags)
+    values = read_table(cells, tags)
     is_known = values[:, 0] == 0
     words = np.ascontiguousarray(values[:, 1:] * is_known[:, None])
     if isinstance(model.together, Trees):

@@ -19,11 +19,11 @@ from p2pfl.core.charter import Charter, Member
 from p2pfl.core.errors import BadSignature, InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import validate
-from p2pfl.crypto.charter.signatures import charter_faults, sign_charter
+from p2pfl.crypto import sm2
+from p2pfl.crypto.charter import charter_faults, sign_charter
 from p2pfl.crypto.identity import SEED_BYTES, Identity, public_key, verify_signature
 from p2pfl.crypto.keyring import Signer, signature_bytes, verify_statement
-from p2pfl.crypto.sm2 import curve as sm2_curve
-from p2pfl.crypto.sm2.signature import Sm2SigningKey, verify_sm2_signature
+from p2pfl.crypto.sm2 import Sm2SigningKey, verify_sm2_signature
 from tests.core.charters import IDENTITIES, charter_values
 
 RFC_8032 = {
@@ -432,7 +432,7 @@ def test_without_the_extra_a_gm_charter_says_once_what_to_install(monkeypatch: p
     def absent(name: str) -> Any:
         raise ImportError(name)
 
-    monkeypatch.setattr(sm2_curve, "import_module", absent)
+    monkeypatch.setattr(sm2, "import_module", absent)
     missing = "SM2 needs fastecdsa, which is not installed: pip install 'p2pfl-mesh[gm]'"
     assert charter_faults(charter(security={"suite": "gm"})) == [missing]
     assert charter_faults(signed_by(charter(), *IDENTITIES)) == [], "which nobody else needs"

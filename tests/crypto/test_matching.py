@@ -5,9 +5,8 @@ import pytest
 from coincurve import PrivateKey
 
 from p2pfl.core.errors import Malformed, RoundFailed
-from p2pfl.crypto.matching import table
-from p2pfl.crypto.matching.tags import Key, names
-from p2pfl.crypto.sm2.curve import curve
+from p2pfl.crypto.matching import Key, names, read_table, shares_of_zero, write_table
+from p2pfl.crypto.sm2 import curve
 from p2pfl.crypto.suite import suite
 
 IDS = [b"%d" % each for each in range(8)]
@@ -63,19 +62,19 @@ def test_a_table_gives_values_to_its_tags_only_and_looks_random(ids):
     rng = np.random.default_rng(0)
     tags, others = (rng.integers(0, 2**64, (size, 6), np.uint64) for size in (ids, 1000))
     values = np.full((ids, 2), 5, np.uint64)
-    written = table.write(suite("aes"), tags, values, rng.bytes)
-    assert (table.read(written, tags) == values).all()
-    assert abs(np.bitwise_count(table.read(written, others)).mean() - 32) < 0.4
+    written = write_table(suite("aes"), tags, values, rng.bytes)
+    assert (read_table(written, tags) == values).all()
+    assert abs(np.bitwise_count(read_table(written, others)).mean() - 32) < 0.4
     assert abs(np.bitwise_count(written).mean() - 32) < 0.05
 
 
 def test_a_table_without_a_solution_is_an_error():
     with pytest.raises(RoundFailed, match="no solution"):
-        table.write(suite("aes"), np.ones((2, 5), np.uint64), np.zeros((2, 1), np.uint64), os.urandom)
+        write_table(suite("aes"), np.ones((2, 5), np.uint64), np.zeros((2, 1), np.uint64), os.urandom)
 
 
 def test_shares_cancel_only_if_all_partners_add_theirs():
     ab, ac, bc = (os.urandom(32) for _ in range(3))
-    a, b, c = (table.shares_of_zero(suite("sm4"), keys, IDS) for keys in ([ab, ac], [ab, bc], [ac, bc]))
+    a, b, c = (shares_of_zero(suite("sm4"), keys, IDS) for keys in ([ab, ac], [ab, bc], [ac, bc]))
     assert not (a ^ b ^ c).any()
     assert len(np.unique([a, b, c])) == 24

@@ -12,12 +12,23 @@ from hypothesis import strategies as st
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import BadSignature, InvalidConfig, Malformed
+from p2pfl.crypto import sm2
 from p2pfl.crypto.identity import Identity
-from p2pfl.crypto.sm2 import curve as sm2_curve
-from p2pfl.crypto.sm2 import signature as sm2_signature
-from p2pfl.crypto.sm2.agreement import Party, Sm2Agreement, exchange, kdf
-from p2pfl.crypto.sm2.curve import PUBLIC_BYTES, decode_point, private_scalar, public_point, user_digest
-from p2pfl.crypto.sm2.signature import SIGNATURE_BYTES, Sm2SigningKey, verify_bare_signature, verify_sm2_signature
+from p2pfl.crypto.sm2 import (
+    PUBLIC_BYTES,
+    SIGNATURE_BYTES,
+    Party,
+    Sm2Agreement,
+    Sm2SigningKey,
+    decode_point,
+    exchange,
+    kdf,
+    private_scalar,
+    public_point,
+    user_digest,
+    verify_bare_signature,
+    verify_sm2_signature,
+)
 from p2pfl.crypto.suite import Suite, suite
 from tests.crypto.cipher_tools import expand, seal, unseal, vectors
 
@@ -85,7 +96,7 @@ def oracle(scalar: int, nonce: int | None = None) -> Any:
     """Another implementation's key, with every random number it draws the one given."""
     gmalg = pytest.importorskip("gmalg", reason="gmalg, the oracle for SM2, is not installed")
     draw = None if nonce is None else lambda _: nonce
-    return gmalg.SM2(scalar.to_bytes(32, "big"), sm2_curve.USER_ID, public_point(scalar), rnd_fn=draw)
+    return gmalg.SM2(scalar.to_bytes(32, "big"), sm2.USER_ID, public_point(scalar), rnd_fn=draw)
 
 
 @settings(max_examples=4, deadline=None)
@@ -98,7 +109,7 @@ def test_the_agreement_is_the_exchange_as_another_implementation_has_it(one: byt
     assert ephemeral == public
     modes = importlib.import_module("gmalg").KEYXCHG_MODE
     mode = modes.INITIATOR if public <= their_public else modes.RESPONDER
-    expected = library.end_key_exchange(32, t, their_public, sm2_curve.USER_ID, public_point(theirs), mode)
+    expected = library.end_key_exchange(32, t, their_public, sm2.USER_ID, public_point(theirs), mode)
     assert GROUP.shared_secret(one, their_public) == expected
 
 
@@ -133,7 +144,7 @@ def test_entropy_of_another_length_is_refused(length: int) -> None:
 def altered(public: bytes, change: str) -> bytes:
     x, y = public[1:33], public[33:]
     # The point's x plus p, where that still fits 32 bytes: the same point in another encoding.
-    b = sm2_curve._B
+    b = sm2._B
     small = next(value for value in range(1, 50) if pow(value**3 - 3 * value + b, (PRIME - 1) // 2, PRIME) == 1)
     small_y = pow(small**3 - 3 * small + b, (PRIME + 1) // 4, PRIME).to_bytes(32, "big")
     return {
@@ -223,7 +234,7 @@ def test_signatures_verify_in_the_library_that_made_them_too() -> None:
     signature = key.sign("p2pfl/test/1", b"message")
     der = encode_dss_signature(int.from_bytes(signature[:32], "big"), int.from_bytes(signature[32:], "big"))
     library = importlib.import_module("gmssl_pyx")
-    assert library.sm2_verify(key.public[1:], canonical(["p2pfl/test/1", b"message"]), der, sm2_curve.USER_ID)
+    assert library.sm2_verify(key.public[1:], canonical(["p2pfl/test/1", b"message"]), der, sm2.USER_ID)
 
 
 def test_a_signature_that_does_not_verify_writes_nothing(capfd: pytest.CaptureFixture[str]) -> None:
@@ -237,7 +248,7 @@ def test_a_signature_that_does_not_verify_writes_nothing(capfd: pytest.CaptureFi
 
 def with_hash(monkeypatch: pytest.MonkeyPatch, value: int) -> None:
     """Have every hash be this number: no message leads to what the tests below look at."""
-    monkeypatch.setattr(sm2_signature, "sm3", lambda _: (value % ORDER).to_bytes(32, "big"))
+    monkeypatch.setattr(sm2, "sm3", lambda _: (value % ORDER).to_bytes(32, "big"))
 
 
 def encoded(r: int, s: int) -> bytes:
@@ -356,8 +367,8 @@ def test_without_the_extra_the_user_is_told_what_to_install(missing: str, monkey
             raise ImportError(name)
         return importlib.import_module(name)
 
-    monkeypatch.setattr(sm2_curve, "import_module", absent)
+    monkeypatch.setattr(sm2, "import_module", absent)
     message = rf"SM2 needs {missing.split('.', maxsplit=1)[0]}, which is not installed: pip install 'p2pfl-mesh\[gm\]'"
-    for ask in (lambda: suite("gm", providers=[]), lambda: Sm2SigningKey(bytes(32)), sm2_curve.verify_installed):
+    for ask in (lambda: suite("gm", providers=[]), lambda: Sm2SigningKey(bytes(32)), sm2.verify_installed):
         with pytest.raises(InvalidConfig, match=message):
             ask()

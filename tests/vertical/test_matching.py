@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import Malformed, RoundFailed
-from p2pfl.crypto.matching import table
+from p2pfl.crypto.matching import read_table
 from p2pfl.crypto.suite import suite
 from p2pfl.vertical import matching
 from p2pfl.vertical.rehearsal import sides_of
@@ -50,13 +50,13 @@ def test_in_a_count_a_partner_gets_the_same_whatever_the_overlap():
 
 
 def test_the_label_holder_sees_no_overlap_with_a_single_partner(monkeypatch):
-    seen, read = [], table.read
+    seen, read = [], read_table
 
     def watched(cells, tags):
         seen.append(read(cells, tags))
         return seen[-1]
 
-    monkeypatch.setattr(table, "read", watched)
+    monkeypatch.setattr("p2pfl.vertical.matching.read_table", watched)
     found = run(terms_of("match"), members_of(range(200), range(100), range(100, 200)))
     assert found["bank"].report.common == 0
     for values in seen[-2:]:  # What it reads at each partner, which has half of its ids.

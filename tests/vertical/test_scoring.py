@@ -4,7 +4,7 @@ from functools import cache
 import numpy as np
 import pytest
 
-from p2pfl.crypto.matching.tags import Key
+from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
 from p2pfl.vertical.ids import lots
 from p2pfl.vertical.points import points_of

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from p2pfl.core.charter import BaseCharter, Charter
-from p2pfl.crypto.charter.diff import CharterDiff, Difference, compare
+from p2pfl.crypto.charter import CharterDiff, Difference, compare
 from p2pfl.node.charter.drafts import SHORT_ID, Change
 
 

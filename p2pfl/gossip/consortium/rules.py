@@ -11,7 +11,7 @@ from enum import Enum, StrEnum, auto
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End, Propose, Refuse, Sign, Start, Withdraw
 from p2pfl.core.text import size_text
-from p2pfl.crypto.charter.beacon import commitment_to
+from p2pfl.crypto.charter import commitment_to
 from p2pfl.gossip.consortium.entries import charter_name
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
 

@@ -12,9 +12,8 @@ from p2pfl.core.statements import Advert, Enrollment, Statement
 from p2pfl.core.wire import Chunk, Part, Proof, Want
 from p2pfl.gossip.group.members import MESSAGE_BURST, Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import NO_SESSION, Session
 
 ROUNDS_AHEAD = 2
 """The number of rounds after this peer's own of which statements are kept."""

@@ -18,9 +18,8 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import GroupStatus
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.deadlines import LONGEST_SUM
-from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import NO_SESSION, Session
 from p2pfl.gossip.round.traffic import MIN_RATE, usual_seconds
 
 

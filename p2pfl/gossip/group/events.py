@@ -12,8 +12,7 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.membership import Standing
 from p2pfl.gossip.round.audit import Verdict
 from p2pfl.gossip.round.conviction import Conviction
-from p2pfl.gossip.round.progress import NO_SESSION
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import NO_SESSION, Session
 
 
 def round_ended(

@@ -29,11 +29,10 @@ from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.chunks import bounds, digest
 from p2pfl.gossip.round.deadlines import LONGEST_SUM, REPEATS
-from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import Keyring, Released, verified_release
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.session import NO_SESSION, Outcome, Session
 from p2pfl.gossip.round.traffic import MIN_RATE
 from p2pfl.gossip.vectors import write_mean, write_median
 

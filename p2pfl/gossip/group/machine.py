@@ -53,7 +53,7 @@ from p2pfl.gossip.group.proven import proven_average, proven_last
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.gossip.group.start import START, Start
 from p2pfl.gossip.group.state import GroupState
-from p2pfl.gossip.group.suspension.left_out import LeftOut
+from p2pfl.gossip.group.suspension import LeftOut
 from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.last_average import LastAverage

@@ -63,8 +63,8 @@ class Suspended:
 
     Attributes:
         resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
-        aside: who stands aside after a standstill; see `p2pfl.gossip.group.suspension.standstill`.
-        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension.unready`.
+        aside: who stands aside after a standstill; see `p2pfl.gossip.group.suspension`.
+        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension`.
         follows_failure: whether the last round of this peer gave it no whole average.
         paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
     """

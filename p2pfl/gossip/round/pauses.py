@@ -58,7 +58,7 @@ def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> s
     for kind in (Reveal, Challenge, Products):
         if silent := leaves.difference(context.statements.signed(kind, holdings.enrolled.id)):
             return silent
-    return set()  # `p2pfl.gossip.group.suspension.common_cause` finds whose products are wrong.
+    return set()  # `p2pfl.gossip.group.suspension` finds whose products are wrong.
 
 
 @dataclass

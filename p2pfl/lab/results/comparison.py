@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from html import escape
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,6 @@ from p2pfl.core.text import size_text
 from p2pfl.lab.results.figures import comparison_figure, files_of, png, run_figure, spread, trend_figure
 from p2pfl.lab.results.labels import labels_of, metric_words, trend_of
 from p2pfl.lab.results.results import Results
-from p2pfl.lab.results.tables import html_of, latex_of
 from p2pfl.node.disk.store import write_atomic
 
 NEAR = 0.95
@@ -235,3 +236,41 @@ def _parts(widths: Mapping[str, int], room: int) -> Iterator[list[str]]:
             part = []
         part.append(name)
     yield part
+
+
+# Tables of results as HTML for notebooks, and as LaTeX for papers. Text of users stays text in both.
+
+Columns = Mapping[str, Sequence[str]]
+"""The cells of each column, by its name."""
+
+
+def html_of(title: str, labels: Sequence[str], columns: Columns, picture: bytes) -> str:
+    """Return a title, a table and a figure.
+
+    Args:
+        title: the title.
+        labels: the name of each row; all are empty if there is only one row.
+        columns: the cells.
+        picture: the figure as PNG.
+    """
+    names = ["", *columns] if any(labels) else [*columns]
+    rows = [
+        [*([label] if any(labels) else []), *(cells[place] for cells in columns.values())]
+        for place, label in enumerate(labels)
+    ]
+    head = "".join(f"<th>{escape(name)}</th>" for name in names)
+    body = "".join("<tr>" + "".join(f"<td>{escape(cell)}</td>" for cell in row) + "</tr>" for row in rows)
+    image = base64.b64encode(picture).decode()
+    return (
+        f"<p>{escape(title)}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
+        f'<img alt="" style="max-width: 100%" src="data:image/png;base64,{image}">'
+    )
+
+
+def latex_of(labels: Sequence[str], columns: Columns) -> str:
+    r"""Return a `tabular` for the LaTeX package booktabs."""
+    cells = {"": labels, **columns} if any(labels) else columns
+    table = pd.DataFrame({name: [" ".join(cell.split()) for cell in column] for name, column in cells.items()})
+    layout = ("l" if any(labels) else "") + "r" * len(columns)
+    text: str = table.to_latex(index=False, escape=True, column_format=layout)
+    return text

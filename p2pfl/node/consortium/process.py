@@ -24,7 +24,7 @@ from p2pfl.core.extras import missing_extra
 from p2pfl.core.text import printable
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyring import Signer
-from p2pfl.crypto.sm2.signature import Sm2SigningKey
+from p2pfl.crypto.sm2 import Sm2SigningKey
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder, job_in_force
 from p2pfl.node.consortium.job_transport import ASK, JobTransport

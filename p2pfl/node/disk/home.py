@@ -14,11 +14,9 @@ from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.config import DEFAULT_DATASET, DatasetLimits, PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
-from p2pfl.crypto.charter.beacon import commitment_to, drawn_from
-from p2pfl.crypto.charter.signatures import charter_faults, salt_of
-from p2pfl.crypto.charter.succession import continues, has_majority, kept_keys
+from p2pfl.crypto.charter import charter_faults, commitment_to, continues, drawn_from, has_majority, kept_keys, salt_of
 from p2pfl.crypto.identity import Identity
-from p2pfl.crypto.sm2.signature import Sm2SigningKey
+from p2pfl.crypto.sm2 import Sm2SigningKey
 from p2pfl.crypto.suite import SUITES
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.charter_file import load_any_charter

@@ -23,8 +23,7 @@ from p2pfl.crypto.keyfile import (
     seal_identity,
     seal_sm2_key,
 )
-from p2pfl.crypto.sm2.curve import PRIVATE_BYTES
-from p2pfl.crypto.sm2.signature import Sm2SigningKey
+from p2pfl.crypto.sm2 import PRIVATE_BYTES, Sm2SigningKey
 
 KEY_MODE, FOLDER_MODE = 0o600, 0o700
 LOCK_FILE = ".lock"

@@ -8,27 +8,403 @@ never blocks a neighbor that sends.
 This peer keeps links to the members that the protocol seeks. Another member may also open a link, and keeps it as long
 as it wants. Address records are stored and passed on here; the protocol does not see them.
 
-This file opens and closes links. `link_state.py` has their state, `link_writer.py` sends, `link_reader.py` receives.
+`Link` has the state of one link, `LinkWriter` sends, `LinkReader` receives, and `Links` opens and closes them all.
 """
 
 import random
-from collections.abc import Callable, Collection, Iterable
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Protocol
 
 import trio
 
-from p2pfl.core.errors import StreamReset, TransportError
+from p2pfl.core.errors import Malformed, RemoteError, StreamReset, TransportError
 from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.core.machine import Block
 from p2pfl.core.terms import LARGE
-from p2pfl.core.wire import SPOKEN, Hello, Versions
-from p2pfl.node.network.budget import send_seconds
+from p2pfl.core.wire import (
+    MAX_HEADER_BYTES,
+    MAX_MESSAGE_BYTES,
+    SPOKEN,
+    Chunk,
+    Hello,
+    Message,
+    Versions,
+    Whereabouts,
+    digest,
+    encode_header,
+    payload_length,
+)
+from p2pfl.node.network.budget import SKIPPED_BYTES, SLICE, Allowance, ReceiveCredit, receive_seconds, send_seconds
 from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.framing import (
+    SMALL_PAYLOAD,
+    first_frame,
+    read_bulk_header,
+    read_message,
+    read_payload,
+    skip_payload,
+    whole_frame,
+    write_bulk,
     write_message,
 )
-from p2pfl.node.network.link_reader import LinkReader
-from p2pfl.node.network.link_state import Link, LinkEvents
-from p2pfl.node.network.link_writer import LinkWriter
-from p2pfl.node.network.transport import LaneKind, OutgoingLane, Transport
+from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane, Transport
+
+MAX_CONTROL, MAX_BULK = 256, 4
+"""Most messages queued for a neighbor that reads slowly. Beyond that the oldest are dropped, because newer messages
+replace them."""
+
+
+class LinkEvents(Protocol):
+    """The receiver of link events."""
+
+    def link_up(self, peer: PeerId) -> None:
+        """Handle a link that is up now."""
+
+    def link_down(self, peer: PeerId, reason: str) -> None:
+        """Handle the loss of a link that was up."""
+
+    def message(self, peer: PeerId, message: Message) -> None:
+        """Handle a message without a payload."""
+
+    def offer(self, peer: PeerId, message: Message) -> bool:
+        """Return whether to receive the payload of `message`; otherwise it is skipped."""
+
+    def bulk(self, peer: PeerId, message: Message, payload: Block) -> None:
+        """Handle a message with its payload."""
+
+    def fault(self, peer: PeerId, error: RemoteError) -> None:
+        """Handle something invalid from a neighbor, whose link is closed."""
+
+
+class Link:
+    """The state of the link to one neighbor."""
+
+    def __init__(self, peer: PeerId, sought: bool, version: int, events: LinkEvents) -> None:
+        self.peer = peer
+        self._events = events
+        self.version = version
+        self.sought = sought
+        self.retry = trio.Event()
+        self.incoming: dict[LaneKind, trio.CancelScope] = {}
+        self.allowance = Allowance()
+        self.greeted = False
+        self.outgoing: trio.CancelScope | None = None
+        self.up = False
+        self.came_up = False
+        self.banned_until = Seconds(0.0)
+        self.queues: dict[LaneKind, deque[tuple[Message, memoryview | None, bytes]]] = {
+            LaneKind.CONTROL: deque(maxlen=MAX_CONTROL),
+            LaneKind.BULK: deque(maxlen=MAX_BULK),
+        }
+        self.idle = {kind: trio.lowlevel.ParkingLot() for kind in LaneKind}
+        """Where the writer of each lane waits for messages, so that a message wakes no other task."""
+        self.lanes: dict[LaneKind, OutgoingLane] = {}
+        self.writing = 0
+        self.sending = 0
+        """Bytes of the payload that is being written."""
+        self.changed = trio.Event()
+
+    @property
+    def unsent(self) -> int:
+        """Bytes of payloads that have not left yet."""
+        return self.sending + sum(len(payload or b"") for _, payload, _ in self.queues[LaneKind.BULK])
+
+    def notify(self) -> None:
+        """Wake all tasks that wait for a change of this link."""
+        self.changed.set()
+        self.changed = trio.Event()
+
+    @property
+    def is_banned(self) -> bool:
+        """Whether the neighbor is ignored for having broken the protocol."""
+        return self.banned_until > 0 and self.banned_until > trio.current_time()
+
+    def retry_now(self) -> None:
+        """Skip the pause before the next attempt."""
+        self.retry.set()
+        self.notify()
+
+    def take_down(self, reason: str) -> None:
+        """Drop what is queued, end the outgoing lanes, and report the loss if the link was up."""
+        for queue in self.queues.values():
+            queue.clear()
+        if self.outgoing is not None:
+            self.outgoing.cancel()
+        if self.up:
+            self.up = False
+            self._events.link_down(self.peer, reason)
+        self.notify()
+
+
+# Sending
+
+MAX_JOINED = 16
+"""Most messages without a payload in one write. They have a few hundred bytes each, and at most 40 KiB."""
+DEADLINE_STEP = Seconds(0.5)
+"""By how much the deadline for sending a message may be off. A guess: a hundredth of the time for it."""
+STALLED, FEW_BYTES = Seconds(0.25), 64 * 1024
+"""If fewer bytes leave this peer in this time, the receivers of waiting payloads read nothing. Guesses."""
+
+
+class LinkWriter:
+    """Sends messages on a peer's links."""
+
+    def __init__(self, links: Mapping[PeerId, Link], transport: Transport) -> None:
+        self._links, self._transport = links, transport
+        self._payload_left = trio.Event()
+        self._held: dict[tuple[Link, LaneKind], None] | None = None
+        """Between `hold` and `flush`, the lanes that got messages, in order."""
+
+    def send(self, peer: PeerId, message: Message) -> None:
+        """Queue a message without a payload. It is dropped if the link is down."""
+        self._queue(peer, LaneKind.CONTROL, (message, None, b""))
+
+    def send_bulk(self, peers: Sequence[PeerId], message: Message, payload: memoryview) -> None:
+        """Queue a message with a payload, which must not change from now on. It is dropped if the link is down."""
+        trailer = b"" if isinstance(message, Chunk) else digest(payload)  # only old peers need that of a chunk
+        for peer in peers:
+            self._queue(peer, LaneKind.BULK, (message, payload, trailer))
+
+    def _queue(self, peer: PeerId, kind: LaneKind, item: tuple[Message, memoryview | None, bytes]) -> None:
+        link = self._links.get(peer)
+        if link is not None and link.up:
+            link.queues[kind].append(item)
+            if self._held is None:
+                link.idle[kind].unpark_all()
+            else:
+                self._held[link, kind] = None
+
+    def hold(self) -> None:
+        """Collect what is sent until `flush`, which must be called before any other task runs."""
+        self._held = {}
+
+    def flush(self) -> None:
+        """Write small messages at once, which takes half the time of waking their lane's task; leave it the others."""
+        held, self._held = self._held, None
+        frames: dict[tuple[int, int], tuple[Message, bytes]] = {}  # Most messages go to several neighbors.
+        for link, kind in held or ():
+            queue, version, parts = link.queues[kind], link.version, []
+            if not queue or not link.idle[kind]:
+                continue
+            lane = link.lanes[kind]
+            for message, payload, trailer in tuple(queue) if len(queue) <= MAX_JOINED else ():
+                if payload is None:
+                    if (key := (id(message), version)) not in frames:
+                        frames[key] = message, encode_header(message, version)
+                    parts.append(frames[key][1])
+                elif len(payload) <= SMALL_PAYLOAD and lane.write_now(whole_frame(message, payload, trailer, version)):
+                    queue.popleft()
+                else:
+                    break
+            if parts and lane.write_now(b"".join(parts)):
+                queue.clear()
+            if queue:
+                link.idle[kind].unpark_all()
+
+    async def make_room(self, size: int) -> None:
+        """Wait until payloads of at most `size` bytes wait to be sent, or until nothing more leaves this peer."""
+        while sum(link.unsent for link in self._links.values()) > size:
+            before = self._transport.bytes_out
+            with trio.move_on_after(STALLED) as waiting:
+                await self._payload_left.wait()
+            if waiting.cancelled_caught and self._transport.bytes_out - before < FEW_BYTES:
+                return
+
+    async def write(self, link: Link, kind: LaneKind, lane: OutgoingLane) -> None:
+        """Write what is queued for a lane, until the link goes down."""
+        queue = link.queues[kind]
+        try:
+            is_writing = False
+            while not is_writing:  # The deadline of the last message may pass while there is nothing to write.
+                with trio.CancelScope() as progress:
+                    while True:
+                        while not queue:
+                            await link.idle[kind].park()
+                        if progress.cancel_called:
+                            break
+                        is_writing = True
+                        await self._write_queued(link, queue, lane, progress)
+                        is_writing = False
+                        link.notify()
+            link.take_down("reads nothing")
+        except StreamReset as error:
+            # Not raised: both writers of a broken connection fail, and the first failure cancels the other writer.
+            link.take_down(str(error))
+
+    async def _write_queued(
+        self,
+        link: Link,
+        queue: deque[tuple[Message, memoryview | None, bytes]],
+        lane: OutgoingLane,
+        progress: trio.CancelScope,
+    ) -> None:
+        while queue:
+            message, payload, trailer = queue.popleft()
+            link.writing += 1
+            # A scope or a deadline for each message would add a quarter to the cost of a small one.
+            deadline = trio.current_time() + send_seconds(message)
+            if abs(deadline - progress.deadline) > DEADLINE_STEP:
+                progress.deadline = deadline
+            try:
+                if payload is None:
+                    # What the protocol says at once goes out in one record, with one system call.
+                    further = [queue.popleft()[0] for _ in range(min(len(queue), MAX_JOINED - 1))]
+                    await write_message(lane, message, *further, version=link.version)
+                else:
+                    link.sending = len(payload)
+                    await write_bulk(lane, message, payload, trailer, link.version)
+            finally:
+                link.writing -= 1
+                if payload is not None:
+                    link.sending = 0
+                    self._payload_left.set()
+                    self._payload_left = trio.Event()
+
+
+# Receiving: messages go to the protocol, and address records to the other neighbors.
+
+
+class LinkReader:
+    """Receives messages on a peer's links."""
+
+    def __init__(
+        self,
+        links: Mapping[PeerId, Link],
+        writer: LinkWriter,
+        directory: Directory,
+        events: LinkEvents,
+        versions: Versions,
+    ) -> None:
+        self._links, self._writer, self._directory = links, writer, directory
+        self._events, self._versions = events, versions
+        self._credit = ReceiveCredit()
+        self._tired: set[Allowance] = set()
+        """The allowances that will soon ask for a rest."""
+
+    async def accept(self, kind: LaneKind, lane: IncomingLane) -> None:
+        """Read an incoming lane until it ends. This is the transport's `LaneHandler`."""
+        link = self._links.get(lane.peer)
+        if link is None or link.is_banned:
+            await lane.reset()
+            return
+        reading = trio.CancelScope()
+        if kind in link.incoming:
+            link.incoming[kind].cancel()
+        link.incoming[kind] = reading
+        link.retry_now()
+        reason = "sent an announced payload too slowly"
+        with reading:
+            try:
+                await self._read(link, kind, lane, reading)
+                reason = "closed by the neighbor"
+            except RemoteError as error:
+                self._events.fault(link.peer, error)
+                reason = error.reason
+            except TransportError as error:
+                reason = str(error)
+        await lane.reset()
+        if link.incoming.get(kind) is not reading:
+            return  # the neighbor opened a newer lane of this kind
+        del link.incoming[kind]
+        link.notify()
+        if kind is LaneKind.CONTROL:
+            link.greeted = False
+        # If one lane is closed cleanly, the last messages on the other may still be on their way.
+        if reason != "closed by the neighbor" or not link.incoming:
+            link.take_down(reason)
+
+    async def _read(self, link: Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> None:
+        if kind is LaneKind.CONTROL and not await self._read_hello(link, lane):
+            return
+        max_header = MAX_HEADER_BYTES if kind is LaneKind.BULK else MAX_MESSAGE_BYTES
+        take = partial(self._take, link, kind is LaneKind.BULK, max_header, reading)
+        while not link.is_banned:
+            lane.divert(take)
+            found = await read_bulk_header(lane, max_header, link.allowance, self._versions)
+            if found is None:
+                break
+            message, is_hashed = found
+            is_bulk = payload_length(message) > 0
+            if is_bulk != (kind is LaneKind.BULK):
+                raise Malformed(f"sent a message of the wrong kind on its {kind} lane", link.peer)
+            if isinstance(message, Whereabouts):
+                self._learn(link, message)
+            elif not is_bulk:
+                self._events.message(link.peer, message)
+            elif self._events.offer(link.peer, message):
+                async with self._credit.take(payload_length(message)):
+                    reading.deadline = trio.current_time() + receive_seconds(message)
+                    payload = await read_payload(lane, message, is_hashed=is_hashed)
+                    reading.deadline = float("inf")
+                self._events.bulk(link.peer, message, payload)
+                del payload  # or it would stay in memory until the next one has arrived
+            elif not link.is_banned:
+                await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
+
+    def _take(self, link: Link, is_bulk: bool, max_header: int, reading: trio.CancelScope, data: memoryview) -> int:
+        """Pass on the ordinary messages at the start of `data`, and return their length; `_read` gets the rest."""
+        taken = 0
+        while taken < len(data) and not reading.cancel_called and not link.is_banned:
+            found = first_frame(data[taken:], max_header, link.allowance, self._versions)
+            if found is None:
+                break
+            message, payload, length = found
+            if bool(payload) != is_bulk or isinstance(message, Whereabouts):
+                break
+            taken += length
+            if not is_bulk:
+                self._events.message(link.peer, message)
+            elif self._events.offer(link.peer, message):
+                self._events.bulk(link.peer, message, memoryview(bytearray(payload)))
+            else:
+                link.allowance.note(len(payload) / SKIPPED_BYTES)
+        if link.is_banned:
+            reading.cancel()
+            return len(data)
+        if not link.allowance.has_room(SLICE / 2):
+            self._tired.add(link.allowance)
+        return taken
+
+    def rested(self) -> None:
+        """Note that a task runs that reads no lane, so that no lane has to pause for it."""
+        while self._tired:
+            self._tired.pop().rested(trio.current_time())
+
+    async def _read_hello(self, link: Link, lane: IncomingLane) -> bool:
+        """Read the first message of a control lane; return False if the lane was closed before it."""
+        link.greeted = False
+        message = await read_message(lane, versions=self._versions)
+        if message is None:
+            return False
+        if not isinstance(message, Hello):
+            raise Malformed("did not send Hello as its first message", link.peer)
+        link.version = self._versions.common(message.versions)
+        self._events.message(link.peer, message)
+        if not link.is_banned:
+            link.greeted = True
+            link.notify()
+        return True
+
+    def _learn(self, link: Link, record: Whereabouts) -> None:
+        """Store an address record, and pass it on if it is new.
+
+        Raises:
+            RemoteError: the record is invalid.
+        """
+        news = self._directory.learn(record, link.peer, Seconds(trio.current_time()))
+        if news is None:
+            return
+        for other in self._links.values():
+            if other.up and (other is not link or news is not record):
+                self._writer.send(other.peer, news)
+        moved = self._links.get(PeerId(news.member))
+        if moved is not None and not moved.up:
+            moved.retry_now()
+
+
+# Opening and closing
 
 DIAL_TIMEOUT = Seconds(10.0)
 PATIENCE = Seconds(2.0)

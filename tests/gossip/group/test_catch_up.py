@@ -12,9 +12,8 @@ from p2pfl.core.wire import Chunk, Message, Part, Proof, Want
 from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import released_base
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.session import NO_SESSION, Outcome, Session
 from p2pfl.gossip.round.traffic import MIN_RATE
 from tests.pump import GroupPump, Node
 

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.feasibility import topology_faults
-from p2pfl.gossip.group.suspension.left_out import LeftOut
+from p2pfl.gossip.group.suspension import LeftOut
 from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.session import Session

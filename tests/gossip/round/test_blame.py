@@ -219,7 +219,7 @@ def test_who_complains_about_a_right_deal_is_convicted(
                 *(Send(peer, message) for peer in context.terms.roster if peer != context.terms.roster[LIAR]),
             ]
 
-    monkeypatch.setattr("p2pfl.gossip.round.progress.Enroll", Slanderer)
+    monkeypatch.setattr("p2pfl.gossip.round.session.Enroll", Slanderer)
     check(Protected(members, rounds=2), members, dead, Lie.COMPLAINT)
 
 

@@ -184,7 +184,7 @@ def test_nobody_chooses_a_session_of_a_few(
 ) -> None:
     """The liar proposes three. Of eight, it only costs time: all others are in the sum, also beside one that dies."""
     liar, victims = members - 1, (0, 1)
-    monkeypatch.setattr("p2pfl.gossip.round.progress.Enroll", chooses_session(liar, lambda round: victims))
+    monkeypatch.setattr("p2pfl.gossip.round.session.Enroll", chooses_session(liar, lambda round: victims))
     pump = type("Drawn", (kind,), {"masked": masked, "early": (*victims, liar)})(members, rounds=2)
     # Nobody else learns in time that the liar takes part.
     chain(pump, lambda s, r, m: s == liar and says(m, Advert) and m.round < 2 and r not in victims and pump.now < 0.5)
@@ -219,7 +219,7 @@ def test_an_enrollment_by_one_that_takes_no_part_counts_as_absent(monkeypatch: p
             named = tuple(adverts[member].digest() for member in members)
             return context.state(Enrollment(context.terms.round, 0, members, named))
 
-    monkeypatch.setattr("p2pfl.gossip.round.progress.Enroll", Outside)
+    monkeypatch.setattr("p2pfl.gossip.round.session.Enroll", Outside)
     pump = Federation(4, rounds=1)
     pump.start()
     pump.run(until=lambda: all(node.rounds for node in pump.honest(3)), limit=1000)
@@ -278,7 +278,7 @@ def test_the_center_of_a_star_cannot_sum_with_a_few_of_its_leaves(
     assert center is not None
     leaves = [place for place in range(8) if place not in (center, dead)]
     stage = chooses_session(center, lambda round: (leaves[0], leaves[1]))
-    monkeypatch.setattr("p2pfl.gossip.round.progress.Enroll", stage)
+    monkeypatch.setattr("p2pfl.gossip.round.session.Enroll", stage)
     pump = Star(8, rounds=1)
     pump.start()
     if dead is not None and dead != center:

@@ -20,10 +20,9 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, encode_header
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.progress import NO_SESSION
 from p2pfl.gossip.round.release import proof_of, verified_release
 from p2pfl.gossip.round.rules import Certificate, Enrolled, Terms, session_id
-from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session import NO_SESSION, Session
 from p2pfl.gossip.round.statement_store import Statements
 from tests.pump import FastKeyring, GroupPump
 

@@ -10,9 +10,7 @@ from p2pfl.commands.inviting import _invitation
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig, Unreachable
-from p2pfl.crypto.charter.guest_keys import seat
-from p2pfl.crypto.charter.signatures import sign_charter
-from p2pfl.crypto.charter.succession import take_stance
+from p2pfl.crypto.charter import seat, sign_charter, take_stance
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.change_exchange import CHANGES
 from p2pfl.node.charter.drafts import KEPT, Drafts, DraftStore

@@ -18,10 +18,9 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.core.terms import ModelTerms, SecurityTerms, TaskTerms
-from p2pfl.crypto.charter.beacon import beacon_of
-from p2pfl.crypto.charter.signatures import charter_faults, sign_charter
+from p2pfl.crypto import sm2
+from p2pfl.crypto.charter import beacon_of, charter_faults, sign_charter
 from p2pfl.crypto.identity import Identity
-from p2pfl.crypto.sm2 import curve as sm2_curve
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import flatten, initial, load_model, save_model
 from p2pfl.node.charter.membership import join_charter, own_membership
@@ -582,7 +581,7 @@ def test_without_the_extra_no_sm2_key_is_made_and_the_user_is_told_what_to_insta
     def absent(name: str) -> Any:
         raise ImportError(name)
 
-    monkeypatch.setattr(sm2_curve, "import_module", absent)
+    monkeypatch.setattr(sm2, "import_module", absent)
     home, _ = create_home(tmp_path / "ant", PeerConfig(name="ant", announce=("/ip4/192.0.2.1/tcp/1",)))
     charter, _ = gm_draft(tmp_path / "draft")
     assert fault(lambda: home.member(charter)).endswith("which is not installed: pip install 'p2pfl-mesh[gm]'")

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 
 from p2pfl.core.errors import Malformed, P2pflError, RemoteError, TransportError
 from p2pfl.core.text import printable
-from p2pfl.crypto.matching.tags import POINT_BYTES, Key
+from p2pfl.crypto.matching import POINT_BYTES, Key
 from p2pfl.crypto.suite import suite
 from p2pfl.node.disk.store import replace_durably
 from p2pfl.node.jobs.kind import OwnJob

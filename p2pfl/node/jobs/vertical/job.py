@@ -69,7 +69,7 @@ class VerticalKind(Kind[VerticalCharter]):
     def check(self, job: Own) -> Checked:
         """Read the table as the job will, and ask for the consent that the job needs."""
         from p2pfl.crypto.homomorphic import paillier
-        from p2pfl.crypto.matching.tags import curve_of
+        from p2pfl.crypto.matching import curve_of
 
         terms, members = job.charter.vertical, len(job.charter.members)
         is_holder, warnings = job.member == terms.holder, []

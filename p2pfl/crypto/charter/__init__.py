@@ -1,1 +1,0 @@
-"""Signing, comparing and merging charters, and the values that are derived from one."""

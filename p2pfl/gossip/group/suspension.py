@@ -1,0 +1,277 @@
+"""Suspends members from some sums, without proof and without an accusation.
+
+Each cause has its class. The last class of the file puts them together for the group's machine.
+"""
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from p2pfl.core.machine import Effect, Emit, Vector
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.chunks import digest
+from p2pfl.gossip.round.context import Suspended
+from p2pfl.gossip.round.pauses import FORGIVEN, Pauses
+from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.session import Session
+
+# Finds the member that spoils sums in a way that masks hide, and leaves it out of the next ones.
+#
+# A sum is spoiled if its average is far beyond the step limit, or if products contradict it although it is right.
+# Nobody sees whose update or products did that. But that member was in every such sum, so each of them clears all
+# others. Where groups change, that is enough. Where they do not, the members that are left take turns to pause. This
+# proves nothing, so nobody is excluded: a member that pauses still adopts the averages, and returns by itself.
+
+TURNS = 0, 4, 16, 64
+"""For how many sums members take turns after a spoiled one, by how many spoiled sums have cleared nobody. The only
+member that is left pauses for 16 at least. Guesses: a member that always lies ends up spoiling one sum in 65."""
+
+
+class CommonCause:
+    """Whom one peer leaves out because of spoiled sums."""
+
+    def __init__(self) -> None:
+        self._possible: frozenset[int] = frozenset()
+        """The other members that were in all spoiled sums."""
+        self._level = 0
+        self._left = 0
+        """For how many sums one of them still pauses; below zero, how many there were since."""
+        self._turns_from = 0
+        """The first round in which members may take turns again."""
+
+    def paused(self, terms: Terms) -> tuple[int, ...]:
+        """Return who pauses in a round: one member or none. Peers that saw the same sums draw the same one."""
+        present = self._possible.intersection(terms.group) if self._left > 0 else ()
+        if len(self._possible) > 1 and terms.round < self._turns_from:
+            return ()
+        return tuple(sorted(present, key=lambda who: terms.leader_rank(b"pause", who))[:1])
+
+    def note_void(self, terms: Terms) -> None:
+        """Stop taking turns for a while: if an honest member pauses, a liar can keep the rest from any sum."""
+        if self.paused(terms):
+            self._turns_from = terms.round + FORGIVEN
+
+    def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> tuple[list[int], int] | None:
+        """Count a sum.
+
+        Args:
+            terms: of its round.
+            survivors: who was in it.
+            is_spoiled: see the module.
+
+        Returns:
+            The one or two members that are left, and for how many sums one pauses; None if no long pause begins.
+        """
+        if not is_spoiled:
+            self._left -= not self._possible.isdisjoint(terms.group)
+            self._possible = self._possible if self._left > -FORGIVEN else frozenset()
+            return None
+        others = frozenset(survivors) - {terms.me}
+        if self._possible.isdisjoint(others):  # A single spoiled sum can be an accident, such as a member's lost disk.
+            self._possible, self._left, self._level = others, 0, 0
+            return None
+        self._level = min(self._level + (self._possible <= others), len(TURNS) - 1)
+        self._possible &= others
+        self._level = max(self._level, 2) if len(self._possible) == 1 else self._level
+        self._left = TURNS[self._level]
+        return (
+            (sorted(self._possible), self._left)
+            if len(self._possible) <= 2 <= self._level and self.paused(terms)
+            else None
+        )
+
+
+# Ends a standstill without knowing its cause: the members take turns to stand aside, until a round has a sum.
+#
+# Messages with the right timing can make honest members miss each other, and leave nothing to prove. But a member that
+# stands aside neither leads nor joins a session, so nobody waits for what it says. The turn follows from the round's
+# number alone. So peers that saw different things agree again once all have seen the standstill.
+#
+# This is for rounds with all members in one group. With several groups, those without the liar go on.
+
+FAILURES = 3
+"""After so many failed rounds in a row, the turns begin. A guess: a death or a restart costs one."""
+FIRST, AGAIN = 4, 16
+"""For how many more rounds the member stays aside whose turn brought a sum: once, and if the standstill returns."""
+
+
+class Standstill:
+    """Who stands aside, as one peer sees it."""
+
+    def __init__(self) -> None:
+        self._failures, self._next = 0.0, 0
+        self._kept: int | None = None
+        self._until = -FORGIVEN
+        """The last round in which the member `_kept` stands aside."""
+
+    def aside(self, terms: Terms) -> int | None:
+        """Return who stands aside in a round. Nobody does for a peer that has missed the round before."""
+        is_all = terms.center is None and len(terms.group) == len(terms.roster) > terms.min_survivors
+        if not terms.guards.suspends or not is_all or terms.round != self._next:
+            return None
+        if self._kept is not None:
+            return self._kept
+        return terms.group[terms.round % len(terms.group)] if self._failures >= FAILURES else None
+
+    def note(
+        self, terms: Terms, averaged: Collection[int], *, was_tried: bool, has_cause: bool = False
+    ) -> tuple[int, int] | None:
+        """Count a round.
+
+        Args:
+            terms: of the round.
+            averaged: who was in its session, if that gave a whole average; else nobody.
+            was_tried: whether enough members were there for a sum.
+            has_cause: whether a pause may mend its failure. Then it counts half, so that pauses are tried first.
+
+        Returns:
+            The member that stays aside from now on, and for how many rounds; None if there is no news.
+        """
+        aside = self.aside(terms)
+        # Only a sum ends the count. A liar can make each peer in turn miss some rounds.
+        self._next = terms.round + 1
+        if not averaged:
+            self._failures, self._kept = self._failures + was_tried / (1 + has_cause), None
+        elif aside is None or aside in averaged or (self._kept is not None and terms.round >= self._until):
+            self._failures, self._kept = 0, None
+        elif self._kept is None:
+            rounds = AGAIN if terms.round < self._until + FORGIVEN else FIRST
+            self._kept, self._until = aside, terms.round + rounds
+            return aside, rounds
+        return None
+
+
+# Remembers who has kept sessions from beginning, so that the next rounds do not fail in the same way.
+#
+# Silence cannot be proven, and a bad link looks the same. So nobody is accused, and the member still adopts the
+# averages. Peers need not agree. In a group, the member is left out if the leader and as many others as may collude
+# remember it; else all join a session with it.
+#
+# A center can make any leaf look silent to the other leaves. So unless the center itself was not ready, a leaf
+# remembers only the star that never began, and holds nothing against its members elsewhere.
+
+LONGEST = 32
+"""For how many rounds a member is left out at most. A guess, as is `MADE_UP`."""
+MADE_UP = 0.25
+"""How much of a failed attempt a member makes up for with each sum that it takes part in."""
+
+
+class Cause(NamedTuple):
+    """A member, or the star whose center it is."""
+
+    who: int
+    is_star: bool = False
+
+
+@dataclass
+class _Record:
+    failures: float = 0.0
+    left: int = 0
+    """For how many more rounds it is left out. Only those count in which this peer meets it: a group that was delayed
+    skips many."""
+
+
+class Unready:
+    """Whom one peer leaves out of the first attempt to enroll: for 4 rounds after 2 failures, doubled by each more."""
+
+    def __init__(self) -> None:
+        self._records: dict[Cause, _Record] = {}
+
+    @property
+    def members(self) -> frozenset[int]:
+        """The members that are left out wherever this peer meets them."""
+        return frozenset(cause.who for cause, record in self._records.items() if record.left and not cause.is_star)
+
+    def left_out(self, terms: Terms) -> int | None:
+        """Return who is left out in a round; of several members, the one that has failed most."""
+        failures = {cause.who: record.failures for cause, record in self._met(terms) if record.left}
+        return max(failures, key=failures.__getitem__, default=None)
+
+    def _met(self, terms: Terms) -> list[tuple[Cause, _Record]]:
+        records = self._records.items()
+        return [(of, each) for of, each in records if of.who in ((terms.center,) if of.is_star else terms.group)]
+
+    def note(self, session: Session) -> list[tuple[Cause, int]]:
+        """Count a round; return who is left out from now on, and for how many rounds."""
+        failed, found = _failures(session), list[tuple[Cause, int]]()
+        for cause, record in self._met(session.terms):
+            # A session without the member tolerates less, which a liar could use to spoil each of them.
+            is_missed = session.spent and not session.is_released and cause.who not in session.enrolled
+            record.left = 0 if is_missed else max(0, record.left - 1)
+            if session.is_released and cause.who in session.enrolled and cause not in failed:
+                record.failures = max(0.0, record.failures - MADE_UP)
+        for cause, attempts in failed.items():
+            record = self._records.setdefault(cause, _Record())
+            record.failures = min(record.failures + attempts, math.log2(LONGEST))
+            if record.failures > 1:
+                record.left = 2 ** math.ceil(record.failures)
+                found.append((cause, record.left))
+        return found
+
+
+def _failures(session: Session) -> dict[Cause, int]:
+    """Return how many attempts of a round have failed because of whom."""
+    terms, failed = session.terms, session.failed_attempts
+    if failed is None:
+        return {}
+    # An honest member that is out of step with its star may advert and then pass the round, which costs one attempt.
+    least = 1 if terms.center is None else 2
+    heard = set(terms.group) - {terms.me} if terms.center in (None, terms.me) else {terms.center}
+    found = {Cause(who): count for who, count in failed.items() if who in heard and count >= least}
+    if found or terms.center is None or terms.center == terms.me or session.spent or session.survivors:
+        return found
+    return {Cause(terms.center, is_star=True): session.attempt} if session.attempt >= least else {}
+
+
+# Whom a peer leaves out of sums without a proof: for a while, and without an accusation.
+
+
+class LeftOut:
+    """The pauses after lost chunks (`Pauses`), spoiled sums (`CommonCause`) and failed rounds (`Standstill`).
+
+    And those after failed attempts to enroll (`Unready`).
+    """
+
+    def __init__(self, plan: GroupPlan) -> None:
+        self._plan, self._lost, self._spoiled, self._standstill = plan, Pauses(), CommonCause(), Standstill()
+        self._has_failed, self.unready = False, Unready()
+        self._far = b""
+        """The digest of the last average, if it was far and members may stop; else empty."""
+
+    def suspended(self, terms: Terms, resting: frozenset[int]) -> Suspended:
+        """Return whom a new session leaves out. Members pause in this order, as far as the sum can spare them."""
+        paused = tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(terms))))
+        return Suspended(resting, self._standstill.aside(terms), self.unready.left_out(terms), self._has_failed, paused)
+
+    def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
+        """Count a session that has ended, given its average if that was far away; return notes on pauses that begin."""
+        plan, terms, notes = self._plan, session.terms, list[Effect]()
+        self._has_failed = not session.is_released
+        was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
+        causes, averaged = session.causes_of_loss(), session.enrolled if session.is_released else ()
+        # `AnonymitySets` can forbid to pause a liar whose far averages keep the bases apart, so such rounds count as
+        # failed. But if enough members have adopted the last one as it was, this peer's limit is merely narrower than
+        # theirs.
+        is_lost = far is not None and terms.may_stop and not (self._far and session.is_base_of_enough(self._far))
+        self._far = digest(far) if far is not None and terms.may_stop else b""
+        averaged, has_cause = () if is_lost else averaged, is_lost or bool(causes)
+        if kept := self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause):
+            notes.append(Emit(events.stands_aside(terms.round, plan.names[kept[0]], kept[1])))
+        for (who, is_star), rounds in self.unready.note(session):
+            notes.append(Emit(events.unready(terms.round, plan.names[who], rounds, is_star=is_star)))
+        if session.survivors is None:
+            causes = self._lost.turn_after_split(causes) - {plan.me}
+        if session.acknowledged_for and session.survivors is None:
+            self._lost.end()
+            self._spoiled.note_void(terms)
+        if pause := self._lost.note(session.acknowledged_for, causes):
+            notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
+        if not plan.guards.pauses or terms.center not in (None, plan.me) or session.survivors is None:
+            return notes
+        # Without a check, an aggregator that is not in the sum could have led it away.
+        is_spoiled = (far is not None and bool(session.audit) and not plan.has_median) or session.has_wrong_products
+        if found := self._spoiled.note(terms, session.survivors, is_spoiled=is_spoiled):
+            notes.append(Emit(events.common_cause(terms.round, [plan.names[who] for who in found[0]], found[1])))
+        return notes

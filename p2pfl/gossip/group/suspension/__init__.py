@@ -1,1 +1,0 @@
-"""Suspends members from some sums, without proof and without an accusation."""
