@@ -1,6 +1,6 @@
 """Vertical learning: matching, both encryptions, trees, and the models beside those of pooled tables.
 
-    python benchmarks/vertical.py [match cores paillier tree quality] [--ids 1000000]
+    python benchmarks/vertical.py [match cores paillier tree quality] [--ids 1000000] [--scale 1]
 
 * match: two real peers. Their processor time, over that of the four curve multiplications for each id alone.
 * cores: matching in one process with one thread and with two, by the clock. It needs two idle cores.
@@ -100,8 +100,8 @@ def made_up(rows: int, columns: int) -> dict[str, People]:
     }
 
 
-def cores(_: int) -> Figures:
-    members, seconds = made_up(40_000, 0), {}
+def cores(scale: int) -> Figures:
+    members, seconds = made_up(40_000 // scale, 0), {}
     for threads in (1, 2):
         with ThreadPoolExecutor(threads) as pool:
             start = time.monotonic()
@@ -121,7 +121,7 @@ def train(terms: VerticalTerms, members: dict[str, People]) -> tuple[float, regr
     return time.process_time() - start, joint, bank, shop
 
 
-def paillier(_: int) -> Figures:
+def paillier() -> Figures:
     members = made_up(2000, 5)
     ring = train(terms_of(target="y"), members)[0]
     slow = train(terms_of(target="y", scheme="paillier", key_bits=2048), members)[0]
@@ -134,9 +134,9 @@ def xgboost_for(terms: VerticalTerms, **keys: object) -> object:
     return XGBClassifier(n_estimators=terms.trees, max_depth=terms.depth, learning_rate=terms.rate, n_jobs=1, **keys)
 
 
-def tree(_: int) -> Figures:
+def tree(scale: int) -> Figures:
     terms = terms_of(target="y", model="trees", trees=30)
-    ours, _, bank, shop = train(terms, made_up(125_000, 30))
+    ours, _, bank, shop = train(terms, made_up(125_000 // scale, 30))
     model, x = xgboost_for(terms, max_bin=64), np.concatenate([bank.x, shop.x]).T[bank.training].astype(np.float32)
     start = time.process_time()
     model.fit(x, bank.y[bank.training])
@@ -163,7 +163,7 @@ def pooled_auc(terms: VerticalTerms, bank: Sample, shop: Sample) -> float:
     return measured(held_out[1], model.predict_proba(held_out[0])[:, 1].astype(float), True)["auc"]
 
 
-def quality(_: int) -> Figures:
+def quality() -> Figures:
     from real_tables import TABLES  # noqa: PLC0415
     from sklearn.datasets import load_breast_cancer  # noqa: PLC0415
 
@@ -196,15 +196,23 @@ def quality(_: int) -> Figures:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (match, cores, paillier, tree, quality)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", help="by default all")
     parser.add_argument("--ids", type=int, default=1_000_000, help="of each member in `match`")
-    arguments, figures = parser.parse_args(), {}
+    parser.add_argument("--scale", type=int, default=1, help="divide the rows of `cores` and `tree` by this")
+    arguments = parser.parse_args()
+    parts = {
+        "match": lambda: match(arguments.ids),
+        "cores": lambda: cores(arguments.scale),
+        "paillier": paillier,
+        "tree": lambda: tree(arguments.scale),
+        "quality": quality,
+    }
+    figures = {}
     if unknown := set(arguments.parts) - set(parts):
         parser.error(f"there is no part {unknown.pop()}; choose among {', '.join(parts)}")
     for name in arguments.parts or parts:
-        new = {key: round(float(value), 4) for key, value in parts[name](arguments.ids).items()}
+        new = {key: round(float(value), 4) for key, value in parts[name]().items()}
         print(f"{name}: {', '.join(f'{key} {value:g}' for key, value in new.items())}", flush=True)
         figures |= new
     targets = {

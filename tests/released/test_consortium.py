@@ -4,6 +4,7 @@ import importlib
 import inspect
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -101,8 +102,8 @@ def test_a_peer_of_the_release_trains_with_today_s(mixed, release, proposer):
     keys = {"target": "default", "training": {"rounds": 12}}
     job = run_job(mixed, release, proposer, keys)
     folder = mixed.folders["bank-a"]
-    quality = json.loads(python(None, "-m", "p2pfl", "evaluate", folder, "--job", job.id, "--json"))
-    assert quality["metrics"]["auc"] > 0.8
+    quality = python(None, "-m", "p2pfl", "evaluate", folder, "--job", job.id)
+    assert float(re.search(r"AUC ([\d.]+)", quality)[1]) > 0.8
 
 
 @pytest.mark.long

@@ -1,0 +1,54 @@
+"""Each benchmark runs at a tiny size, and ends with its line of JSON. No figure is judged: tests measure no speed."""
+
+import json
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+FOLDER = Path(__file__).resolve().parents[1] / "benchmarks"
+TINY = {
+    "channel": "--megabytes 2 --repeats 1",
+    "compression": "--rounds 1 --ways '8 bits'",
+    "contributions": "--splits 1 --members 3",
+    "deaths": "",
+    "dense": "--peers 10,100 --repeats 1",
+    "gpu": "--device cpu --peers 10 --repeats 1",
+    "jobs": "--parameters 100000 --rounds 3 --only training",
+    "masks": "--parameters 100000 --repeats 1",
+    "members": "--members 8",
+    "moshpit": "--restarts 2",
+    "papers": "--restarts 1",
+    "paths": "--megabytes 4 --repeats 1 --round-trip 0.02 --rate 5 --only relay",
+    "real_tables": "--seeds 1 --only progression",
+    "round": "--repeats 1",
+    "secure_round": "--parameters 0.01 --rounds 2 --only 4_peers_aes_masked.*dropouts$",
+    "startup": "--repeats 3",
+    "studies": "--scale 50",
+    "tables": "--rows 10000",
+    "vertical": "match cores tree --ids 2000 --scale 20",
+}
+"""The arguments of each benchmark."""
+PARTS = {"__init__", "calibration", "measured_peers", "hivemind_round"}
+"""Files that benchmarks use."""
+
+
+def test_each_benchmark_has_a_tiny_size():
+    assert {path.stem for path in FOLDER.glob("*.py")} - PARTS == TINY.keys()
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", TINY)
+def test_a_benchmark_ends_with_its_figures_and_targets(name, tmp_path):
+    command = [sys.executable, FOLDER / f"{name}.py", *shlex.split(TINY[name])]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    result = json.loads(ended.stdout.splitlines()[-1])
+    assert result["benchmark"] == name
+    assert result["figures"] or result["targets"]
+    for target in result["targets"].values():
+        assert target.keys() >= {"value", "target", "met"}
