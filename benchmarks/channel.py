@@ -36,12 +36,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.x509.oid import NameOID
+from slow_links import proxies_in_process
 
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.crypto.identity import Identity
 from p2pfl.demo.launcher import free_ports
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route, proxies_in_process
+from p2pfl.demo.wire.proxy import Link, Route
 from p2pfl.node.network.transport import IncomingLane, LaneKind
 
 PIECE = 256 * 1024

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any
 
 import trio
+from slow_links import proxies_in_process
 
 from p2pfl.core.charter import BaseCharter, ConsortiumCharter
 from p2pfl.core.config import PeerConfig
@@ -38,7 +39,7 @@ from p2pfl.core.ledger import TERMS_FILE, Approve, Body, Content, End, File, Pro
 from p2pfl.core.trace import RoundEnded
 from p2pfl.crypto.charter import sign_charter
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route, proxies_in_process
+from p2pfl.demo.wire.proxy import Link, Route
 from p2pfl.gossip.consortium.entries import charter_values, commitment_for, sign_entry
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_transport import JobTransport

@@ -23,12 +23,13 @@ from typing import Any
 
 import trio
 from calibration import report
+from slow_links import proxies_in_process
 
 from p2pfl.core.errors import Unreachable
 from p2pfl.core.ids import Seconds
 from p2pfl.crypto.identity import Identity
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route, proxies_in_process
+from p2pfl.demo.wire.proxy import Link, Route
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
 from p2pfl.node.network.site import Certificate, Site
 from p2pfl.node.network.transport import IncomingLane, LaneKind

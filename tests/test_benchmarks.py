@@ -31,7 +31,7 @@ TINY = {
     "vertical": "match cores tree --ids 2000 --scale 20",
 }
 """The arguments of each benchmark."""
-PARTS = {"__init__", "calibration", "measured_peers", "hivemind_round"}
+PARTS = {"slow_links", "__init__", "calibration", "measured_peers", "hivemind_round"}
 """Files that benchmarks use."""
 
 

@@ -11,11 +11,12 @@ import pytest
 import trio
 import trio.testing
 
+from benchmarks.slow_links import proxies_in_process
 from p2pfl.core.errors import AddressInUse, InvalidConfig
 from p2pfl.core.ids import Seconds
 from p2pfl.demo.launcher import free_ports
 from p2pfl.demo.wire.capture import Capture, Ending, Endpoint, Side
-from p2pfl.demo.wire.proxy import READ_BYTES, Link, Proxy, Route, proxies_in_process
+from p2pfl.demo.wire.proxy import READ_BYTES, Link, Proxy, Route
 from tests.trio_tools import trio_test
 
 ANY = Endpoint("127.0.0.1", 0)

@@ -295,7 +295,7 @@ async def test_who_leaves_the_roster_loses_its_connection() -> None:
             await node.connect(host)
         _, incoming = await former.lane_to(host)
         host.transport._roster.discard(former.identity)  # type: ignore[attr-defined]
-        await host.transport.roster_changed()
+        await host.transport.disconnect(former.identity)
         assert not host.transport.is_connected(former.identity)
         assert not host.transport._tcp.of(former.identity)
         with pytest.raises(StreamReset):

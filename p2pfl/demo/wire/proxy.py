@@ -6,20 +6,18 @@ losses and no slow start, and the buffers of the sockets add to the link's own. 
 """
 
 import errno
-import multiprocessing
 import socket
 import struct
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
-from multiprocessing.connection import Connection as Pipe
 from typing import NoReturn
 
 import trio
 
-from p2pfl.core.errors import AddressInUse, InvalidConfig, P2pflError, TransportError
+from p2pfl.core.errors import AddressInUse, InvalidConfig, P2pflError
 from p2pfl.core.ids import Seconds
 from p2pfl.demo.wire.capture import Capture, Connection, Ending, Endpoint, Side
 
@@ -33,8 +31,6 @@ MAX_CONNECTIONS = 1024
 """The largest number of simultaneous connections through one proxy. More are refused."""
 ACCEPT_PAUSE = 0.1
 """Seconds until the next attempt if the system has no file descriptor left."""
-START_SECONDS = 30.0
-"""How many seconds a proxy in its own process may take to start."""
 
 
 @dataclass(frozen=True)
@@ -267,55 +263,6 @@ class _Direction:
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self._sink_broke = True
             scope.cancel()  # there is no receiver any more
-
-
-@contextmanager
-def proxies_in_process(routes: Sequence[Route], link: Link = Link()) -> Iterator[list[Endpoint]]:
-    """Run a proxy for each route, all in one new process and without a capture, until the context ends.
-
-    Yields:
-        The addresses at which they listen.
-
-    Raises:
-        TransportError: a proxy could not start.
-    """
-    context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    process = context.Process(target=_serve_process, args=(list(routes), link, theirs), name="proxy", daemon=True)
-    process.start()
-    theirs.close()
-    try:
-        yield _bound(ours)
-    finally:
-        ours.close()  # this ends the process
-        process.join(START_SECONDS)
-        if process.is_alive():
-            process.kill()
-            process.join()
-
-
-def _bound(pipe: "Pipe[object, object]") -> list[Endpoint]:
-    answer: object = "its process did not start"
-    with suppress(EOFError):
-        if pipe.poll(START_SECONDS):
-            answer = pipe.recv()
-    if not isinstance(answer, list):
-        raise TransportError(f"the proxy does not listen: {answer}")
-    return answer
-
-
-def _serve_process(routes: list[Route], link: Link, pipe: "Pipe[object, object]") -> None:
-    async def serve() -> None:
-        async with trio.open_nursery() as nursery:
-            try:
-                pipe.send([await nursery.start(Proxy(route, link).serve) for route in routes])
-            except P2pflError as error:
-                pipe.send(str(error))
-            else:
-                await trio.lowlevel.wait_readable(pipe.fileno())  # the other end closed, or its process died
-            nursery.cancel_scope.cancel()
-
-    trio.run(serve)
 
 
 async def _accept(

@@ -1,7 +1,5 @@
 """The weights with which the links of a graph average fastest."""
 
-from collections import deque
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import networkx as nx
@@ -86,54 +84,10 @@ class _Smoothed:
         return top + self.smoothing * float(np.log(total)), gradient
 
 
-def _descend(
-    function: Callable[[NDArray[np.float64]], tuple[float, NDArray[np.float64]]],
-    start: NDArray[np.float64],
-    min_gain: float,
-) -> NDArray[np.float64]:
-    """Minimize a smooth convex function with L-BFGS (Nocedal and Wright 2006, algorithm 7.4).
+def _descend(function: _Smoothed, start: NDArray[np.float64], min_gain: float) -> NDArray[np.float64]:
+    """Minimize the bound with L-BFGS. A single step often gains little, so it stops far below `min_gain`."""
+    from scipy.optimize import minimize  # noqa: PLC0415 - slow to import, and only these weights need it
 
-    The descent ends when ten steps together gain less than `min_gain`, or when no step gains anything.
-    """
-    here = start
-    value, gradient = function(here)
-    pairs: deque[tuple[NDArray[np.float64], NDArray[np.float64]]] = deque(maxlen=20)
-    before = deque([np.inf] * 9 + [value], maxlen=10)
-    for _ in range(1000):
-        direction = -_inverse_hessian(pairs, gradient)
-        slope = float(gradient @ direction)
-        step = 1.0 if pairs else 0.1 / max(float(np.abs(gradient).max()), 1e-12)
-        while step > 1e-10:
-            there = here + step * direction
-            new, new_gradient = function(there)
-            if new <= value + 1e-4 * step * slope:
-                break
-            step /= 2
-        else:
-            return here
-        moved, turned = there - here, new_gradient - gradient
-        if float(moved @ turned) > 1e-12 * float(turned @ turned):
-            pairs.append((moved, turned))
-        here, value, gradient = there, new, new_gradient
-        if before[0] - value < min_gain:
-            return here
-        before.append(value)
-    return here
-
-
-def _inverse_hessian(
-    pairs: Sequence[tuple[NDArray[np.float64], NDArray[np.float64]]], gradient: NDArray[np.float64]
-) -> NDArray[np.float64]:
-    """Multiply a gradient by the inverse Hessian that L-BFGS approximates from past steps."""
-    result = gradient.copy()
-    factors = []
-    for moved, turned in reversed(pairs):
-        factor = float(moved @ result) / float(moved @ turned)
-        result -= factor * turned
-        factors.append(factor)
-    if pairs:
-        moved, turned = pairs[-1]
-        result *= float(moved @ turned) / float(turned @ turned)
-    for (moved, turned), factor in zip(pairs, reversed(factors), strict=True):
-        result += moved * (factor - float(turned @ result) / float(moved @ turned))
-    return result
+    options = {"maxcor": 20, "maxiter": 1000, "ftol": min_gain / 1000, "gtol": 0.0}
+    weights: NDArray[np.float64] = minimize(function, start, jac=True, method="L-BFGS-B", options=options).x
+    return weights

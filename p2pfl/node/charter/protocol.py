@@ -4,17 +4,17 @@ Two copies become one: the asking member takes over what the other one has, and 
 and every signature reaches all members, whoever can reach whom.
 """
 
-import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 import trio
 
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.errors import InvalidConfig, StreamReset, TooLarge, TransportError
+from p2pfl.core.errors import InvalidConfig, TooLarge, TransportError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
 from p2pfl.crypto.charter import state_of
@@ -41,6 +41,7 @@ from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.disk.run_files import AVERAGE_FILE, START_FILE
 from p2pfl.node.disk.start_file import Start, start_in
 from p2pfl.node.network.budget import Allowance
+from p2pfl.node.network.file_transfer import receive_file, send_file
 from p2pfl.node.network.requests import M, Message, decode, encode, read_answer, read_frame, write_frame
 from p2pfl.node.network.transport import DuplexStream
 
@@ -53,9 +54,8 @@ QUESTION_SECONDS = 30.0
 """Longest time for an answer without a file. A guess."""
 RATE, BURST = 1.0, 200.0
 """The work that a member may cause per second on average, and at once. A question costs 1, an offer `OFFER_COST`, and
-`PIECE_BYTES` of a file `PIECE_COST`. Guesses."""
+a piece of a file `PIECE_COST`. Guesses."""
 OFFER_COST, PIECE_COST = 5.0, 0.01
-PIECE_BYTES = 1 << 18
 
 
 class NoSuchFile(InvalidConfig):
@@ -173,13 +173,7 @@ async def _send_file(stream: DuplexStream, path: Path | None, allowance: Allowan
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         await send(stream, FileSize(size))
-        while size > 0:
-            piece = file.read(min(size, PIECE_BYTES))
-            if not piece:
-                raise StreamReset(f"{path}: became shorter while it was sent")
-            await stream.write(piece)
-            await allowance.spend(PIECE_COST)
-            size -= len(piece)
+        await send_file(stream, file, size, partial(allowance.spend, PIECE_COST))
 
 
 # Asking
@@ -253,7 +247,7 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | 
         largest: the most bytes that it can have.
 
     Raises:
-        InvalidConfig: the member does not have the file, or it has another hash.
+        InvalidConfig: the member does not have the file, it has another hash, or the disk has no room.
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time, or the stream broke.
     """
@@ -262,18 +256,10 @@ async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | 
         raise NoSuchFile(f"{name}: the member who invites does not have this file; ask for the draft's folder")
     if size > largest:
         raise TooLarge(f"announced {size} bytes of {name}; at most {largest} are possible", stream.peer)
-    digest, temporary = hashlib.sha256(), path.with_name(f".{path.name}.part")
+    temporary = path.with_name(f".{path.name}.part")
     try:
-        with temporary.open("wb") as file:
-            while size > 0:
-                piece = bytearray(min(size, PIECE_BYTES))
-                with _in_time():
-                    if not await stream.read_into(memoryview(piece)):
-                        raise StreamReset(f"{stream.peer}: the stream ended in the middle of {name}")
-                file.write(piece)
-                digest.update(piece)
-                size -= len(piece)
-        if sha256 not in (None, digest.hexdigest()):
+        digest = await receive_file(stream, temporary, size, QUESTION_SECONDS)
+        if sha256 not in (None, digest):
             raise InvalidConfig(f"{name}: arrived with another SHA-256 than the draft gives; ask for the file again")
         temporary.replace(path)
     except OSError as error:

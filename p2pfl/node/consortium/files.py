@@ -1,8 +1,5 @@
 """How a proposal's files reach the invited members, and a result a member that was away."""
 
-import hashlib
-import os
-import shutil
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar
@@ -10,16 +7,16 @@ from typing import Annotated, ClassVar
 import trio
 from pydantic import Field
 
-from p2pfl.core.errors import InvalidConfig, Malformed, StreamReset
+from p2pfl.core.errors import Malformed, StreamReset
 from p2pfl.core.ids import PeerId
 from p2pfl.core.ledger import End
-from p2pfl.core.text import size_text
 from p2pfl.gossip.consortium.rules import proposal_of, standing
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import store_failed
 from p2pfl.node.jobs.kind import kind_named
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream
+from p2pfl.node.network.file_transfer import PIECE_BYTES, receive_file, send_file
 from p2pfl.node.network.requests import Hash, decode, encode, read_answer, write_frame
 from p2pfl.node.network.transport import DuplexStream
 
@@ -28,10 +25,8 @@ RESULT = ""
 """Stands for a job's shared result in place of a file's name."""
 AT_ONCE = 4
 """The most files that are fetched from one member at the same time, and sent to one."""
-PIECE_BYTES, PIECE_SECONDS = 256 * 1024, 60.0
-"""A piece of a file, and the time for it: 35 kbit/s."""
-FREE_BYTES = 256 << 20
-"""What must stay free on the disk after a file has arrived, so that a proposal does not stop the ledger. A guess."""
+PIECE_SECONDS = 60.0
+"""The time for a piece of a file: 35 kbit/s."""
 
 _MAX_FRAME, _LENGTH_BYTES = 1024, 2
 
@@ -73,16 +68,19 @@ def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | N
 
 async def serve_file(file: LedgerFile, stream: DuplexStream) -> None:
     """Answer one request."""
-    with trio.move_on_after(PIECE_SECONDS) as patience:
+    patience = trio.move_on_after(PIECE_SECONDS)
+
+    async def extend_patience() -> None:
+        patience.deadline = trio.current_time() + PIECE_SECONDS
+
+    with patience:
         request = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileRequest)
         path = path_for(file, stream.peer, request.job.hex(), request.name)
         size = path.stat().st_size if path is not None and path.is_file() else -1
         await write_frame(stream, encode(JobFileSize(size)), _LENGTH_BYTES)
         if path is not None and size > 0:
             with path.open("rb") as opened:
-                while piece := opened.read(PIECE_BYTES):
-                    await stream.write(piece)
-                    patience.deadline = trio.current_time() + PIECE_SECONDS
+                await send_file(stream, opened, size, extend_patience)
         # A reset would discard what is on its way, so the other member ends the stream.
         patience.deadline += size / PIECE_BYTES * PIECE_SECONDS
         await stream.read_into(memoryview(bytearray(1)))
@@ -96,31 +94,21 @@ async def fetch_file(stream: MuxedDuplexStream, job: str, name: str, path: Path,
         RemoteError: the member's answer is wrong.
         TransportError: the member does not have the file, or the stream broke.
     """
-    digest = hashlib.sha256()
-    with trio.move_on_after(PIECE_SECONDS) as patience:
+    size = await _ask_size(stream, job, name)
+    if size < 0:
+        raise StreamReset(f"{stream.peer} does not have the file")
+    if size > max_bytes:
+        raise Malformed(f"offered {size} bytes for a file of at most {max_bytes}", stream.peer)
+    if size > PIECE_BYTES:
+        stream.widen()
+    try:
+        return await receive_file(stream, path, size, PIECE_SECONDS)
+    except OSError as error:
+        raise store_failed(path, error) from error
+
+
+async def _ask_size(stream: DuplexStream, job: str, name: str) -> int:
+    with trio.move_on_after(PIECE_SECONDS):
         await write_frame(stream, encode(JobFileRequest(bytes.fromhex(job), name)), _LENGTH_BYTES)
-        left = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileSize).size
-        if left < 0:
-            raise StreamReset(f"{stream.peer} does not have the file")
-        if left > max_bytes:
-            raise Malformed(f"offered {left} bytes for a file of at most {max_bytes}", stream.peer)
-        if left > PIECE_BYTES:
-            if shutil.disk_usage(path.parent).free < left + FREE_BYTES:
-                raise InvalidConfig(f"{path.parent}: has no room for a file of {size_text(left)}; make room")
-            stream.widen()
-        try:
-            with path.open("wb") as opened:
-                while left:
-                    piece = bytearray(min(left, PIECE_BYTES))
-                    if not await stream.read_into(memoryview(piece)):
-                        raise StreamReset(f"{stream.peer}: the stream ended in the middle of a file")
-                    patience.deadline = trio.current_time() + PIECE_SECONDS
-                    opened.write(piece)
-                    digest.update(piece)
-                    left -= len(piece)
-                opened.flush()
-                await trio.to_thread.run_sync(os.fsync, opened.fileno())
-        except OSError as error:
-            raise store_failed(path, error) from error
-        return digest.hexdigest()
+        return decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileSize).size
     raise StreamReset(f"{stream.peer}: sent nothing for {PIECE_SECONDS:g} s")

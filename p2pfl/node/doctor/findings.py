@@ -29,7 +29,8 @@ class Finding:
     """One line of the doctor's report.
 
     Attributes:
-        check: the name of the check, one of `CHECKS`.
+        check: the name of the check: settings, versions, extras, keys, crypto, charter, signatures, disk, port,
+            announce, data, training, reach, link, clock or firewall. These names never change.
         level: how serious it is.
         what: what was found.
         todo: what to do about it; empty if there is nothing to do.
@@ -50,13 +51,6 @@ class Finding:
         """Return the finding as a line of text."""
         where = f"{self.check} of {self.member}" if self.member else self.check
         return f"{self.level:<5}{where}: {self.what}{f'; {self.todo}' if self.todo else ''}"
-
-
-CHECKS = (
-    *("settings", "versions", "extras", "keys", "crypto", "charter", "signatures", "disk", "port", "announce"),
-    *("data", "training", "reach", "link", "clock", "firewall"),
-)
-"""Names of all checks, in the order of the report. Programs read them in the JSON output, so they must not change."""
 
 
 def failed(check: str, error: P2pflError, member: str = "") -> Finding:

@@ -94,7 +94,7 @@ class Libp2pTransport:
     Args:
         private_key: the 32-byte seed of the peer's Ed25519 key.
         roster: the peers that may connect. It is looked up at each handshake and each stream. A charter's roster never
-            changes. After a change of another roster, call `roster_changed`.
+            changes. If a peer leaves another roster, `disconnect` it.
         channel: the terms of our own encrypted channel, which is then the only one offered. None offers libp2p's
             standard Noise instead, which other implementations support, and which does not check the charter.
         muxer: the stream multiplexer. `guard.GuardedYamux` is libp2p's own with its worst faults corrected. Both use
@@ -459,15 +459,6 @@ class Libp2pTransport:
         with trio.CancelScope(shield=True), trio.move_on_after(GOODBYE_DEADLINE):
             await self._close(self._host.get_network().get_connections(ID.from_base58(peer)))
         self._tcp.abort_peer(peer)
-
-    async def roster_changed(self) -> None:
-        """Close every connection to a peer that is no longer on the roster. Never raises."""
-        over_relays = self._host.get_network().connections if self._host is not None else ()
-        known = {connection.peer for connection in self._tcp.connections} | {PeerId(str(peer)) for peer in over_relays}
-        gone = known - {None, *self._roster, *self._relays}
-        async with trio.open_nursery() as nursery:
-            for peer in gone:
-                nursery.start_soon(self.disconnect, peer)
 
     def _running(self) -> BasicHost:
         if self._host is None:

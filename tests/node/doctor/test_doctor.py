@@ -31,7 +31,7 @@ from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter, save_charte
 from p2pfl.node.disk.home import Home, create_home, open_home
 from p2pfl.node.doctor import own_checks
 from p2pfl.node.doctor.examine import Report, examine
-from p2pfl.node.doctor.findings import CHECKS, Environment, Finding, Level
+from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.member_checks import ROUND_BYTES, link_finding, member_findings
 from p2pfl.node.doctor.probes import Visit
 from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
@@ -48,6 +48,12 @@ from tests.lab.other_device import OtherDevice
 from tests.node.homes import NAMES
 
 pytestmark = pytest.mark.slow
+
+CHECKS = (
+    *("settings", "versions", "extras", "keys", "crypto", "charter", "signatures", "disk", "port", "announce"),
+    *("data", "training", "reach", "link", "clock", "firewall"),
+)
+"""Names of all checks, in the order of the report. Programs read them in the JSON output, so they must not change."""
 
 
 def write_table(path: Path, **columns: list[object]) -> Path:
