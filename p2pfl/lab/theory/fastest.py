@@ -88,6 +88,7 @@ def _descend(function: _Smoothed, start: NDArray[np.float64], min_gain: float) -
     """Minimize the bound with L-BFGS. A single step often gains little, so it stops far below `min_gain`."""
     from scipy.optimize import minimize  # noqa: PLC0415 - slow to import, and only these weights need it
 
-    options = {"maxcor": 20, "maxiter": 1000, "ftol": min_gain / 1000, "gtol": 0.0}
+    # With little smoothing, the first step is far too long. SciPy's 20 trials of a line search would end the descent.
+    options = {"maxcor": 20, "maxiter": 1000, "maxls": 100, "ftol": min_gain / 1000, "gtol": 0.0}
     weights: NDArray[np.float64] = minimize(function, start, jac=True, method="L-BFGS-B", options=options).x
     return weights
