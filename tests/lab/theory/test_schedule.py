@@ -141,13 +141,13 @@ def test_optimal_weights_reach_the_known_optimum_of_edge_transitive_graphs(name:
     assert 1 - spectral_gap(matrix) == pytest.approx(expected, abs=1e-4)
 
 
-@pytest.mark.long_except("barabasi-albert")
 def test_optimal_weights_of_a_path_are_within_the_tolerance() -> None:
     # The optimum has the weight 1/2 on every link, and the norm cos(pi / n).
     matrix = to_dense(matrix_of_graph(nx.path_graph(20), "optimal")[0])
     assert np.linalg.norm(matrix - 1 / 20, 2) == pytest.approx(np.cos(np.pi / 20), abs=1e-4)
 
 
+@pytest.mark.long_except("barabasi-albert")
 @pytest.mark.parametrize("name", ["erdos-renyi", "barabasi-albert", "watts-strogatz", "path", "clusters"])
 def test_no_small_change_beats_optimal_weights(name: str) -> None:
     """The norm is convex in the weights, so what no step improves is the optimum; better than any rule of thumb too."""
