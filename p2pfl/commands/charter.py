@@ -219,6 +219,7 @@ def charter_model(
 def charter_show(charter: CharterFile = Path("charter.toml"), as_json: AsJson = False) -> None:
     """Explain a charter's settings, and show who has signed it."""
     from p2pfl.commands.text.charter import describe_charter
+    from p2pfl.commands.text.verdict import charter_verdict_json
     from p2pfl.crypto.charter import comparison_code
     from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.monitoring.status import charter_status
@@ -232,7 +233,8 @@ def charter_show(charter: CharterFile = Path("charter.toml"), as_json: AsJson = 
     if as_json:
         signed = {"signed": stands.signed, "unsigned": stands.unsigned}
         faults = {"in_force": stands.in_force, "faults": stands.faults}
-        emit({**named(charter, known), **faults, **signed, "terms": known.terms(), "next": following})
+        terms = {"terms": known.terms(), **charter_verdict_json(known)}
+        emit({**named(charter, known), **faults, **signed, **terms, "next": following})
         return
     for line in describe_charter(known):
         say(line)

@@ -76,6 +76,7 @@ def charter_sign(
     as_json: AsJson = False,
 ) -> None:
     """Check the charter's task file and initial model, and sign the charter as this member."""
+    from p2pfl.commands.text.verdict import charter_verdict_lines
     from p2pfl.crypto.charter import charter_faults
     from p2pfl.node.charter.signing import sign_draft
     from p2pfl.node.disk.charter_file import load_any_charter
@@ -85,7 +86,7 @@ def charter_sign(
     home = open_home(config)
     draft = load_any_charter(charter)
     changed = differences(home, charter, draft)
-    for line in () if as_json else (*changed, *filter(None, [what_others_see(draft)])):
+    for line in () if as_json else (*changed, *filter(None, [what_others_see(draft)]), *charter_verdict_lines(draft)):
         say(line)
     signed = sign_draft(home, charter, draft)
     moved = remember_charter(home, charter)

@@ -113,7 +113,7 @@ def propose(
         for line in () if as_json else job.implementation.describe(finished):
             say(line)
     if as_json:
-        emit(job.view().to_json())
+        emit(job.view().to_json() | {"judgment": job.judgment().to_json()})
 
 
 def _aside(line: str) -> None:
@@ -124,11 +124,11 @@ def _aside(line: str) -> None:
 
 def show_proposed(job: "JobHandle") -> None:
     """Print a job that this member has just proposed: its id, its six lines, and what happens next."""
-    from p2pfl.commands.text.jobs import summary_lines
+    from p2pfl.commands.text.jobs import terms_lines
 
     view, folder = job.view(), quoted(job.consortium.file.home.path)
     say(f"proposed job {job.id[:8]}: {view.kind}: {view.title}")
-    for line in summary_lines(job.summary()):
+    for line in terms_lines(job):
         say(line)
     say(f"it waits for {', '.join(view.waits_for) or 'nobody'}; they run: p2pfl approve THEIR-FOLDER {job.id[:8]}")
     say(f"p2pfl jobs {folder} {job.id[:8]} shows who has received it")
@@ -250,11 +250,11 @@ def approve(
 
     On a terminal it asks first. The check runs the job's own task file, if it has one.
     """
-    from p2pfl.commands.text.jobs import heading, summary_lines
+    from p2pfl.commands.text.jobs import heading, terms_lines
     from p2pfl.core.settings import settings_from
 
     found, asks = _job(folder, job), sys.stdin.isatty() and not yes
-    say_all([*heading(found.view()), *summary_lines(found.summary())])
+    say_all([*heading(found.view()), *terms_lines(found)])
     if asks:
         typer.confirm("check this member's data, and approve it?", abort=True)
 

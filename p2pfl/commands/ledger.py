@@ -93,7 +93,8 @@ def verify(
     found = audit(file, model, code or ())
     if as_json:
         summary = None if found.summary is None else found.summary._asdict()
-        emit({"verified": not found.findings, **vars(found), "summary": summary})
+        judgment = None if found.judgment is None else found.judgment.to_json()
+        emit({"verified": not found.findings, **vars(found), "summary": summary, "judgment": judgment})
     else:
         say_all(audit_lines(found))
     if found.findings:

@@ -26,6 +26,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.extras import missing_extra
 from p2pfl.core.ledger import End
 from p2pfl.core.text import printable
+from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.charter import comparison_code
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.rules import State
@@ -65,6 +66,7 @@ class Unread(Exception):
     """A person has to read this before the job is signed. `code` names it in the form that goes on."""
 
     summary: Summary
+    judgment: Judgment
     checked: Checked
     code: str
     told: list[str] = field(default_factory=list)
@@ -122,9 +124,10 @@ class Visit:
     def confirm(self, job: OwnJob[Any], checked: Checked, *, always: bool) -> None:
         """Raise `Unread` unless the form says that this very summary and these warnings have been read."""
         summary = kind_named(job.kind).summary(job)
-        code = hashlib.sha256(ascii((summary, checked.warnings, job.dataset.name)).encode()).hexdigest()
+        judgment = job.judgment()
+        code = hashlib.sha256(ascii((summary, judgment, checked.warnings, job.dataset.name)).encode()).hexdigest()
         if (always or checked.warnings) and self.get("read") != code:
-            raise Unread(summary, checked, code)
+            raise Unread(summary, judgment, checked, code)
 
     def paged(self, items: list[Any]) -> dict[str, Any]:
         """Return the part of a long list that the address asks for, its number, and whether there is more."""
@@ -176,6 +179,7 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
     try:
         terms = _terms(job)
         values |= {"summary": job.implementation.summary(terms), "proposed": content.proposed_files(terms)}
+        values["judgment"] = terms.judgment()
         values["code"] = content.code_of(terms)
         if view.state is State.DONE and view.result is not None:
             values["outcome"] = content.outcome_of(job)

@@ -5,8 +5,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.verdict import Verdict
 from p2pfl.crypto.charter import CharterDiff, Difference, compare
 from p2pfl.node.charter.drafts import SHORT_ID, Change
+from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training
 
 
 def _lower(before: Any, after: Any) -> bool:
@@ -113,12 +115,16 @@ def describe_one_liar(charter: BaseCharter) -> Iterator[str]:
         yield "can train on false data, or hide a backdoor in the model: nothing finds that, or tells who did it"
         yield "can make the model worse; each member notices that only if its own held-out rows show it"
         yield "can hold up rounds and refuse changes, until the others remove it"
-        noise = "; the noise limits that" if charter.privacy is not None else ""
-        yield f"sees every average, and so what the others' data teach together{noise}"
+        if judge_training(charter).verdict is Verdict.BOUNDED:
+            yield "sees every average, and so what the others' data teach together; the noise limits that"
+        else:
+            yield "sees every average, and can rebuild some of the others' rows from them"
         if charter.averaging.masks == "off":
             yield "sees the updates of all with whom it averages, because masks are off"
         elif not charter.averaging.colluders:
             yield "can forge an average, because averaging.colluders is 0"
+        elif charter.averaging.topology != "groups" or has_several_groups(charter):
+            yield "may estimate another member's update from the sums of many rounds"
         else:
             yield "cannot read another member's update"
     yield "cannot change this charter for the others, or put one of them out: that takes more than half of all"

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from p2pfl.commands.common import UNMASKED
 from p2pfl.commands.text.change import describe_one_liar
 from p2pfl.commands.text.privacy import describe_noise
+from p2pfl.commands.text.verdict import charter_verdict_lines
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import Round
@@ -41,6 +42,7 @@ def describe_charter(charter: BaseCharter) -> Iterator[str]:
     yield f"suite     {charter.security.suite} (p2pfl suites explains it){sm2}"
     for relay in charter.relays or ():
         yield f"relay     {relay}"
+    yield from charter_verdict_lines(charter)
     yield "risk      one dishonest member"
     yield from (f"{'':10}{line}" for line in describe_one_liar(charter))
     for member in sorted(charter.members, key=lambda member: member.name):

@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from p2pfl.commands.text.change import change_line
+from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.text import quoted
 from p2pfl.gossip.consortium.rules import State
@@ -25,6 +26,11 @@ def time_text(seconds: float) -> str:
 def summary_lines(summary: Summary) -> list[str]:
     """Return the six lines with their headings."""
     return [f"  {f'{name}:':16}{' '.join(text.split())}" for name, text in zip(HEADINGS, summary, strict=True)]
+
+
+def terms_lines(job: JobHandle) -> list[str]:
+    """Return the six lines and the verdict."""
+    return [*summary_lines(job.summary()), *verdict_lines(job.judgment())]
 
 
 def heading(view: JobView) -> list[str]:
@@ -50,8 +56,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     for view in shown:
         title = " ".join(view.title.split())
         title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
-        status = "WAITS FOR YOU" + ": the check failed" * view.check_failed if view.waits_for_you else view.status()
-        rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, status))
+        rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, _status(view)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
     if len(shown) < len(views):
@@ -61,6 +66,12 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     if views and views[0].waits_for_you:
         return [*lines, f"next: p2pfl jobs {folder} {views[0].id[:SHORT]}, which shows what that job does"]
     return lines if views else [*lines, f"next: p2pfl propose {folder} --target COLUMN"]
+
+
+def _status(view: JobView) -> str:
+    if not view.waits_for_you:
+        return view.status()
+    return "WAITS FOR YOU: the check failed" if view.check_failed else "WAITS FOR YOU"
 
 
 def _about_the_peer(consortium: Consortium) -> list[str]:
@@ -82,7 +93,7 @@ def describe_job(job: JobHandle) -> list[str]:
     view, folder = job.view(), quoted(job.consortium.file.home.path)
     lines = heading(view)
     try:
-        lines += summary_lines(job.summary())
+        lines += terms_lines(job)
     except P2pflError as error:
         lines.append(f"what it does cannot be shown: {error}")
     lines.append(f"state: {view.state}" + (f"; {status}" if (status := view.status()) else ""))
@@ -128,11 +139,11 @@ def _answer(view: JobView, name: str) -> str:
 
 
 def job_json(job: JobHandle) -> dict[str, Any]:
-    """Return one job for programs, with its six lines and its terms if this member has them."""
-    values = job.view().to_json() | {"summary": None, "terms": None}
+    """Return one job for programs, with its six lines, its verdict and its terms if this member has them."""
+    values = job.view().to_json() | {"summary": None, "judgment": None, "terms": None}
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)
-        return values | {"summary": job.summary()._asdict(), "terms": terms}
+        return values | {"summary": job.summary()._asdict(), "judgment": job.judgment().to_json(), "terms": terms}
     except P2pflError as error:
         return values | {"problem": values["problem"] or str(error)}
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.commands.text.jobs import in_quotes, summary_lines, time_text
+from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.ledger import Approve, Content, End, Entry, Propose, Refuse, Sign, Start, Withdraw
 from p2pfl.core.text import counted
 from p2pfl.crypto.charter import comparison_code
@@ -54,6 +55,7 @@ def audit_lines(audit: Audit) -> list[str]:
     else:
         lines += [f"job {audit.job['id'][:8]}: {audit.job['kind']}: {in_quotes(audit.job['title'])}"]
         lines += summary_lines(audit.summary)
+        lines += [] if audit.judgment is None else verdict_lines(audit.judgment)
         lines.append(f"approved and signed by {', '.join(f'{name} ({how})' for name, how in audit.approvals.items())}")
         lines.append(f"the result {audit.job['result'][:12]} is named by {', '.join(audit.named_by)}")
         lines += [f"{name}: {text}" for name, text in audit.files.items()]

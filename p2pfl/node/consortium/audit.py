@@ -29,6 +29,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError
 from p2pfl.core.ledger import TERMS_FILE, Approve, End, Entry, Sign, Start, read_entry
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import Sha256
+from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.charter import charter_faults, comparison_code, is_code
 from p2pfl.crypto.keyring import Signer, verify_statement
 from p2pfl.gossip.consortium.entries import verify_entry
@@ -198,6 +199,7 @@ class Audit:
         findings: what only a member that broke the rules, or an incomplete copy, explains.
         job: a passport's job: its id, kind and title.
         summary: its six lines.
+        judgment: the verdict on its terms.
         approvals: who approved its terms, and whether a `person` or a `policy` did.
         named_by: the members that name the same result as the one that wrote the file.
         files: for each exported file, what has been checked.
@@ -213,6 +215,7 @@ class Audit:
     findings: list[str] = field(default_factory=list)
     job: dict[str, str] | None = None
     summary: Summary | None = None
+    judgment: Judgment | None = None
     approvals: dict[str, str] = field(default_factory=dict)
     named_by: tuple[str, ...] = ()
     files: dict[str, str] = field(default_factory=dict)
@@ -352,6 +355,7 @@ def _check_job(found: Audit, ledger: Ledger, passport: Passport) -> str:
     shown = Job(job.id, proposal.kind, charter, job.proposer, len(lineup.members), proposal.continues, Path("JOB"))
     found.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
     found.summary = kind_named(proposal.kind).summary(shown)
+    found.judgment = shown.judgment()
     found.approvals = {name: "policy" if each.policy else "person" for name, each in sorted(lineup.members.items())}
     found.named_by = _naming(job, lineup, end.result)
     if others := sorted(lineup.members.keys() - {*found.named_by}):

@@ -12,6 +12,7 @@ from p2pfl.core.ledger import TERMS_FILE, End
 from p2pfl.core.settings import Settings, merged, parse_toml, validate
 from p2pfl.core.terms import Names
 from p2pfl.core.text import printable
+from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import State, proposal_of
@@ -195,10 +196,10 @@ class Consortium:
             values.setdefault("members", values.pop("invited"))
         common = validate(_Common, {key: values.pop(key) for key in _Common.model_fields if key in values}, where)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
-        wish = decisions.JobRequest(
+        request = decisions.JobRequest(
             values=values, beside=beside, continues=earlier, options=options or {}, **dict(common)
         )
-        return JobHandle(self, decisions.propose(self.file, self.signer, wish, tell, confirm or _telling(tell)))
+        return JobHandle(self, decisions.propose(self.file, self.signer, request, tell, confirm or _telling(tell)))
 
 
 def _written(path: Path, text: bytes) -> Path:
@@ -281,6 +282,10 @@ class JobHandle:
     def summary(self) -> Summary:
         """Return the six lines: what the job reads, sends and reveals, its noise, its code, and who takes part."""
         return self.implementation.summary(self.terms())
+
+    def judgment(self) -> Judgment:
+        """Return the `verdict` on the job's terms with its `reason`, and in `weaker` each term that loses a guard."""
+        return self.terms().judgment()
 
     def approve(
         self,

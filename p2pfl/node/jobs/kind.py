@@ -3,7 +3,7 @@
 | who calls | what |
 |---|---|
 | the proposer's command | `draft` |
-| anybody who shows a job, the standing peer too | `charter`, `name_of`, `summary`, `scope`, `cost`, `describe` |
+| anybody who shows a job, the standing peer too | `charter`, `name_of`, `judge`, `summary`, `scope`, `cost`, `describe` |
 | the approver's command, or a process of its own for a policy | `check` |
 | the standing peer, under the ledger's lock, before it signs | `verify_members` |
 | the job's process | `run`; after the end, `answerer` |
@@ -25,6 +25,7 @@ from p2pfl.core.charter import AnyCharter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import Settings, validate
+from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.disk.home import Dataset, Home
 from p2pfl.node.network.transport import DuplexStream, PeerTransport, StreamHandler
@@ -148,6 +149,10 @@ class Job(Generic[AnyCharter]):
     def files(self) -> Path:
         """The folder with the files that `Kind.draft` wrote. Their hashes were checked when they arrived."""
         return self.folder / "files"
+
+    def judgment(self) -> Judgment:
+        """Return the verdict on the job's terms, for the fewest members with which it can run."""
+        return kind_named(self.kind).judge(self.charter, self.min_members)
 
     def who(self) -> str:
         """Return the usual sixth line of a summary."""
@@ -276,6 +281,10 @@ class Kind(ABC, Generic[AnyCharter]):
     @abstractmethod
     def name_of(self, charter: AnyCharter) -> str:
         """Return the name in `kinds.KINDS` that these terms have. A proposal under another name is not valid."""
+
+    def judge(self, charter: AnyCharter, min_members: int) -> Judgment:  # noqa: ARG002
+        """Return what these terms can show of one person. Reads no file, and never runs a proposer's code."""
+        return Judgment(Verdict.PEOPLE, "Nobody has judged what this kind of job reveals.")
 
     @abstractmethod
     def summary(self, job: Job[AnyCharter]) -> Summary:

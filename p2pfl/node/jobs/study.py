@@ -14,6 +14,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.core.upload_log import Answered, Record
+from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.study.machine import MAX_STARTS, Party, StudyMachine
 from p2pfl.node.disk.home import Dataset
@@ -28,6 +29,7 @@ from p2pfl.studies.levels import Schema, extended
 from p2pfl.studies.overlap import as_listed, digest_of, sketch_of
 from p2pfl.studies.rows import count
 from p2pfl.studies.study import MAX_MIN_ROWS, Levels, Name, Names, Prepared, Study
+from p2pfl.studies.verdict import judge_study
 
 ANSWER_FOLDER, ENDINGS_FOLDER, CHAIN_FILE = "answer", "endings", "chain.txt"
 MAX_CONDITION_BYTES = 4000
@@ -123,6 +125,10 @@ class StudyKind(kind.Kind[StudyCharter]):
         """See `Kind`."""
         return charter.study.colluders
 
+    def judge(self, charter: StudyCharter, min_members: int) -> Judgment:
+        """See `Kind`."""
+        return judge_study(charter.study, min_members)
+
     def summary(self, job: Job[StudyCharter]) -> kind.Summary:
         """See `Kind`."""
         study = job.charter.study
@@ -145,7 +151,7 @@ class StudyKind(kind.Kind[StudyCharter]):
         further = [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in shown.items()]
         return kind.Summary(
             reads=f"The columns {', '.join(job.charter.columns)}, for: {'; '.join([study.title(), *further])}.",
-            sends=f"Masked sums, and no row. {opened}"
+            sends=f"Masked sums. {opened}"
             "Your approval tells all members which categories you have beyond the proposal's: "
             "frequent ones, and every value of an outcome.",
             others_learn=f"Of all rows together: {study.reveals}. {rules}. {ONLY_IF_HONEST}",

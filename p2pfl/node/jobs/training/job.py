@@ -17,6 +17,7 @@ from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import quoted
 from p2pfl.core.trace import Event, Note, PeerFinished, PeerStarted, RoundEnded, Waiting
+from p2pfl.core.verdict import Judgment
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import render_charter
 from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
@@ -29,6 +30,7 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
+from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
 RUN_FOLDER = "run"
@@ -54,6 +56,10 @@ class Training(Kind[Charter]):
     def name_of(self, charter: Charter) -> str:  # noqa: ARG002
         """Return `training`."""
         return "training"
+
+    def judge(self, charter: Charter, min_members: int) -> Judgment:  # noqa: ARG002
+        """Return the verdict. `check` refuses a training whose masks need more members than it may have."""
+        return judge_training(charter)
 
     def summary(self, job: Job[Charter]) -> Summary:
         """Return the six lines."""

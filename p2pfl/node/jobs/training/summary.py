@@ -1,9 +1,11 @@
 """The six lines about a training, from its terms alone."""
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.jobs.kind import Job, Summary
+from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training
 
 SCRIPT = "script"
 MAX_NAMED = 40
@@ -13,7 +15,9 @@ MAX_NAMED = 40
 def summarize(job: Job[Charter]) -> Summary:
     """Return the six lines, for the fewest members with which the job can run."""
     charter = job.charter
-    return Summary(_reads(charter), _sends(charter), _learns(charter), _noise(charter), _code(job), job.who())
+    judgment = judge_training(charter)
+    sends, learns = _sends(charter, judgment), _learns(charter, judgment)
+    return Summary(_reads(charter), sends, learns, _noise(charter), _code(job), job.who())
 
 
 def _reads(charter: Charter) -> str:
@@ -29,39 +33,59 @@ def _reads(charter: Charter) -> str:
     return f"all rows of your table: {', '.join(names[:MAX_NAMED])}{more}, to predict {task.table.target.column}"
 
 
-def _sends(charter: Charter) -> str:
-    how = "under masks" if charter.averaging.masks == "on" else "WITHOUT MASKS"
-    loss = "" if charter.example_budget is not None or charter.averaging.masks == "on" else ", and your mean loss"
-    rows = "; no rows" if charter.task.source in BUILT_IN else "; its code can send anything else"
-    model = f"a model of {charter.model.parameters} numbers"
-    return f"your update of {model} {how}{loss}, in up to {charter.rounds} rounds{rows}"
-
-
-def _learns(charter: Charter) -> str:
-    averaging = charter.averaging
-    if averaging.masks == "off":
-        parts = ["the model, and your own update of each round, from which rows can be rebuilt"]
+def _sends(charter: Charter, judgment: Judgment) -> str:
+    if charter.averaging.masks == "on":
+        how = "under masks"
+    elif charter.example_budget is None:
+        how = "WITHOUT MASKS, and your mean loss"
     else:
-        fewest = min_survivors(charter)
-        parts = [f"the model, and each round's average over {fewest} or more members"]
-        parts.append(f"your own update only if {averaging.colluders + 1} or more of them cooperate")
+        how = "WITHOUT MASKS"
+    update = f"your update of a model of {charter.model.parameters} numbers {how}, in up to {charter.rounds} rounds"
+    if charter.task.source not in BUILT_IN:
+        return f"{update}; its code can send anything else"
+    return f"{update}; no rows" if judgment.verdict is Verdict.BOUNDED else update
+
+
+def _learns(charter: Charter, judgment: Judgment) -> str:
+    averaging = charter.averaging
+    parts = _of_updates(charter)
+    if judgment.verdict is not Verdict.BOUNDED:
+        parts.append("some rows, which they can rebuild from that, above all if they cheat")
+    whom = "each group" if has_several_groups(charter) else "all members"
     if charter.task.all_member_rounds:
-        parts.append("each number column's mean and deviation over all members")
+        parts.append(f"each number column's mean and deviation over {whom}")
     if charter.training.patience is not None:
-        parts.append("the held-out loss over all members")
+        parts.append(f"the held-out loss over {whom}")
     if averaging.weights == "samples":
         parts.append("your number of rows" if averaging.weight_classes is None else "roughly how many rows you have")
     if averaging.defense == "norm-check":
         parts.append("random projections of your update")
+    if judgment.weaker:
+        parts.append(f"WEAKER terms: {', '.join(each.setting for each in judgment.weaker)}")
     return "; ".join(parts)
+
+
+def _of_updates(charter: Charter) -> list[str]:
+    """Return what the others learn of the members' updates."""
+    averaging, fewest = charter.averaging, min_survivors(charter)
+    if averaging.masks == "off":
+        return ["the model, and your own update of each round"]
+    averages = f"the model, and each round's average over {fewest} or more members"
+    own_update = f"your own update only if {averaging.colluders + 1} or more of them cooperate"
+    if averaging.regroup == "never" and has_several_groups(charter):
+        cohort = f"the model, and each round's average over your cohort of {fewest} or more"
+        return [cohort, f"{own_update}, or if members of your cohort are absent"]
+    if averaging.topology != "groups" or has_several_groups(charter):
+        return [averages, "over many rounds, an estimate of your own update"]
+    return [averages, own_update]
 
 
 def _noise(charter: Charter) -> str:
     budgets = (("your data as a whole", charter.budget), ("each row", charter.example_budget))
-    found = [
+    bounds = [
         f"epsilon {each.epsilon:g} at delta {each.delta:g} for {what}" for what, each in budgets if each is not None
     ]
-    return "; ".join(found) or "none: a model without noise can tell whether a row was in the data"
+    return "; ".join(bounds) or "none: nothing bounds what the averages show of one row"
 
 
 def _code(job: Job[Charter]) -> str:

@@ -17,12 +17,14 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import validate
 from p2pfl.core.text import elapsed_text, printable
+from p2pfl.core.verdict import Judgment
 from p2pfl.node.disk.home import Dataset
 from p2pfl.node.disk.store import replace_durably
 from p2pfl.node.jobs.kind import Checked, Job, JobFailed, Kind, OwnJob, Request, Result, Runtime, Summary, Values
 from p2pfl.node.network.transport import StreamHandler
 from p2pfl.vertical import summary
 from p2pfl.vertical.terms import MAX_IDS, USUAL_STEPS, Choices, VerticalCharter, VerticalTerms
+from p2pfl.vertical.verdict import judge_vertical
 
 if TYPE_CHECKING:
     from p2pfl.node.jobs.vertical.result import VerticalResult
@@ -61,6 +63,10 @@ class VerticalKind(Kind[VerticalCharter]):
     def name_of(self, charter: VerticalCharter) -> str:  # noqa: ARG002
         """Return `vertical`."""
         return "vertical"
+
+    def judge(self, charter: VerticalCharter, min_members: int) -> Judgment:  # noqa: ARG002
+        """Return the verdict."""
+        return judge_vertical(charter.vertical)
 
     def summary(self, job: Job[VerticalCharter]) -> Summary:
         """Say what each side learns."""

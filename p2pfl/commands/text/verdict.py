@@ -1,0 +1,23 @@
+"""A verdict in words."""
+
+from typing import Any
+
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.verdict import Judgment
+from p2pfl.node.jobs.training.verdict import judge_training
+
+
+def verdict_lines(judgment: Judgment) -> list[str]:
+    """Return the verdict with its reason, and a WEAKER line for each term that loses a guard."""
+    lines = [f"verdict   {judgment.verdict}. {judgment.reason}"]
+    return lines + [f"WEAKER    {each.consequence} ({each.setting})" for each in judgment.weaker]
+
+
+def charter_verdict_lines(charter: BaseCharter) -> list[str]:
+    """Return the lines for a charter's own training; none if it has no training."""
+    return verdict_lines(judge_training(charter)) if isinstance(charter, Charter) else []
+
+
+def charter_verdict_json(charter: BaseCharter) -> dict[str, Any]:
+    """Return the key `judgment` of a charter's JSON; its value is None if the charter has no training."""
+    return {"judgment": judge_training(charter).to_json() if isinstance(charter, Charter) else None}

@@ -1,0 +1,50 @@
+"""What the terms of a job can show of one person. Commands, the page and policies all rely on this one judgment."""
+
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from typing import Any
+
+SAFE_EPSILON, SAFE_DELTA = 8.0, 1e-5
+"""The largest privacy budget that counts as a bound. Both are conventions."""
+
+
+class Verdict(StrEnum):
+    """How much a job can show of one person, from the least to the most."""
+
+    BOUNDED = "bounded by noise"
+    TOTALS = "totals only, if all follow the protocol"
+    PEOPLE = "can show single people"
+
+
+@dataclass(frozen=True)
+class Weakness:
+    """A term that loses a guard. It is printed as a line that begins with WEAKER, and needs a person's approval.
+
+    Attributes:
+        setting: the term's key, such as `averaging.masks`.
+        consequence: what others can then learn or do, in one clause.
+        lacks_noise: whether safe noise would make it harmless. A policy with `without_noise` accepts only these.
+    """
+
+    setting: str
+    consequence: str
+    lacks_noise: bool = False
+
+
+@dataclass(frozen=True)
+class Judgment:
+    """The verdict on a job's terms. It follows from the terms alone, never from anybody's data.
+
+    Attributes:
+        verdict: see `Verdict`.
+        reason: what the others learn of one person, in a plain sentence or two.
+        weaker: each term that loses a guard.
+    """
+
+    verdict: Verdict
+    reason: str
+    weaker: tuple[Weakness, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the attributes as plain values."""
+        return {"verdict": self.verdict.value, "reason": self.reason, "weaker": [asdict(each) for each in self.weaker]}

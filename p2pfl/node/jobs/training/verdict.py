@@ -1,0 +1,145 @@
+"""The verdict on the terms of a training, as a job or as a charter's own. Loads no torch.
+
+A training is safe if each member's own program adds noise for each row, under intact masks. Without noise no settings
+are safe: a unit that one row alone switches on moves by a multiple of that row. `tests/node/test_verdict.py` says of
+each setting whether it is harmless or bounded.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import PROTECTION, WEIGHT_CLASSES, AveragingTerms, TrainingTerms
+from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict, Weakness
+from p2pfl.gossip.group.grouping import group_count, is_one_sum
+from p2pfl.learning.loading.built_in import BUILT_IN
+
+TABLE_TRAINING = TrainingTerms(local_steps=4, batch_size=256)
+"""How `p2pfl propose --epsilon none` trains on a table."""
+
+_without_noise = partial(Weakness, lacks_noise=True)
+
+
+def judge_training(charter: Charter) -> Judgment:
+    """Return what a training can show of one row."""
+    weaker = (*_weak_noise(charter), *_weak_averaging(charter))
+    claim = _claim_for_rows(charter) or _claim_for_members(charter)
+    if claim:
+        return Judgment(Verdict.BOUNDED, claim, weaker)
+    if charter.averaging.masks == "off":
+        reason = "Other members see your own updates, and can rebuild some rows from them."
+    else:
+        reason = (
+            "Masks hide whose update is whose. "
+            "Other members can rebuild some rows from the averages, above all if they cheat."
+        )
+    return Judgment(Verdict.PEOPLE, reason, (*weaker, *_unusual_settings(charter)))
+
+
+def has_several_groups(charter: Charter) -> bool:
+    """Return whether a round has more than one group, if all who are invited take part."""
+    if charter.averaging.topology != "groups" or is_one_sum(charter):
+        return False
+    return group_count(max(1, charter.size), charter.averaging) > 1
+
+
+def _is_bound(epsilon: float, delta: float) -> bool:
+    return epsilon <= SAFE_EPSILON and delta <= SAFE_DELTA
+
+
+def _mixes_rows(charter: Charter) -> bool:
+    """Versions 1 and 2 of `tabular` hold rows out by their places, so one row more moves hundreds of others."""
+    return charter.task.source == "tabular" and not charter.task.is_tabular_3
+
+
+def _claim_for_rows(charter: Charter) -> str:
+    """Return what the noise in local steps guarantees; empty if it gives no bound."""
+    terms = None if charter.privacy is None else charter.privacy.examples
+    if terms is None or not _is_bound(terms.epsilon, terms.delta) or _mixes_rows(charter):
+        return ""
+    secret = "the values of any one row" if terms.rate is None else "whether any one row is in your table"
+    claim = (
+        "Whatever the other members do, what you send in this job reveals at most "
+        f"epsilon {terms.epsilon:g} (delta {terms.delta:g}) about {secret}."
+    )
+    if charter.task.is_tabular_3:
+        return claim
+    return f"{claim} That holds as far as the task's code is honest, and reads and holds out each row by itself."
+
+
+def _claim_for_members(charter: Charter) -> str:
+    """Return what the noise in sums guarantees; empty if it gives no bound."""
+    budget = charter.budget
+    if budget is None or not _is_bound(budget.epsilon, budget.delta):
+        return ""
+    claim = (
+        f"Unless {charter.averaging.colluders + 1} or more members cooperate, the averages reveal at most "
+        f"epsilon {budget.epsilon:g} (delta {budget.delta:g}) about whether your data was used. "
+        "One row can turn an update around, so its epsilon is more than twice that."
+    )
+    if charter.task.source in BUILT_IN:
+        return claim
+    return f"{claim} That holds as far as the task's code is honest."
+
+
+def _weak_noise(charter: Charter) -> Iterator[Weakness]:
+    privacy = charter.privacy
+    if privacy is None:
+        yield _without_noise("privacy", "without noise, other members can rebuild some of your rows")
+        return
+    for key, budget in (("privacy", charter.budget), ("privacy.examples", charter.example_budget)):
+        if budget is not None and budget.epsilon > SAFE_EPSILON:
+            consequence = f"above epsilon {SAFE_EPSILON:g}, noise may not keep others from rebuilding your rows"
+            yield _without_noise(f"{key}.epsilon", consequence)
+        if budget is not None and budget.delta > SAFE_DELTA:
+            yield _without_noise(f"{key}.delta", f"above delta {SAFE_DELTA:g}, the bound may fail for some rows")
+    if privacy.examples is None:
+        return
+    if privacy.examples.rate is None:
+        yield _without_noise("privacy.examples.samples_min", "others can learn your exact number of rows")
+    if _mixes_rows(charter):
+        yield _without_noise("task.sha256", "in this version of tabular, one row can change how others are used")
+
+
+def _weak_averaging(charter: Charter) -> Iterator[Weakness]:
+    averaging = charter.averaging
+    if averaging.masks == "off":
+        yield Weakness("averaging.masks", "without masks, others see your own updates")
+    if not averaging.colluders:
+        yield Weakness("averaging.colluders", "one dishonest member can learn your update, or forge an average")
+    if averaging.audit == "off":
+        yield Weakness("averaging.audit", "sums are not checked, so one member can falsify them")
+    if averaging.protection != PROTECTION:
+        yield Weakness("averaging.protection", "fewer attacks are found, and one member may falsify an average")
+    if averaging.topology != "groups":
+        yield Weakness("averaging.topology", "sums can have fewer members, and always the same")
+    elif averaging.regroup != "never" and has_several_groups(charter):
+        yield Weakness("averaging.regroup", "from the sums of changing groups, others can estimate your own update")
+    if averaging.weights == "samples":
+        if averaging.alpha_min < AveragingTerms().alpha_min:
+            yield Weakness("averaging.alpha_min", "others may weigh so little that a sum nearly equals your update")
+        if averaging.weight_classes is None or averaging.weight_classes > WEIGHT_CLASSES:
+            yield Weakness("averaging.weight_classes", "your weight tells others closely how many rows you have")
+    if charter.contributions is not None:
+        yield Weakness("contributions", "all members learn how good your data is, and exact sums over held-out rows")
+
+
+def _unusual_settings(charter: Charter) -> Iterator[Weakness]:
+    """Yield the settings that matter only where no noise gives a bound."""
+    if getattr(charter.model, "seed", None) is None:
+        yield _without_noise("model.seed", "the proposer chose the initial model, which can be built to show rows")
+    table = charter.task.table
+    usual = TrainingTerms() if table is None else TABLE_TRAINING
+    settings = [
+        (f"training.{key}", getattr(charter.training, key), getattr(usual, key))
+        for key in ("batch_size", "local_steps", "rounds")
+    ]
+    settings.append(("averaging.group_size", charter.averaging.group_size, AveragingTerms().group_size))
+    if charter.training.learning_rate is not None:
+        settings.append(("training.learning_rate", charter.training.learning_rate, "the task's own"))
+    if table is not None:
+        settings.append(("task.table.hidden", list(table.hidden), list(TableTerms.model_fields["hidden"].default)))
+    for key, value, default in settings:
+        if value != default:
+            yield _without_noise(key, f"{value} in place of {default} may let others rebuild more rows")

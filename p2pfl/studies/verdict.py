@@ -1,0 +1,31 @@
+"""The verdict on the terms of a study."""
+
+from collections.abc import Iterator
+
+from p2pfl.core.verdict import Judgment, Verdict, Weakness
+from p2pfl.studies.study import Study
+
+SAFE_MIN_ROWS = 5
+"""The smallest cell that needs no WEAKER line. It is the usual threshold of statistical offices."""
+
+
+def judge_study(study: Study, members: int) -> Judgment:
+    """Return what a study can show of one person, if so few members take part."""
+    weaker = tuple(_weaknesses(study, members))
+    if exposure := study.detail() or study.needs_person():
+        return Judgment(Verdict.PEOPLE, f"{exposure[0].upper()}{exposure[1:]}.", weaker)
+    if study.min_rows == 1:
+        return Judgment(Verdict.PEOPLE, "No small cell is hidden, so a total can be one person's value.", weaker)
+    reason = (
+        f"The others learn totals, without cells of fewer than {study.min_rows} rows. "
+        "A quantile or the end of a bin is some row's value. "
+        "Several studies together, or a member that cheats, can show single rows."
+    )
+    return Judgment(Verdict.TOTALS, reason, weaker)
+
+
+def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
+    if study.min_rows < SAFE_MIN_ROWS:
+        yield Weakness("study.min_rows", f"a cell with only {study.min_rows} of the others' rows is shown")
+    if members < study.colluders + 2:
+        yield Weakness("study.open_sums", f"with {members} members, the others can work out your own sums")
