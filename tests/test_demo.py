@@ -25,7 +25,7 @@ from p2pfl.gossip.theory.consensus import consensus_distance
 from p2pfl.learning.evaluation import Evaluation
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import flatten, load_model
-from p2pfl.models.quality import evaluate_run
+from p2pfl.models.opening import open_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.disk.upload_log import Spent, read_spent
@@ -284,7 +284,7 @@ def test_tables_of_four_banks_agree_on_the_scaling_and_are_better_together(
     assert "ks " in (run / "report.txt").read_text()
     models = [load_file(run / "peers" / f"peer-{number}" / "model.safetensors") for number in range(4)]
     assert all((models[0]["scaling.mean"] == model["scaling.mean"]).all() for model in models)
-    measured = evaluate_run(run, None)
+    measured = open_model(run, None).evaluate(None)
     assert isinstance(measured.evaluation, Evaluation)
     assert measured.classes == ("no", "yes")
     assert measured.evaluation.auc == pytest.approx(together[0], abs=1e-6)

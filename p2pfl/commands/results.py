@@ -1,25 +1,14 @@
 """`p2pfl report | alone | finetune | evaluate | importance | predict | export`: what a finished run gave."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from p2pfl.commands.common import RunFolder, say, show
-from p2pfl.commands.job_models import (
-    ChosenJob,
-    chosen_job,
-    evaluate_job,
-    other_kind,
-    predict_job,
-    rows_to_score,
-    run_folder,
-    say_written,
-    write_passport,
-)
+from p2pfl.commands.job_models import ChosenJob, chosen_job, rows_to_score, run_folder, write_passport
 from p2pfl.commands.reading import ReadAnswers
-from p2pfl.commands.study_models import export_study, study_model
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, printable
 from p2pfl.report.progress_bar import progress_bar
@@ -83,10 +72,10 @@ def finetune(
     from p2pfl.models import finetuning
 
     with progress_bar("rounds") as watch:
-        found = finetuning.finetune(run_folder(run, job), member, rounds, only or (), watch)
-    say(f"{found.path}: the common model after {counted(found.rounds, 'more round')} on {found.member}'s data")
+        adapted = finetuning.finetune(run_folder(run, job), member, rounds, only or (), watch)
+    say(f"{adapted.path}: the common model after {counted(adapted.rounds, 'more round')} on {adapted.member}'s data")
     say("on its held-out data:")
-    show(finetuning.render_finetuned(found))
+    show(finetuning.render_finetuned(adapted))
 
 
 @results_app.command(epilog="Next: p2pfl predict RUN FILE, or p2pfl export RUN FILE.")
@@ -104,35 +93,31 @@ def evaluate(
 
     After p2pfl alone, it also shows how good the member's own model is on the same rows.
     """
-    chosen = chosen_job(run, job)
-    study = study_model(run, chosen, member=member)
-    if not study and (other := other_kind(chosen, member=member, output=output)):
-        evaluate_job(other, data)
-        return
-    from p2pfl.models.quality import evaluate_run
+    from p2pfl.models.opening import open_model
     from p2pfl.models.quality_text import render_quality
 
-    measured = study.measure(data) if study else evaluate_run(run_folder(run, chosen), member, data)
+    measured = open_model(run, chosen_job(run, job), member).evaluate(data)
     _show_notes(measured.notes)
     _show_left_out(measured.left_out)
     show(render_quality(measured))
     if output is not None:
         from p2pfl.models.quality_figures import write_curves
 
-        say(f"wrote {', '.join(map(str, write_curves(output, measured)))}")
+        _say_written(write_curves(output, measured))
 
 
 @results_app.command(epilog="Next: p2pfl predict RUN FILE --reasons 3, for the reasons of each score.")
 def importance(run: RunFolder, data: LabelledFile = None, member: ChosenMember = None, job: ChosenJob = None) -> None:
     """Show how much a table's model needs each column: how far its AUC falls if the column's cells are shuffled."""
-    from p2pfl.models.importance import importance_of, render_importances
+    from p2pfl.models.opening import open_model
+    from p2pfl.models.quality_text import render_importances
 
-    study = study_model(run, chosen_job(run, job), member=member)
+    model = open_model(run, chosen_job(run, job), member)
     with progress_bar("columns") as watch:
-        found = study.importance(data, watch) if study else importance_of(run_folder(run, job), member, data, watch)
-    _show_notes(found.notes)
-    _show_left_out(found.left_out)
-    show(render_importances(found))
+        importances = model.importance(data, watch)
+    _show_notes(importances.notes)
+    _show_left_out(importances.left_out)
+    show(render_importances(importances))
 
 
 @results_app.command(epilog="Next: p2pfl export RUN FILE, to use the model without p2pfl.")
@@ -169,52 +154,49 @@ def predict(
     Columns of a table that the charter does not name, such as ids, come first. A row that the charter refuses has no
     label; the column `problem` says why.
     """
-    with rows_to_score(data, applicant) as rows:
-        named = chosen_job(run, job)
-        study = study_model(run, named, read or (), member=member)
-        if not study and (
-            other := other_kind(named, member=member, keep=keep, cutoff=cutoff, reasons=reasons, read=read)
-        ):
-            predict_job(other, rows, output)
-            return
-        from p2pfl.models.cutoffs import choose_cutoff
-        from p2pfl.models.predictions import predict_file
-        from p2pfl.models.reasons import Reasons
-        from p2pfl.report.table_files import as_csv, verify_output, write_table
-        from p2pfl.report.trained_model import open_model
+    from p2pfl.models.opening import open_model
+    from p2pfl.models.predictions import PredictOptions
+    from p2pfl.node.disk.table_files import as_csv, verify_output, write_table
 
+    with rows_to_score(data, applicant) as file:
         if output is not None:
-            verify_output(output, rows)
-        if study:
-            chosen = None if cutoff is None else study.cutoff(cutoff)
-            found = study.predict(rows, keep or (), chosen, reasons)
-        else:
-            trained = open_model(run_folder(run, named), member)
-            chosen = None if cutoff is None else choose_cutoff(cutoff, trained)
-            found = predict_file(
-                trained, rows, keep or (), chosen, Reasons(trained, reasons) if reasons else None, read or ()
-            )
-    _show_notes(found.notes)
-    if chosen is not None:
-        typer.echo(f"cut-off {chosen.value:.4g} ({chosen.origin})", err=True)
-    if found.problems:
-        typer.echo(f"no prediction for {counted(found.problems, 'row')}; the column problem says why", err=True)
+            verify_output(output, file)
+        model = open_model(run, chosen_job(run, job), member)
+        predictions = model.predict(file, PredictOptions(keep or (), cutoff, reasons, read or (), _tell))
+    _show_notes(predictions.notes)
+    if predictions.cutoff is not None:
+        _tell(f"cut-off {predictions.cutoff.value:.4g} ({predictions.cutoff.origin})")
+    if predictions.problems:
+        _tell(f"no prediction for {counted(predictions.problems, 'row')}; the column problem says why")
     if output is None:
-        typer.echo(as_csv(found.table), nl=False)
-    else:
-        write_table(output, found.table)
-        say(f"{output}: {counted(found.rows - found.problems, 'prediction')}")
+        for line in predictions.summary:
+            _tell(line)
+        typer.echo(as_csv(predictions.table), nl=False)
+        return
+    write_table(output, predictions.table)
+    scored = counted(predictions.rows - predictions.problems, "prediction")
+    for line in predictions.summary or [f"{output}: {scored}"]:
+        say(printable(line))
+
+
+def _tell(line: str) -> None:
+    """Print a line on stderr, so that stdout has results only."""
+    typer.echo(printable(line), err=True)
 
 
 def _show_left_out(rows: Mapping[str, int]) -> None:
     for reason, count in rows.items():
-        typer.echo(printable(f"left out {counted(count, 'row')}: {reason}"), err=True)
+        _tell(f"left out {counted(count, 'row')}: {reason}")
 
 
-def _show_notes(notes: tuple[str, ...]) -> None:
-    """Say on stderr how a file was read, so that stdout has results only."""
+def _show_notes(notes: Sequence[str]) -> None:
+    """Say how a file was read."""
     for note in notes:
-        typer.echo(printable(f"read: {note}"), err=True)
+        _tell(f"read: {note}")
+
+
+def _say_written(files: Sequence[Path]) -> None:
+    say(f"wrote {', '.join(map(str, files))}")
 
 
 @results_app.command(epilog="Next: safetensors.torch.load_file(FILE) gives the state dict of the task's model.")
@@ -235,39 +217,24 @@ def export(
     ] = False,
 ) -> None:
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
+    from p2pfl.models.opening import open_model
+
     named = chosen_job(run, job)
     if passport and (named is None or finetuned):
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
-    if study := study_model(run, named, member=member, finetuned=finetuned):
-        export_study(study, output)
-        say(f"{output}: the model of the study")
-        if passport and named is not None:
-            write_passport(named, output, [output])
-        return
-    if other := other_kind(named, member=member, finetuned=finetuned):
-        files = other.implementation.export(other.finished(), output, None)
-        say_written(files)
-        if passport:
-            write_passport(other, output, files)
-        return
-    from p2pfl.models.training_export import export_run
-
-    chosen, doubt = export_run(run_folder(run, named), output, member, finetuned=finetuned)
-    if finetuned:
-        say(f"{output}: the fine-tuned model of {chosen}")
-        return
-    say(f"{output}: the model of {chosen}{'' if doubt else ', within the tolerance of all others'}")
-    if doubt:
-        say(f"warning: {doubt}")
+    for line in open_model(run, named, member, finetuned=finetuned).export(output):
+        say(line)
     if passport and named is not None:
-        write_passport(named, output, [output])
+        write_passport(named, output)
 
 
 class _Comparison:
     """Tells on stderr what a report trains. See `p2pfl.report.baselines.Progress`."""
 
     def __init__(self, bar: Callable[[int, int], None]) -> None:
-        self._bar, self._done, self._rounds = bar, 0, 0
+        self._bar = bar
+        self._done = 0
+        self._rounds = 0
 
     def begin(self, models: int, rounds: int) -> None:
         """Say what is trained."""
@@ -287,10 +254,10 @@ def report(run: RunFolder, job: ChosenJob = None) -> None:
     from p2pfl.node.disk.simulated_run import is_simulated_run
 
     named = chosen_job(run, job)
-    if other := other_kind(named):
-        say_written(other.implementation.report(other.finished(), None))
+    if named is not None and named.kind != "training":
+        _say_written(named.implementation.report(named.finished(), None))
         return
-    run = run_folder(run, named)
+    run = run_folder(run, job)
     if is_simulated_run(run):
         from p2pfl.lab.results.comparison import compare, draw_run
         from p2pfl.lab.results.runs import open_simulated

@@ -15,6 +15,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.learning.credit import SEGMENTS, draw_credits
+from p2pfl.models.quality import measure
+from p2pfl.models.study_model import StudyModel
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.table_files import write_table
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table, number_text
@@ -116,8 +118,6 @@ def _coefficients(answers: Answers) -> Table:
 
 
 def _aucs(answers: Answers, test: Path) -> Iterator[float]:
-    from p2pfl.models.study_model import StudyModel  # noqa: PLC0415 - loads torch
-
     for each in answers.values():
-        measured = each and StudyModel(read_fitted(each.models[MODEL_FILE], MODEL_FILE)).measure(test).evaluation
+        measured = each and measure(StudyModel(read_fitted(each.models[MODEL_FILE], MODEL_FILE)), test).evaluation
         yield getattr(measured, "auc", math.nan)

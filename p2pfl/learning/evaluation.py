@@ -1,8 +1,8 @@
 """Evaluates a model on examples, and predicts classes for inputs. The model is not changed."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
@@ -15,6 +15,10 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.learning.copies import send
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.loading.task_loader import EVALUATION_BATCH
+from p2pfl.learning.metrics import Evaluation as Evaluation  # noqa: PLC0414 - programs import it from here
+from p2pfl.learning.metrics import Ranking as Ranking  # noqa: PLC0414
+from p2pfl.learning.metrics import evaluation_of
+from p2pfl.learning.metrics import ranking as ranking  # noqa: PLC0414 - released tasks import it from here
 from p2pfl.learning.nested import Nested, call, each, on_tensors, scores_in, tensors
 from p2pfl.learning.task import Examples, Task, blame
 
@@ -26,37 +30,6 @@ MAX_JOINED = 1 << 28
 _NEEDS_GRADIENTS = "_p2pfl_needs_gradients"
 
 
-@dataclass(frozen=True)
-class Evaluation:
-    """The result of `evaluate`.
-
-    Attributes:
-        accuracy: the fraction of correct classifications.
-        auc: the area under the ROC curve of class 1 against class 0; for more classes the mean of one-vs-rest; nan if
-            the examples have only one class.
-        ks: the Kolmogorov-Smirnov statistic, the maximum of |TPR - FPR| over all thresholds; for more classes the mean
-            as for `auc`.
-        confusion: how many examples of class i (row) were classified as j (column), int64 [classes, classes].
-        n: the number of examples.
-        further: what the task itself measures, by name, without the accuracy.
-    """
-
-    accuracy: float
-    auc: float
-    ks: float
-    confusion: NDArray[np.int64]
-    n: int
-    further: Mapping[str, float] = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class Ranking:
-    """How well scores separate positives from negatives. `auc` and `ks` are as in `Evaluation`."""
-
-    auc: float
-    ks: float
-
-
 def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
     """Evaluate a classifier on examples.
 
@@ -65,22 +38,6 @@ def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
         RoundFailed: the outputs are not finite.
     """
     return evaluation_of(*predict(task, model, examples), examples.targets.numpy())
-
-
-def evaluation_of(labels: NDArray[Any], probabilities: NDArray[np.float64], targets: NDArray[Any]) -> Evaluation:
-    """Evaluate predicted classes [n] and their probabilities [n, classes] against the true classes [n]."""
-    from sklearn.metrics import confusion_matrix  # noqa: PLC0415 - slow to load, and training does not need it
-
-    classes = probabilities.shape[1]
-    rankings = [ranking(targets == c, probabilities[:, c]) for c in ([1] if classes == 2 else range(classes))]
-    defined = [r for r in rankings if not np.isnan(r.auc)]
-    return Evaluation(
-        accuracy=float((labels == targets).mean()),
-        auc=float(np.mean([r.auc for r in defined])) if defined else float("nan"),
-        ks=float(np.mean([r.ks for r in defined])) if defined else float("nan"),
-        confusion=confusion_matrix(targets, labels, labels=range(classes)).astype(np.int64),
-        n=len(targets),
-    )
 
 
 def are_classes(outputs: Tensor, targets: Nested) -> bool:
@@ -247,19 +204,6 @@ def _one_of(group: list[_Piece]) -> _Piece:
 
 def _device_of(model: nn.Module) -> torch.device:
     return next((tensor.device for tensor in chain(model.parameters(), model.buffers())), torch.device("cpu"))
-
-
-def ranking(positive: NDArray[np.bool_], scores: NDArray[Any]) -> Ranking:
-    """Evaluate scores [n], which should be higher for `positive` ones, bool [n]; nan unless there are both kinds.
-
-    The AUC is the trapezoidal area under scikit-learn's ROC curve, and KS is the maximum of |TPR - FPR| on that curve.
-    """
-    from sklearn.metrics import auc, roc_curve  # noqa: PLC0415 - slow to load, and training does not need it
-
-    if positive.all() or not positive.any():
-        return Ranking(float("nan"), float("nan"))
-    false, true, _ = roc_curve(positive, scores, drop_intermediate=False)
-    return Ranking(float(auc(false, true)), float(np.abs(true - false).max()))
 
 
 @contextmanager

@@ -18,11 +18,11 @@ from p2pfl.learning.task import Data, make_model
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, flatten, save_model, share_the_rest
 from p2pfl.models.own_model import load_own_model, train_own
-from p2pfl.models.quality import figures_of
+from p2pfl.models.task_model import metrics_of
 from p2pfl.node.disk.store import privately
-from p2pfl.report.trained_model import FINETUNED_FILE, TrainedModel, metadata_of, open_model
+from p2pfl.report.trained_model import FINETUNED_FILE, TrainedModel, load_trained, metadata_of
 
-SHARE = 10
+ROUNDS_DIVISOR = 10
 """By default, fine-tuning has one round for so many of the charter. A guess: with many more, it forgets what the other
 members have taught."""
 
@@ -57,7 +57,7 @@ def finetune(
     Args:
         path: the member's folder, or the folder of a run.
         member: whose data; by default that of the first member that finished.
-        rounds: rounds of the charter's local steps; None for one in `SHARE` of the charter's.
+        rounds: rounds of the charter's local steps; None for one in `ROUNDS_DIVISOR` of the charter's.
         only: the parameters to train, by name or by its beginning up to a dot; empty for all.
         watch: is called with the number of rounds that are done, and of all.
 
@@ -65,12 +65,13 @@ def finetune(
         InvalidConfig: there is no such run, model or parameter, or the data cannot be read.
         RoundFailed: training diverges.
     """
-    trained = open_model(path, member)
-    terms, data = trained.run.charter.training, trained.data()
-    rounds = rounds or max(1, terms.rounds // SHARE)
-    figures = {"common": figures_of(trained, trained.model, data.test)}
+    trained = load_trained(path, member)
+    terms = trained.run.charter.training
+    data = trained.data()
+    rounds = rounds or max(1, terms.rounds // ROUNDS_DIVISOR)
+    figures = {"common": metrics_of(trained, trained.model, data.test)}
     model = _adapted(trained, data, rounds, only, watch)
-    figures["fine-tuned"] = figures_of(trained, model, data.test)
+    figures["fine-tuned"] = metrics_of(trained, model, data.test)
     output = trained.peer.home.run_path / FINETUNED_FILE
     with privately():
         save_model(output, model, metadata_of(trained) | {"finetuned": str(rounds)})
@@ -78,14 +79,16 @@ def finetune(
         train_own(path, trained.peer.name, watch)
         own = load_own_model(trained)
     if own is not None:
-        figures["alone"] = figures_of(trained, own, data.test)
+        figures["alone"] = metrics_of(trained, own, data.test)
     return FineTuned(trained.peer.name, output, rounds, figures, trained.task.lower_is_better)
 
 
 def _adapted(
     trained: TrainedModel, data: Data, rounds: int, only: Sequence[str], watch: Callable[[int, int], None]
 ) -> nn.Module:
-    terms, config = trained.run.charter.training, trained.peer.home.config
+    """Return the common model after further rounds on the member's own data."""
+    terms = trained.run.charter.training
+    config = trained.peer.home.config
     trainer = Trainer(
         copy_of(trained.task), data, local_steps=terms.local_steps, batch_size=terms.batch_size,
         clip_norm=terms.clip_norm, seed=config.seed, device=device_of(config.device),
@@ -107,24 +110,24 @@ def _freeze(model: nn.Module, only: Sequence[str]) -> None:
     """Take the gradient from all other parameters. Optimizers skip those that have none."""
     trainable = {name: p for name, p in model.named_parameters(remove_duplicate=False) if p.requires_grad}
     chosen: set[int] = set()
-    for start in only:
-        found = [id(p) for name, p in trainable.items() if f"{name}.".startswith(f"{start}.")]
-        if not found:
+    for layer in only:
+        in_layer = [id(parameter) for name, parameter in trainable.items() if f"{name}.".startswith(f"{layer}.")]
+        if not in_layer:
             layers = list(dict.fromkeys(name.rpartition(".")[0] or name for name in reversed(trainable)))
             raise InvalidConfig(
-                f"--only {start}: the model trains nothing of this name; its last layers are {some(layers)}"
+                f"--only {layer}: the model trains nothing of this name; its last layers are {some(layers)}"
             )
-        chosen.update(found)
+        chosen.update(in_layer)  # By identity, because tied weights have several names.
     for parameter in trainable.values():
         parameter.requires_grad_(id(parameter) in chosen)
 
 
-def render_finetuned(found: FineTuned) -> Table:
+def render_finetuned(finetuned: FineTuned) -> Table:
     """Return the figures of the three models side by side, for a terminal."""
-    table = Table("", *found.figures, "best", box=None, pad_edge=False, header_style="bold")
-    for name in found.figures["common"]:
-        values = {model: figures[name] for model, figures in found.figures.items() if name in figures}
-        best = (min if less_is_better(name, found.lower_is_better) else max)(values.values())
-        cells = (f"{values[model]:.4f}" if model in values else "" for model in found.figures)
+    table = Table("", *finetuned.figures, "best", box=None, pad_edge=False, header_style="bold")
+    for name in finetuned.figures["common"]:
+        values = {model: figures[name] for model, figures in finetuned.figures.items() if name in figures}
+        best = min(values.values()) if less_is_better(name, finetuned.lower_is_better) else max(values.values())
+        cells = (f"{values[model]:.4f}" if model in values else "" for model in finetuned.figures)
         table.add_row(Text(printable(name)), *cells, ", ".join(model for model in values if values[model] == best))
     return table

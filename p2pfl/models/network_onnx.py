@@ -1,115 +1,98 @@
-"""Writes a table's model as ONNX, with everything between a row's cells and its scores. Needs the extra `onnx`.
+"""Writes the network of a table as ONNX, with everything between a row's cells and its scores. Needs the extra `onnx`.
 
-The graph has an input for each column, as in the member's table: a number, or a text. So a service in Java, C# or
-another language needs no code of its own to scale and encode them.
+`onnx_graph.py` describes the inputs and outputs. This file repeats the layers of the task `tabular`.
 """
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 from onnx import TensorProto
 from torch import nn
 
-from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms, TableTerms
+from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.learning.tasks.tabular import FARTHEST
 from p2pfl.learning.tasks.tabular_2 import Gain, TargetScaling
-from p2pfl.models.onnx_graph import Graph, add_cells
-from p2pfl.node.disk.store import write_atomic
-from p2pfl.report.trained_model import TrainedModel, metadata_of
+from p2pfl.models.onnx_graph import Graph, add_cells, add_class_outputs, add_number_output
 from p2pfl.tables.categories import MISSING_CODE
 from p2pfl.tables.input_layout import InputLayout
-from p2pfl.tables.read_options import options_of
-from p2pfl.tables.table import own_terms
+from p2pfl.tables.read_options import ReadOptions
 
 
-def save_onnx(path: Path, trained: TrainedModel) -> None:
-    """Write a table's model as ONNX.
-
-    Inputs have the shape [rows, 1] and the names of the columns. Numbers are doubles, and NaN if missing. Categories
-    are texts in any spelling that `predict` takes, and empty if missing.
-
-    Outputs are `label`, string [rows], and `probabilities`, double [rows, classes]; or `prediction`, double [rows]. In
-    rows that the charter refuses, the label is empty and numbers are NaN.
-
-    Raises:
-        InvalidConfig: the model does not read a table, or the file cannot be written.
-    """
-    if trained.table is None:
-        raise InvalidConfig(f"{path}: only models of tables can be written as ONNX; write a .safetensors file")
-    graph, options = Graph([*trained.table.columns]), options_of(trained.peer.home.data)
-    columns = {name: own_terms(name, terms, options) for name, terms in trained.table.columns.items()}
-    _build(graph, trained.table.model_copy(update={"columns": columns}), trained.model)
-    write_atomic(path, graph.saved(metadata_of(trained)))
-
-
-def _build(graph: Graph, terms: TableTerms, model: nn.Module) -> None:
+def network_onnx(network: nn.Module, terms: TableTerms, options: ReadOptions, metadata: dict[str, str]) -> bytes:
+    """Return the content of the file. `options` say which further codes for missing values the member's files have."""
+    graph = Graph(list(terms.columns))
     layout = InputLayout.of(terms)
-    cells, is_refused = add_cells(graph, terms.columns)
-    parts = _numbers(graph, terms, cells, model) if layout.numbers else []
-    parts += [_one_hot(graph, cells[name], terms.columns[name]) for name in layout.categories]
-    outputs = graph.add("Concat", *parts, axis=1)
-    if isinstance(gain := getattr(model, "gain", None), Gain):
-        outputs = graph.add("Mul", outputs, graph.constant(gain.factor, np.float32))
-    for layer in model.get_submodule("layers").children():
+    cells, is_refused = add_cells(graph, terms.columns, options)
+    inputs = _number_inputs(graph, terms, cells, network) if layout.numbers else []
+    inputs += [_one_hot(graph, cells[name], terms.columns[name]) for name in layout.categories]
+    outputs = _layers(graph, network, graph.add("Concat", *inputs, axis=1))
+    if terms.target.classes is None:
+        numbers = _in_unit_of_target(graph, network, terms.target, outputs)
+        add_number_output(graph, "prediction", graph.add("Cast", numbers, to=TensorProto.DOUBLE), is_refused)
+    else:
+        add_class_outputs(graph, terms.target.classes, graph.add("Cast", outputs, to=TensorProto.DOUBLE), is_refused)
+    return graph.saved(metadata)
+
+
+def _layers(graph: Graph, network: nn.Module, values: str) -> str:
+    """Apply the network's layers to its scaled inputs."""
+    if isinstance(gain := getattr(network, "gain", None), Gain):  # Only the second version of the task has one.
+        values = graph.add("Mul", values, graph.float32(gain.factor))
+    for layer in network.get_submodule("layers").children():
         if isinstance(layer, nn.Linear):
-            weight, bias = (graph.constant(values.detach().numpy(), np.float32) for values in layer.parameters())
-            outputs = graph.add("Gemm", outputs, weight, bias, transB=1)
+            weight, bias = (graph.float32(parameter.detach().numpy()) for parameter in layer.parameters())
+            values = graph.add("Gemm", values, weight, bias, transB=1)
         elif isinstance(layer, nn.ReLU):
-            outputs = graph.add("Relu", outputs)
-    nothing = graph.constant(np.nan, np.float64)
-    classes = terms.target.classes
-    if classes is None:
-        low, high = terms.target.low or 0.0, terms.target.high or 0.0
-        target = getattr(model, "target", None)
-        mean, unit = target.standards() if isinstance(target, TargetScaling) else ((low + high) / 2, (high - low) / 2)
-        scaled = graph.add("Mul", outputs, graph.constant(float(unit), np.float32))
-        numbers = graph.add("Add", scaled, graph.constant(float(mean), np.float32))
-        numbers = graph.add("Where", is_refused, nothing, graph.add("Cast", numbers, to=TensorProto.DOUBLE))
-        flat = graph.add("Reshape", numbers, graph.constant([-1], np.int64))
-        graph.output("prediction", flat, TensorProto.DOUBLE, ["rows"])
-        return
-    places = graph.add("ArgMax", outputs, axis=1, keepdims=1)
-    places = graph.add("Where", is_refused, graph.constant(-1, np.int64), places)
-    labels = graph.add(
-        "LabelEncoder", graph.add("Reshape", places, graph.constant([-1], np.int64)), domain="ai.onnx.ml",
-        keys_int64s=list(range(len(classes))), values_strings=list(classes), default_string="",
-    )  # fmt: skip
-    graph.output("label", labels, TensorProto.STRING, ["rows"])
-    shares = graph.add("Softmax", graph.add("Cast", outputs, to=TensorProto.DOUBLE), axis=1)
-    shares = graph.add("Where", is_refused, nothing, shares)
-    graph.output("probabilities", shares, TensorProto.DOUBLE, ["rows", len(classes)])
+            values = graph.add("Relu", values)
+    return values
 
 
-def _numbers(graph: Graph, terms: TableTerms, cells: Mapping[str, str], model: nn.Module) -> list[str]:
-    """Return the model's inputs for the numbers. It repeats `encode` and `Scaling`, in the same precision."""
+def _in_unit_of_target(graph: Graph, network: nn.Module, target: TargetTerms, outputs: str) -> str:
+    """Undo the scaling of a number that the network predicts."""
+    if isinstance(scaling := getattr(network, "target", None), TargetScaling):
+        center, unit = map(float, scaling.standards())
+    else:  # The first version of the task maps -1 to 1 onto the charter's range.
+        low, high = target.low or 0.0, target.high or 0.0
+        center, unit = (low + high) / 2, (high - low) / 2
+    return graph.add("Add", graph.add("Mul", outputs, graph.float32(unit)), graph.float32(center))
+
+
+def _number_inputs(graph: Graph, terms: TableTerms, cells: Mapping[str, str], network: nn.Module) -> list[str]:
+    """Return the network's inputs for the numbers. It repeats `encode` and `Scaling`, in the same precision."""
     layout = InputLayout.of(terms)
     values = graph.add("Concat", *(cells[name] for name in layout.numbers), axis=1)
-    low, high = (np.array([getattr(terms.columns[name], end) for name in layout.numbers]) for end in ("low", "high"))
-    lows, highs = graph.constant(low, np.float64), graph.constant(high, np.float64)
-    values = graph.add("Where", graph.add("Less", values, lows), lows, values)  # which leaves NaN as it is
-    values = graph.add("Where", graph.add("Greater", values, highs), highs, values)
-    share = graph.add("Div", graph.add("Sub", values, lows), graph.constant(high - low, np.float64))
-    scaled = graph.add("Mul", share, graph.constant(2, np.float64))
-    scaled = graph.add("Sub", scaled, graph.constant(1, np.float64))
     is_missing = graph.add("IsNaN", values)
-    scaled = graph.add("Where", is_missing, graph.constant(0, np.float64), scaled)
+
+    # As `encode`: clip to the charter's range, and map that to -1 to 1. Comparisons with NaN are false, so it stays.
+    low = np.array([terms.columns[name].low for name in layout.numbers])
+    high = np.array([terms.columns[name].high for name in layout.numbers])
+    lows, highs = graph.double(low), graph.double(high)
+    values = graph.add("Where", graph.add("Less", values, lows), lows, values)
+    values = graph.add("Where", graph.add("Greater", values, highs), highs, values)
+    share = graph.add("Div", graph.add("Sub", values, lows), graph.double(high - low))
+    scaled = graph.add("Sub", graph.add("Mul", share, graph.double(2)), graph.double(1))
+    scaled = graph.add("Where", is_missing, graph.double(0), scaled)
     scaled = graph.add("Cast", scaled, to=TensorProto.FLOAT)
-    scaling: Any = model.get_submodule("scaling")
-    mean, deviation = (each.numpy() for each in scaling.standards())
-    scaled = graph.add("Sub", scaled, graph.constant(mean, np.float32))
-    scaled = graph.add("Div", scaled, graph.constant(deviation, np.float32))
-    scaled = graph.add("Clip", scaled, graph.constant(-FARTHEST, np.float32), graph.constant(FARTHEST, np.float32))
-    parts = [graph.add("Where", is_missing, graph.constant(0, np.float32), scaled)]
+
+    # As `Scaling`: standardize, cut off far values, and give missing ones the mean.
+    scaling: Any = network.get_submodule("scaling")
+    mean, deviation = scaling.standards()
+    scaled = graph.add("Sub", scaled, graph.float32(mean.numpy()))
+    scaled = graph.add("Div", scaled, graph.float32(deviation.numpy()))
+    scaled = graph.add("Clip", scaled, graph.float32(-FARTHEST), graph.float32(FARTHEST))
+    inputs = [graph.add("Where", is_missing, graph.float32(0), scaled)]
     if layout.absent:
-        absent = graph.add("Gather", is_missing, graph.constant(layout.absent, np.int64), axis=1)
-        parts.append(graph.add("Cast", absent, to=TensorProto.FLOAT))
-    return parts
+        flags = graph.add("Gather", is_missing, graph.int64(layout.absent), axis=1)
+        inputs.append(graph.add("Cast", flags, to=TensorProto.FLOAT))
+    return inputs
 
 
 def _one_hot(graph: Graph, codes: str, terms: ColumnTerms) -> str:
-    """Return the model's inputs for a category."""
-    levels = [*range(len(terms.values or ()) + bool(terms.other)), *([MISSING_CODE] * (terms.missing == "zero"))]
-    return graph.add("Cast", graph.add("Equal", codes, graph.constant(levels, np.int64)), to=TensorProto.FLOAT)
+    """Return the network's inputs for a category: one for each value, for other values, and for a missing one."""
+    levels = list(range(len(terms.values or ())))
+    if terms.other:
+        levels.append(len(levels))
+    if terms.missing == "zero":
+        levels.append(MISSING_CODE)
+    return graph.add("Cast", graph.add("Equal", codes, graph.int64(levels)), to=TensorProto.FLOAT)

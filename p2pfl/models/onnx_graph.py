@@ -1,4 +1,12 @@
-"""The part of an ONNX graph that reads a row's cells, as `read_table` does. Needs the extra `onnx`."""
+"""What the ONNX files of all models share: the graph, its inputs and its outputs. Needs the extra `onnx`.
+
+There is an input [rows, 1] for each column, under the column's name. Numbers are doubles, and NaN if missing.
+Categories are texts in any spelling that `predict` takes, and empty if missing. So a service in Java, C# or another
+language needs no code of its own to scale and encode them.
+
+The outputs are `label`, string [rows], and `probabilities`, double [rows, classes]; or `prediction`, double [rows]. In
+rows that the model refuses, the label is empty and numbers are NaN.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -10,8 +18,11 @@ from onnx import TensorProto, helper, numpy_helper
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, code_patterns
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.table import own_terms
 
-OPSETS = {"": 20, "ai.onnx.ml": 3}
+ML_DOMAIN = "ai.onnx.ml"
+OPSETS = {"": 20, ML_DOMAIN: 3}
 IR_VERSION = 9
 """Those of ONNX 1.15, the first with regular expressions."""
 MAX_ALTERNATIVES = 100
@@ -19,7 +30,11 @@ MAX_ALTERNATIVES = 100
 
 
 class Graph:
-    """The parts of an ONNX graph. `taken` are the names of its inputs, which no other value may have."""
+    """An ONNX graph that is being built. A value in it is known by its name, so the methods take and return names.
+
+    Args:
+        taken: the names of the inputs, which no other value may have.
+    """
 
     def __init__(self, taken: Sequence[str]) -> None:
         self._taken = set(taken)
@@ -35,15 +50,34 @@ class Graph:
 
     def constant(self, value: object, kind: type) -> str:
         """Add a constant, and return its name."""
-        name = self._free("constant")
+        name = self._new_name("constant")
         self.constants.append(numpy_helper.from_array(np.asarray(value, kind), name))
         return name
 
+    def double(self, value: object) -> str:
+        """Add a constant of doubles."""
+        return self.constant(value, np.float64)
+
+    def float32(self, value: object) -> str:
+        """Add a constant of floats."""
+        return self.constant(value, np.float32)
+
+    def int64(self, value: object) -> str:
+        """Add a constant of integers."""
+        return self.constant(value, np.int64)
+
     def add(self, operator: str, *inputs: str, domain: str = "", **attributes: object) -> str:
         """Apply an operator, and return the name of the result."""
-        name = self._free(operator)
+        name = self._new_name(operator)
         self.nodes.append(helper.make_node(operator, list(inputs), [name], name, domain=domain, **attributes))
         return name
+
+    def fold(self, operator: str, values: Sequence[str]) -> str:
+        """Join one value or more with an operator that takes two, such as `Or`."""
+        result = values[0]
+        for value in values[1:]:
+            result = self.add(operator, result, value)
+        return result
 
     def output(self, name: str, value: str, kind: int, shape: list[str | int]) -> None:
         """Make a value an output; an underscore follows its name if a column has that name."""
@@ -65,7 +99,7 @@ class Graph:
         onnx.checker.check_model(model)
         return bytes(model.SerializeToString())
 
-    def _free(self, operator: str) -> str:
+    def _new_name(self, operator: str) -> str:
         name = f"{operator}/{len(self._taken)}"
         while name in self._taken:
             name += "/"
@@ -73,62 +107,102 @@ class Graph:
         return name
 
 
-def add_cells(graph: Graph, columns: Mapping[str, ColumnTerms]) -> tuple[dict[str, str], str]:
-    """Add an input for each column.
+def add_cells(graph: Graph, columns: Mapping[str, ColumnTerms], options: ReadOptions) -> tuple[dict[str, str], str]:
+    """Add an input for each column, and read its cells as `read_table` does with these `options`.
 
     Returns:
         By the column's name what `Column.values` has, [rows, 1]: a number, double, not clipped, NaN if missing; or the
         position of a category's value, int64, negative if it has none. And whether the terms refuse a row, bool
         [rows, 1].
     """
-    values, refused = {}, []
+    values, refusals = {}, []
     for name, terms in columns.items():
-        values[name], flags = (_number if terms.kind == "number" else _category)(graph, name, terms)
-        refused += flags
-    return values, _any(graph, refused) if refused else graph.constant([[False]], np.bool_)
+        read = _read_number if terms.kind == "number" else _read_category
+        values[name], flags = read(graph, name, own_terms(name, terms, options))
+        refusals += flags
+    is_refused = graph.fold("Or", refusals) if refusals else graph.constant([[False]], np.bool_)
+    return values, is_refused
 
 
-def _number(graph: Graph, name: str, terms: ColumnTerms) -> tuple[str, list[str]]:
-    values = graph.input(name, TensorProto.DOUBLE, _meaning(terms))
+def add_number_output(graph: Graph, name: str, numbers: str, is_refused: str) -> None:
+    """Make `numbers`, double [rows, 1], an output [rows] that is NaN for refused rows."""
+    numbers = graph.add("Where", is_refused, graph.double(np.nan), numbers)
+    graph.output(name, graph.add("Reshape", numbers, graph.int64([-1])), TensorProto.DOUBLE, ["rows"])
+
+
+def add_class_outputs(graph: Graph, classes: Sequence[str], logits: str, is_refused: str) -> None:
+    """Add the outputs `label` and `probabilities` for `logits`, double [rows, classes]."""
+    positions = graph.add("ArgMax", logits, axis=1, keepdims=1)
+    positions = graph.add("Where", is_refused, graph.int64(-1), positions)  # No class has it, so the label is empty.
+    labels = graph.add(
+        "LabelEncoder",
+        graph.add("Reshape", positions, graph.int64([-1])),
+        domain=ML_DOMAIN,
+        keys_int64s=list(range(len(classes))),
+        values_strings=list(classes),
+        default_string="",
+    )
+    graph.output("label", labels, TensorProto.STRING, ["rows"])
+    probabilities = graph.add("Where", is_refused, graph.double(np.nan), graph.add("Softmax", logits, axis=1))
+    graph.output("probabilities", probabilities, TensorProto.DOUBLE, ["rows", len(classes)])
+
+
+def _read_number(graph: Graph, name: str, terms: ColumnTerms) -> tuple[str, list[str]]:
+    """Return a column's numbers, and flags of the rows that its terms refuse."""
+    values = graph.input(name, TensorProto.DOUBLE, _description(terms))
     for code in terms.missing_codes or ():
-        with suppress(ValueError):  # a code that is no number cannot be passed
-            is_code = graph.add("Equal", values, graph.constant(float(code), np.float64))
-            values = graph.add("Where", is_code, graph.constant(np.nan, np.float64), values)
-    refused = [graph.add("IsNaN", values)] if terms.missing == "refuse" else []
+        with suppress(ValueError):  # A code that is no number cannot be passed as a double.
+            is_code = graph.add("Equal", values, graph.double(float(code)))
+            values = graph.add("Where", is_code, graph.double(np.nan), values)
+    refusals = [graph.add("IsNaN", values)] if terms.missing == "refuse" else []
+    # Where the terms allow numbers outside the range, only infinite ones are refused.
     low, high = (-np.finfo(float).max, np.finfo(float).max) if terms.outside else (terms.low, terms.high)
-    for operator, end in (("Less", low), ("Greater", high)):
-        refused.append(graph.add(operator, values, graph.constant(end, np.float64)))
-    return values, refused
+    refusals.append(graph.add("Less", values, graph.double(low)))
+    refusals.append(graph.add("Greater", values, graph.double(high)))
+    return values, refusals
 
 
-def _category(graph: Graph, name: str, terms: ColumnTerms) -> tuple[str, list[str]]:
-    """Find a text's code bit by bit, so that n values need log n passes over the cells, and not n."""
-    cells = graph.input(name, TensorProto.STRING, _meaning(terms))
-    patterns, otherwise = code_patterns(terms), len(terms.values or ()) if terms.other else UNKNOWN_CODE
-    codes = zero = graph.constant(0, np.int64)
-    for bit in (1 << place for place in range((max(patterns) - UNKNOWN_CODE).bit_length())):
-        chosen = [pattern for code, pattern in patterns.items() if (code - UNKNOWN_CODE) & bit]
-        parts = (chosen[start : start + MAX_ALTERNATIVES] for start in range(0, len(chosen), MAX_ALTERNATIVES))
-        if matches := [graph.add("RegexFullMatch", cells, pattern="|".join(part)) for part in parts]:
-            value = graph.add("Where", _any(graph, matches), graph.constant(bit, np.int64), zero)
-            codes = graph.add("Add", codes, value)
-    found = graph.add("Add", codes, graph.constant(UNKNOWN_CODE, np.int64))
-    codes = graph.add("Where", graph.add("Equal", codes, zero), graph.constant(otherwise, np.int64), found)
-    least = MISSING_CODE if terms.missing == "zero" else 0
-    return codes, [graph.add("Less", codes, graph.constant(least, np.int64))]
+def _read_category(graph: Graph, name: str, terms: ColumnTerms) -> tuple[str, list[str]]:
+    """Return the codes of a column's texts, and flags of the rows that its terms refuse."""
+    cells = graph.input(name, TensorProto.STRING, _description(terms))
+    # Codes are shifted so that the lowest, that of an unknown text, is 0: the result if no pattern matches.
+    shifted = _matching_key(graph, cells, {code - UNKNOWN_CODE: each for code, each in code_patterns(terms).items()})
+    is_unlisted = graph.add("Equal", shifted, graph.int64(0))
+    unlisted_code = len(terms.values or ()) if terms.other else UNKNOWN_CODE
+    codes = graph.add("Add", shifted, graph.int64(UNKNOWN_CODE))
+    codes = graph.add("Where", is_unlisted, graph.int64(unlisted_code), codes)
+    lowest_allowed = MISSING_CODE if terms.missing == "zero" else 0
+    return codes, [graph.add("Less", codes, graph.int64(lowest_allowed))]
 
 
-def _any(graph: Graph, flags: Sequence[str]) -> str:
-    """Return whether any flag of a row is true, bool [rows, 1]."""
-    found = flags[0]
-    for flag in flags[1:]:
-        found = graph.add("Or", found, flag)
-    return found
+def _matching_key(graph: Graph, cells: str, patterns: Mapping[int, str]) -> str:
+    """Return the key of the one pattern that each cell matches, or 0, as int64 [rows, 1].
+
+    The key is found bit by bit: a bit is set if the cell matches any pattern whose key has it. So n patterns need
+    log n passes over the cells, and not n.
+    """
+    zero = graph.int64(0)
+    keys = zero
+    for place in range(max(patterns).bit_length()):
+        bit = 1 << place
+        with_bit = [pattern for key, pattern in patterns.items() if key & bit]
+        matches = [
+            graph.add("RegexFullMatch", cells, pattern="|".join(with_bit[start : start + MAX_ALTERNATIVES]))
+            for start in range(0, len(with_bit), MAX_ALTERNATIVES)
+        ]
+        if matches:
+            keys = graph.add("Add", keys, graph.add("Where", graph.fold("Or", matches), graph.int64(bit), zero))
+    return keys
 
 
-def _meaning(terms: ColumnTerms) -> str:
+def _description(terms: ColumnTerms) -> str:
     """Describe a column for whoever writes the service."""
-    missing = "" if terms.missing == "refuse" else ", or NaN" if terms.kind == "number" else ", or empty"
     if terms.kind == "number":
-        return f"from {terms.low:.15g} to {terms.high:.15g}{missing}"
-    return f"one of {', '.join(terms.values or ())}{', or another text' if terms.other else ''}{missing}"
+        allowed = [f"from {terms.low:.15g} to {terms.high:.15g}"]
+    else:
+        allowed = [f"one of {', '.join(terms.values or ())}"]
+        if terms.other:
+            allowed.append("another text")
+    if terms.missing != "refuse":
+        allowed.append("NaN" if terms.kind == "number" else "empty")
+    return ", or ".join(allowed)

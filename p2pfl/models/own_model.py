@@ -14,7 +14,7 @@ from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.store import privately
 from p2pfl.report.baselines import initial_model, measure, training_of
 from p2pfl.report.run_folder import PeerRun, open_run, task_of
-from p2pfl.report.trained_model import TrainedModel
+from p2pfl.report.trained_model import TrainedModel, peers_named
 
 OWN_MODEL_FILE = "alone.safetensors"
 """In a member's run folder."""
@@ -43,10 +43,9 @@ def train_own(path: Path, member: str | None, watch: Callable[[int, int], None])
         RoundFailed: training diverges.
     """
     run = open_run(path)
-    peer = next((peer for peer in run.peers if member in (None, peer.name)), None)
-    if peer is None:
-        raise InvalidConfig(f"{run.path}: has no member {member}; it has {', '.join(peer.name for peer in run.peers)}")
-    task, rounds = task_of(run.federation, peer.home), run.all_rounds
+    peer = peers_named(run, member)[0]
+    task = task_of(run.federation, peer.home)
+    rounds = run.all_rounds
     data = read_data(task, peer.home.data)
     model = initial_model(run, peer)
     initial = vector = flatten(model)

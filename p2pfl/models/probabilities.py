@@ -43,13 +43,16 @@ def bands(scores: Scores, positive: Flags, count: int = BANDS) -> tuple[Band, ..
         count: the number of bands; fewer if there are fewer examples.
     """
     order = np.argsort(-scores, kind="stable")
-    ranked, outcomes = scores[order], _shared(scores, positive)[order]
-    found, seen, result = 0.0, 0, []
+    ranked = scores[order]
+    outcomes = _shared_outcomes(scores, positive)[order]
+    gain = 0.0
+    seen = 0
+    result = []
     for part in np.array_split(np.arange(len(scores)), min(count, len(scores))):
         seen += len(part)
-        found += float(outcomes[part].sum()) / positive.sum()
+        gain += float(outcomes[part].sum()) / positive.sum()
         predicted, observed = float(ranked[part].mean()), float(outcomes[part].mean())
-        result.append(Band(len(part), predicted, observed, found, found * len(scores) / seen))
+        result.append(Band(len(part), predicted, observed, found=gain, lift=gain * len(scores) / seen))
     return tuple(result)
 
 
@@ -75,27 +78,33 @@ def auc_difference(first: Scores, second: Scores, positive: Flags) -> tuple[floa
     Characteristic Curves"; with midranks as in Sun and Xu 2014. The error is nan with fewer than two examples of a
     class.
     """
-    above, below = [], []
-    count, others = int(positive.sum()), int((~positive).sum())
-    for scores in (first, second):
-        ranks = _ranks(scores)
-        above.append((ranks[positive] - _ranks(scores[positive])) / others)
-        below.append(1 - (ranks[~positive] - _ranks(scores[~positive])) / count)
-    gap, rest = above[0] - above[1], below[0] - below[1]
-    if min(count, others) < 2:
-        return float(gap.mean()), float("nan")
-    return float(gap.mean()), float(np.sqrt(gap.var(ddof=1) / count + rest.var(ddof=1) / others))
+    positives, negatives = int(positive.sum()), int((~positive).sum())
+    first_at_positives, first_at_negatives = _placements(first, positive)
+    second_at_positives, second_at_negatives = _placements(second, positive)
+    at_positives = first_at_positives - second_at_positives
+    at_negatives = first_at_negatives - second_at_negatives
+    difference = float(at_positives.mean())
+    if min(positives, negatives) < 2:
+        return difference, float("nan")
+    return difference, float(np.sqrt(at_positives.var(ddof=1) / positives + at_negatives.var(ddof=1) / negatives))
 
 
-def _shared(scores: Scores, positive: Flags) -> Scores:
+def _placements(scores: Scores, positive: Flags) -> tuple[Scores, Scores]:
+    """Return for each positive the share of negatives below it, and for each negative that of positives above it.
+
+    Ties count half. The mean of either is the AUC.
+    """
+    from scipy.stats import rankdata  # noqa: PLC0415 - slow to load, and `predict` imports this file
+
+    ranks = rankdata(scores)
+    # An example's rank among all, less its rank in its own class, counts those of the other class below it.
+    negatives_below = ranks[positive] - rankdata(scores[positive])
+    positives_below = ranks[~positive] - rankdata(scores[~positive])
+    return negatives_below / (~positive).sum(), 1 - positives_below / positive.sum()
+
+
+def _shared_outcomes(scores: Scores, positive: Flags) -> Scores:
     """Return each example's outcome as the mean over all examples with the same probability."""
     _, inverse, counts = np.unique(scores, return_inverse=True, return_counts=True)
     means: Scores = np.bincount(inverse, weights=positive) / counts
     return means[inverse]
-
-
-def _ranks(scores: Scores) -> Scores:
-    """Return each score's rank from 1; equal scores share the middle of theirs."""
-    _, inverse, counts = np.unique(scores, return_inverse=True, return_counts=True)
-    middles: Scores = counts.cumsum() - (counts - 1) / 2
-    return middles[inverse]

@@ -9,10 +9,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.probabilities import Flags, Scores, bands, gains
 from p2pfl.models.quality import Measured
 from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.disk.table_files import as_csv
 from p2pfl.report.drawing import BLACK, BLUE, GREY, ORANGE, can_draw, legend_below, new_figure, png
-from p2pfl.report.table_files import as_csv
 
-TABLE_FILE, CALIBRATION_FILE, GAINS_FILE = "bands.csv", "calibration.png", "gains.png"
+TABLE_FILE = "bands.csv"
+CALIBRATION_FILE = "calibration.png"
+GAINS_FILE = "gains.png"
 
 
 def write_curves(folder: Path, measured: Measured) -> tuple[Path, ...]:
@@ -29,9 +31,11 @@ def write_curves(folder: Path, measured: Measured) -> tuple[Path, ...]:
     if measured.alone is not None and measured.alone.scores is not None:
         models.append(("trained alone", ORANGE, measured.alone.scores))
     name = measured.classes[1] if can_draw(measured.classes[1]) else "the second class"
-    found = bands(scores, positive)
-    columns = ("examples", "predicted", "observed", "found", "lift")
-    table = {name: np.array([getattr(band, name) for band in found], np.float64) for name in columns}
+    table_rows = bands(scores, positive)
+    table = {
+        column: np.array([getattr(band, column) for band in table_rows], np.float64)
+        for column in ("examples", "predicted", "observed", "found", "lift")
+    }
     contents = {
         TABLE_FILE: as_csv(table).encode(),
         CALIBRATION_FILE: png(calibration_figure(name, models, positive)),
@@ -41,9 +45,9 @@ def write_curves(folder: Path, measured: Measured) -> tuple[Path, ...]:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise InvalidConfig(f"{folder}: cannot be made: {error.strerror}; choose another folder") from error
-    for name, content in contents.items():
-        write_atomic(folder / name, content)
-    return tuple(folder / name for name in contents)
+    for file, content in contents.items():
+        write_atomic(folder / file, content)
+    return tuple(folder / file for file in contents)
 
 
 Models = list[tuple[str, str, Scores]]
@@ -56,8 +60,9 @@ def calibration_figure(name: str, models: Models, positive: Flags) -> Figure:
     axes.plot([0, 1], [0, 1], color=GREY, linestyle=":", label="perfect")
     largest = 0.0
     for label, color, scores in models:
-        found = bands(scores, positive)
-        predicted, observed = [band.predicted for band in found], [band.observed for band in found]
+        points = bands(scores, positive)
+        predicted = [band.predicted for band in points]
+        observed = [band.observed for band in points]
         largest = max(largest, *predicted, *observed)
         axes.plot(predicted, observed, color=color, marker="o", label=label)
     for limit in (axes.set_xlim, axes.set_ylim):

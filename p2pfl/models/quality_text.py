@@ -1,4 +1,4 @@
-"""The output of `p2pfl evaluate`: figures, confusion matrix, calibration and gains."""
+"""What `p2pfl evaluate` and `p2pfl importance` print: metrics, confusion matrix, calibration, gains and columns."""
 
 from collections.abc import Iterator, Mapping
 
@@ -7,7 +7,8 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.core.text import printable
-from p2pfl.learning.evaluation import Evaluation
+from p2pfl.learning.metrics import Evaluation
+from p2pfl.models.importance import Importances
 from p2pfl.models.probabilities import auc_difference, bands, brier
 from p2pfl.models.quality import Measured
 
@@ -18,16 +19,31 @@ NORMAL_95 = 1.96
 def render_quality(measured: Measured) -> Group:
     """Return the figures, and for a classifier the confusion matrix, for a terminal."""
     values = measured.evaluation
-    title = f"{measured.member}'s model on {measured.examples or 'its'} {printable(measured.source)}:"
-    if not isinstance(values, Evaluation):
-        return Group(Text(title), Text(_figures(values)), *_comparison(measured))
-    table = _table("", *map(printable, measured.classes))
-    for name, row in zip(measured.classes, values.confusion, strict=True):
+    if measured.source is None and not isinstance(values, Evaluation):  # as a job has recorded them
+        return Group(*(Text(f"{name}: {value:.4g}") for name, value in values.items()))
+    title = f"{measured.member}'s model on {measured.examples or 'its'} {printable(measured.source or '')}:"
+    parts: list[RenderableType] = [Text(title), Text(_figures(values)), *_comparison(measured)]
+    if isinstance(values, Evaluation):
+        parts += _confusion_matrix(measured.classes, values)
+        parts += _bands(measured)
+    return Group(*parts)
+
+
+def render_importances(importances: Importances) -> Group:
+    """Return the importance of each column, for a terminal."""
+    table = _table("column", f"{importances.metric} lost", "+-", has_row_names=True)
+    for column in importances.columns:
+        table.add_row(Text(printable(column.column)), f"{column.drop:.4f}", f"{column.deviation:.4f}")
+    baseline = f"{importances.metric} {importances.value:.4f}"
+    title = f"{importances.member}'s model on {importances.rows} rows: {baseline}. Without one column:"
+    return Group(Text(title), table)
+
+
+def _confusion_matrix(classes: tuple[str, ...], evaluation: Evaluation) -> list[RenderableType]:
+    table = _table("", *map(printable, classes), has_row_names=True)
+    for name, row in zip(classes, evaluation.confusion, strict=True):
         table.add_row(Text(printable(name)), *(str(count) if count else "·" for count in row))
-    matrix = "confusion matrix (rows: true class, columns: predicted class):"
-    return Group(
-        Text(title), Text(_figures(values)), *_comparison(measured), Text(), Text(matrix), table, *_bands(measured)
-    )
+    return [Text(), Text("confusion matrix (rows: true class, columns: predicted class):"), table]
 
 
 def _figures(values: Evaluation | Mapping[str, float]) -> str:
@@ -42,10 +58,11 @@ def _comparison(measured: Measured) -> Iterator[Text]:
     if measured.alone is None:
         return
     yield Text(f"{_figures(measured.alone.evaluation)}  trained alone")
-    first, second, positive = measured.model.scores, measured.alone.scores, measured.positive
-    if first is None or second is None or positive is None or positive.all() or not positive.any():
+    common, alone = measured.model.scores, measured.alone.scores
+    positive = measured.positive
+    if common is None or alone is None or positive is None or positive.all() or not positive.any():
         return
-    gap, error = auc_difference(first, second, positive)
+    gap, error = auc_difference(common, alone, positive)
     low, high = gap - NORMAL_95 * error, gap + NORMAL_95 * error
     yield Text(f"AUC gained with the others: {gap:+.4f} (95% interval {low:+.4f} to {high:+.4f})")
 
@@ -65,9 +82,10 @@ def _bands(measured: Measured) -> Iterator[RenderableType]:
     yield table
 
 
-def _table(first: str, *others: str) -> Table:
+def _table(first: str, *others: str, has_row_names: bool = False) -> Table:
+    """Return an empty table with these headings. Numbers stand at the right of their column, and names at the left."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
-    table.add_column(Text(first), justify="left" if not first else "right")
+    table.add_column(Text(first), justify="left" if has_row_names else "right")
     for name in others:
         table.add_column(Text(name), justify="right")
     return table

@@ -1,174 +1,175 @@
-"""The model of a study at one member: predictions with reasons, its quality, and the importance of its columns."""
+"""The model of a study as a `TableModel`: a regression, a scorecard or boosted trees."""
 
-import math
-import statistics
+import json
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
-from p2pfl.learning.evaluation import Evaluation, evaluation_of, ranking
-from p2pfl.models.cutoffs import Cutoff, cutoff_for
-from p2pfl.models.importance import MAX_ROWS, SEED, SHUFFLES, Importance, Importances
-from p2pfl.models.predictions import Answers, Predictions, predictions_of
-from p2pfl.models.quality import Measured, Quality
-from p2pfl.models.reasons import reason_columns
+from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.models.table_model import Array, Inputs, LabelledRows
+from p2pfl.node.disk.store import write_atomic
 from p2pfl.studies.files import rows_of
-from p2pfl.studies.fitted import Additive, Fitted
+from p2pfl.studies.fitted import Additive, Fitted, load_fitted
 from p2pfl.studies.formula import matches, parse_filter
 from p2pfl.studies.rows import held_out
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, options_of
 from p2pfl.tables.table import Table, read_table
 
-Inputs = dict[str, Array]
-CHUNK = 1 << 22
-"""Effects that are computed at a time."""
+if TYPE_CHECKING:
+    from p2pfl.node.jobs.kind import OwnJob
 
-
-@dataclass(frozen=True)
-class _Labelled:
-    x: Inputs
-    truth: Array
-    source: str
-    left_out: Mapping[str, int]
-    notes: tuple[str, ...]
+MAX_EFFECTS = 1 << 22
+"""Effects that are computed at a time: 32 MiB of float64."""
 
 
 @dataclass(frozen=True)
 class StudyModel:
-    """A model of a study. Its methods raise `InvalidConfig` if a file cannot be used.
+    """The model of a study. See `TableModel` for the methods.
 
     Attributes:
+        fitted: the model.
         owner: whose model it is, for titles.
         options: how that member's files are read.
-        own: reads the table that it gave to the study, and returns the study's filter; None after a rehearsal.
+        job: the study, which knows the member's own table; None for a model from a file.
     """
 
     fitted: Fitted
     owner: str = "the study"
     options: ReadOptions = NO_OPTIONS
-    own: Callable[[], tuple[Table, str]] | None = None
+    job: "OwnJob[Any] | None" = None
 
-    def _scorable(self, table: Table) -> tuple[Inputs, dict[int, str]]:
-        """Return the model's inputs, and why rows have no prediction."""
-        x, problems = self.fitted.inputs(rows_of(table)), dict(table.problems)
-        for why, rows in self.fitted.body.problems(x).items() if isinstance(self.fitted.body, Additive) else ():
-            problems = dict.fromkeys(np.flatnonzero(rows).tolist(), why) | problems
-        return x, problems
+    @classmethod
+    def load(cls, path: Path) -> "StudyModel":
+        """Read a model from its file, or from the folder of a study's answer."""
+        return cls(load_fitted(path))
 
-    def predict(self, data: Path, keep: Sequence[str], cutoff: Cutoff | None, reasons: int) -> Predictions:
-        """Score the rows of a file, as `p2pfl.models.predictions.predict_file` does. A scorecard adds `points`."""
-        about, body = self.fitted.about, self.fitted.body
-        table = read_table(data, about.columns, self.options, texts=keep or None, every_row=True)
-        x, problems = self._scorable(table)
-        sound = np.delete(np.arange(len(table)), list(problems))
-        x = _take(x, sound)
-        margins = self.fitted.margins(x, len(sound))
-        found = self.fitted.from_margins(margins)
-        labels, answers = np.zeros(len(sound), int), Answers()
-        if about.classes:
-            labels = found.argmax(1) if cutoff is None else (found[:, 1] >= cutoff.value).astype(int)
-            answers["label"] = [about.classes[label] for label in labels.tolist()]
-            answers |= {f"p({name})": found[:, place] for place, name in enumerate(about.classes)}
-        else:
-            answers[f"prediction{f' ({about.target.function})' * bool(about.target.function)}"] = found
-        if isinstance(body, Additive) and about.kind == "scorecard":
-            answers["points"] = sum(((t.points or 0) * body.product(t, x) for t in body.terms), np.zeros(len(sound)))
-        if reasons:
-            parts = np.array_split(np.arange(len(sound)), 1 + margins.size * len(x) // CHUNK)
-            effects = np.concatenate([self._effects(_take(x, rows), labels[rows]) for rows in parts])
-            answers |= reason_columns(effects, [*x], reasons, is_number=not about.classes)
-        kept = {name: cells for name, cells in table.texts.items() if keep or name != about.target.column}
-        return predictions_of(answers, len(table), problems, kept, table.notes)
+    @classmethod
+    def of_job(cls, job: "OwnJob[Any]") -> "StudyModel":
+        """Read the model of a study that is done."""
+        from p2pfl.node.jobs.study import ANSWER_FOLDER  # noqa: PLC0415 - a model from a file needs no jobs
 
-    def _effects(self, x: Inputs, labels: Array) -> Array:
-        """Return each column's effect [rows, columns] on the margin of each row's label, against the other classes."""
-        effects, classes = self.fitted.effects(x, len(labels)), len(self.fitted.about.classes)
-        if classes <= 2:
-            return effects[..., 0] * (2 * labels[:, None] - 1 if classes else 1)
-        own = effects[np.arange(len(labels)), :, labels]
-        return np.asarray(own - (effects.sum(2) - own) / (classes - 1))
+        return cls(load_fitted(job.folder / ANSWER_FOLDER), job.member, options_of(job.dataset.data), job)
 
-    def _labelled(self, data: Path | None) -> _Labelled:
-        about, target = self.fitted.about, self.fitted.about.target.column
-        if data is not None:
-            table = read_table(data, {**about.columns, target: about.target_terms}, self.options, every_row=True)
-            source, where = f"rows of {data}", ""
-        elif self.own is None:
+    @property
+    def columns(self) -> dict[str, ColumnTerms]:
+        """The columns that the model reads."""
+        return self.fitted.about.columns
+
+    @property
+    def target(self) -> str:
+        """The column that the model predicts."""
+        return self.fitted.about.target.column
+
+    @property
+    def target_function(self) -> str:
+        """The function that the formula applies to the target."""
+        return self.fitted.about.target.function
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The names of the classes."""
+        return self.fitted.about.classes
+
+    def encode(self, table: Table) -> tuple[Inputs, dict[int, str]]:
+        """Encode each column as float64 [rows]. A row's first problem counts, and those of reading come first."""
+        inputs = Inputs(len(table), self.fitted.inputs(rows_of(table)))
+        problems = dict(table.problems)
+        if isinstance(self.fitted.body, Additive):  # Trees have an answer for every value.
+            for reason, is_affected in self.fitted.body.problems(inputs.columns).items():
+                _add_problem(problems, is_affected, reason)
+        return inputs, problems
+
+    def predict(self, inputs: Inputs) -> Array:
+        """Return probabilities or numbers."""
+        return self.fitted.from_margins(self.fitted.margins(inputs.columns, inputs.rows))
+
+    def points(self, inputs: Inputs) -> Array | None:
+        """Return a scorecard's sum of the points of all bins that a row is in."""
+        body = self.fitted.body
+        if not isinstance(body, Additive) or self.fitted.about.kind != "scorecard":
+            return None
+        points = np.zeros(inputs.rows)
+        for term in body.terms:
+            points += (term.points or 0) * body.product(term, inputs.columns)
+        return points
+
+    def effects(self, inputs: Inputs, labels: Array | None) -> Array:
+        """Return the effects on the margin of each row's label, against the other classes."""
+        size = inputs.rows * len(self.columns) * max(1, len(self.classes))
+        parts = []
+        for rows in np.array_split(np.arange(inputs.rows), 1 + size // MAX_EFFECTS):
+            on_margins = self.fitted.effects(inputs.take(rows).columns, len(rows))
+            parts.append(on_margins[..., 0] if labels is None else self._effects_on_labels(on_margins, labels[rows]))
+        return np.concatenate(parts)
+
+    def _effects_on_labels(self, on_margins: Array, labels: Array) -> Array:
+        """Turn effects [rows, columns, margins] into those for each row's label, [rows, columns]."""
+        if len(self.classes) == 2:  # The one margin is the log-odds of class 1.
+            signs = np.where(labels == 1, 1, -1)
+            return np.asarray(on_margins[..., 0] * signs[:, None])
+        on_label = on_margins[np.arange(len(labels)), :, labels]
+        on_others = (on_margins.sum(2) - on_label) / (len(self.classes) - 1)
+        return np.asarray(on_label - on_others)
+
+    def labelled_rows(self, file: Path | None) -> LabelledRows:
+        """Return a file's rows; without one, those of the member's table that the study has held out, or else used."""
+        if file is not None:
+            columns = {**self.columns, self.target: self.fitted.about.target_terms}
+            table = read_table(file, columns, self.options, every_row=True)
+            return self._usable_rows(table, f"rows of {file}")
+        if self.job is None:
             raise InvalidConfig("a study's folder has no rows; name a table with the target, or use --job")
-        else:
-            (table, where), source = self.own(), "held-out rows" if about.held_out else "rows that it was trained on"
-        rows, (x, problems) = rows_of(table), self._scorable(table)
-        truth = self.fitted.truth(rows[target])
-        problems = (
-            dict.fromkeys(np.flatnonzero(~np.isfinite(truth)).tolist(), "the target is missing or unknown") | problems
-        )
-        is_used = np.all([np.ones(len(table), bool), *(matches(each, rows) for each in parse_filter(where))], 0)
-        left_out = Counter(why for row, why in problems.items() if is_used[row])
+        from p2pfl.node.jobs.study import table_path  # noqa: PLC0415 - a model from a file needs no jobs
+
+        table = read_table(table_path(self.job.dataset), self.job.charter.columns, self.options, every_row=True)
+        share = self.fitted.about.held_out
+        source = "held-out rows" if share else "rows that it was trained on"
+        return self._usable_rows(table, source, self.job.charter.study.where, share)
+
+    def _usable_rows(self, table: Table, source: str, where: str = "", held_out_share: float = 0.0) -> LabelledRows:
+        """Return the rows that pass the filter `where` and have no problem; with a share, only the held-out ones."""
+        rows = rows_of(table)
+        inputs, problems = self.encode(table)
+        targets = self.fitted.truth(rows[self.target])
+        _add_problem(problems, ~np.isfinite(targets), "the target is missing or unknown")
+
+        is_used = np.ones(len(table), bool)
+        for condition in parse_filter(where):
+            is_used &= matches(condition, rows)
+        left_out = Counter(reason for row, reason in problems.items() if is_used[row])
         is_used[list(problems)] = False
-        if data is None and about.held_out:
-            is_used[is_used] = held_out([*_take(x, is_used).values()], about.held_out)
-        if not is_used.any():
+        used = np.flatnonzero(is_used)
+        if held_out_share:  # Chosen among the usable rows, as in the study, so these are the same rows.
+            used = used[held_out(list(inputs.take(used).columns.values()), held_out_share)]
+        if not len(used):
             raise InvalidConfig(f"none of the {source} can be measured: {min(left_out, default='there are none')}")
-        return _Labelled(_take(x, is_used), truth[is_used], source, dict(left_out.most_common()), table.notes)
+        return LabelledRows(inputs.take(used), targets[used], source, dict(left_out.most_common()), table.notes)
 
-    def _outputs(self, x: Inputs, rows: int) -> Array:
-        return self.fitted.from_margins(self.fitted.margins(x, rows))
+    def trained_alone(self) -> None:
+        """Return None: only a training has such a model."""
 
-    def cutoff(self, wanted: str) -> Cutoff:
-        """Return the cut-off that a number or a rule gives."""
+    def export(self, path: Path) -> list[str]:
+        """Write the model as JSON or as ONNX."""
+        ending = path.suffix.lower()
+        if ending == ".json":
+            content = json.dumps(self.fitted.to_json()).encode()
+        elif ending == ".onnx" and self.columns:  # A graph without inputs could not tell how many rows there are.
+            from p2pfl.models.study_onnx import study_onnx  # noqa: PLC0415 - needs the extra `onnx`
 
-        def examples() -> tuple[Array, Array, str]:
-            if self.own is None:
-                raise InvalidConfig(f"--cutoff {wanted}: needs a member's own rows; give a number, or use --job")
-            found = self._labelled(None)
-            return self._outputs(found.x, len(found.truth))[:, 1], found.truth == 1, found.source
-
-        return cutoff_for(wanted, len(self.fitted.about.classes), examples)
-
-    def measure(self, data: Path | None) -> Measured:
-        """Measure the model on a table, or on the member's own rows."""
-        file, classes = self._labelled(data), self.fitted.about.classes
-        found, truth = self._outputs(file.x, len(file.truth)), file.truth
-        figures: Evaluation | dict[str, float]
-        figures = evaluation_of(found.argmax(1), found, truth.astype(int)) if classes else _errors(found, truth)
-        scores, positive = (found[:, 1], truth == 1) if len(classes) == 2 else (None, None)
-        quality = Quality(figures, scores)
-        return Measured(
-            self.owner, classes, quality, None, len(truth), positive, file.source, file.left_out, file.notes
-        )
-
-    def importance(self, data: Path | None, watch: Callable[[int, int], None]) -> Importances:
-        """Measure how far the AUC, the accuracy or R^2 falls if a column's cells are shuffled."""
-        file, classes, draw = self._labelled(data), len(self.fitted.about.classes), np.random.default_rng(SEED)
-        chosen = draw.permutation(len(file.truth))[:MAX_ROWS]
-        file = replace(file, x=_take(file.x, chosen), truth=file.truth[chosen])
-
-        def metric(x: Inputs) -> float:
-            found = self._outputs(x, len(chosen))
-            if classes == 2:
-                return ranking(file.truth == 1, found[:, 1]).auc
-            return float((found.argmax(1) == file.truth).mean()) if classes else _errors(found, file.truth)["r2"]
-
-        name, value, columns = {0: "r2", 2: "auc"}.get(classes, "accuracy"), metric(file.x), list[Importance]()
-        if math.isnan(value):
-            raise InvalidConfig(f"the {file.source} have no {name}, because all have the same target; name others")
-        for column, values in file.x.items():
-            drops = [value - metric(file.x | {column: draw.permutation(values)}) for _ in range(SHUFFLES)]
-            columns.append(Importance(column, statistics.fmean(drops), statistics.stdev(drops)))
-            watch(len(columns), len(file.x))
-        ordered = tuple(sorted(columns, key=lambda each: -each.drop))
-        return Importances(self.owner, name, value, len(chosen), ordered, file.left_out, file.notes)
+            content = study_onnx(self.fitted, self.options)
+        else:
+            raise InvalidConfig(
+                f"{path}: write a study's model as .json, which XGBoost loads if it has trees, or as .onnx"
+            )
+        write_atomic(path, content)
+        return [f"{path}: the model of the study"]
 
 
-def _take(x: Inputs, rows: Array) -> Inputs:
-    return {name: values[rows] for name, values in x.items()}
-
-
-def _errors(found: Array, truth: Array) -> dict[str, float]:
-    error, variance = float(((found - truth) ** 2).mean()), float(truth.var())
-    return {"r2": 1 - error / variance if variance else math.nan, "rmse": math.sqrt(error)}
+def _add_problem(problems: dict[int, str], is_affected: Array, reason: str) -> None:
+    """Note a reason for those of the affected rows that have none yet."""
+    for row in np.flatnonzero(is_affected).tolist():
+        problems.setdefault(row, reason)

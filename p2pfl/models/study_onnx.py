@@ -1,111 +1,139 @@
-"""Writes the model of a study as ONNX, with the inputs and outputs of `onnx_model.py`. Needs the extra `onnx`."""
+"""Writes the model of a study as ONNX. Needs the extra `onnx`.
 
+`onnx_graph.py` describes the inputs and outputs. A scorecard has the further output `points`, double [rows].
+"""
+
+from collections import defaultdict
 from collections.abc import Mapping
-from functools import partial, reduce
 from typing import Any
 
 import numpy as np
 from onnx import TensorProto
 
-from p2pfl.models.onnx_graph import Graph, add_cells
-from p2pfl.studies.boosting.forest import Forest
+from p2pfl.models.onnx_graph import ML_DOMAIN, Graph, add_cells, add_class_outputs, add_number_output
+from p2pfl.studies.boosting.forest import Forest, Node
 from p2pfl.studies.fitted import Additive, Fitted, Part
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.table import own_terms
 
-DOUBLE = TensorProto.DOUBLE
+Columns = Mapping[str, str]
+"""For each column, the name of its values in the graph: double [rows, 1], NaN where missing."""
 
 
 def study_onnx(fitted: Fitted, options: ReadOptions) -> bytes:
-    """Return the content of the file. A scorecard has the further output `points`, double [rows]."""
+    """Return the content of the file. `options` say which further codes for missing values the member's files have."""
     about, body = fitted.about, fitted.body
-    graph = Graph([*about.columns])
-    number, add = partial(graph.constant, kind=np.float64), graph.add
-    x, is_refused = add_cells(graph, {name: own_terms(name, terms, options) for name, terms in about.columns.items()})
-    for name in (name for name, terms in about.columns.items() if terms.values):
-        codes = add("Cast", x[name], to=DOUBLE)
-        x[name] = add("Where", add("Less", codes, number(0)), number(np.nan), codes)
+    graph = Graph(list(about.columns))
+    columns, is_refused = add_cells(graph, about.columns, options)
+    for name, terms in about.columns.items():
+        if terms.values:
+            columns[name] = _codes_as_numbers(graph, columns[name])
+
     points = None
     if isinstance(body, Forest):
-        margins = _forest(graph, body, x)
+        margins = _forest_margins(graph, body, columns)
     else:
-        products = [reduce(partial(add, "Mul"), (_part(graph, each, x) for each in term.parts)) for term in body.terms]
-        table = add("Concat", *products, axis=1)
-        margins = add(
-            "Add", add("MatMul", table, number([[t.coefficient] for t in body.terms])), number(body.intercept)
-        )
+        products = _products(graph, body, columns)
+        coefficients = graph.double([[term.coefficient] for term in body.terms])
+        margins = graph.add("Add", graph.add("MatMul", products, coefficients), graph.double(body.intercept))
         if about.kind == "scorecard":
-            points = add("MatMul", table, number([[term.points or 0] for term in body.terms]))
-        is_refused = reduce(partial(add, "Or"), _problems(graph, body, x, margins), is_refused)
-    flat = graph.constant([-1], np.int64)
+            points = graph.add("MatMul", products, graph.double([[term.points or 0] for term in body.terms]))
+        is_refused = graph.fold("Or", [is_refused, *_problems(graph, body, columns, margins)])
 
-    def output(name: str, values: str) -> None:
-        graph.output(name, add("Reshape", add("Where", is_refused, number(np.nan), values), flat), DOUBLE, ["rows"])
-
-    if not about.classes:
-        output("prediction", add("Exp", margins) if isinstance(body, Additive) and body.link == "log" else margins)
+    if len(about.classes) == 2:  # The one margin is the log-odds of class 1, so class 0 has the logit 0.
+        add_class_outputs(graph, about.classes, graph.add("Mul", margins, graph.double([[0, 1]])), is_refused)
+    elif about.classes:
+        add_class_outputs(graph, about.classes, margins, is_refused)
+    elif isinstance(body, Additive) and body.link == "log":
+        add_number_output(graph, "prediction", graph.add("Exp", margins), is_refused)
     else:
-        logits = add("Mul", margins, number([[0, 1]])) if len(about.classes) == 2 else margins
-        places = add("Where", is_refused, graph.constant(-1, np.int64), add("ArgMax", logits, axis=1, keepdims=1))
-        labels = add(
-            "LabelEncoder", add("Reshape", places, flat), domain="ai.onnx.ml",
-            keys_int64s=[*range(len(about.classes))], values_strings=[*about.classes], default_string="",
-        )  # fmt: skip
-        graph.output("label", labels, TensorProto.STRING, ["rows"])
-        shares = add("Where", is_refused, number(np.nan), add("Softmax", logits, axis=1))
-        graph.output("probabilities", shares, DOUBLE, ["rows", len(about.classes)])
+        add_number_output(graph, "prediction", margins, is_refused)
     if points is not None:
-        output("points", points)
+        add_number_output(graph, "points", points, is_refused)
     return graph.saved({"study": about.kind, "target": about.target.column, "function": about.target.function})
 
 
-def _part(graph: Graph, part: Part, x: Mapping[str, str]) -> str:
-    number, add, values = partial(graph.constant, kind=np.float64), graph.add, x[part.column]
+def _codes_as_numbers(graph: Graph, codes: str) -> str:
+    """Return a category as a study has it: the position of its level as a double, and NaN for a negative code."""
+    positions = graph.add("Cast", codes, to=TensorProto.DOUBLE)
+    return graph.add("Where", graph.add("Less", positions, graph.double(0)), graph.double(np.nan), positions)
+
+
+def _products(graph: Graph, body: Additive, columns: Columns) -> str:
+    """Return `Additive.product` of all terms, double [rows, terms]."""
+    products = [graph.fold("Mul", [_part(graph, part, columns) for part in term.parts]) for term in body.terms]
+    return graph.add("Concat", *products, axis=1)
+
+
+def _part(graph: Graph, part: Part, columns: Columns) -> str:
+    """Return `Part.of` its column, double [rows, 1]."""
+    values = columns[part.column]
     if part.ranges is not None:
-        inside = [
-            add("And", add("GreaterOrEqual", values, number(a)), add("Less", values, number(b))) for a, b in part.ranges
-        ]
-        return add("Cast", reduce(partial(add, "Or"), inside + [add("IsNaN", values)] * part.missing), to=DOUBLE)
-    if part.function in ("log", "log1p"):
-        return add("Log", add("Add", values, number(1)) if part.function == "log1p" else values)
+        flags = []
+        for low, high in part.ranges:
+            reaches_low = graph.add("GreaterOrEqual", values, graph.double(low))
+            flags.append(graph.add("And", reaches_low, graph.add("Less", values, graph.double(high))))
+        if part.missing:
+            flags.append(graph.add("IsNaN", values))
+        return graph.add("Cast", graph.fold("Or", flags), to=TensorProto.DOUBLE)
+    if part.function == "log":
+        return graph.add("Log", values)
+    if part.function == "log1p":
+        return graph.add("Log", graph.add("Add", values, graph.double(1)))
     if part.function == "sqrt":
-        return add("Sqrt", values)
-    return add("Pow", values, number(int(part.function[1]))) if part.function else values
+        return graph.add("Sqrt", values)
+    if part.function.startswith("^"):
+        return graph.add("Pow", values, graph.double(int(part.function[1:])))
+    return values
 
 
-def _problems(graph: Graph, body: Additive, x: Mapping[str, str], margins: str) -> list[str]:
+def _problems(graph: Graph, body: Additive, columns: Columns, margins: str) -> list[str]:
     """Return flags of the rows without a prediction, as `Additive.problems` finds them."""
-    flags = [graph.add("IsNaN", graph.add("Sub", margins, margins))]  # which is also true where it is infinite
-    flags += [graph.add("IsNaN", each) for each in x.values() if not body.takes_missing]
-    return flags + [graph.add("Cast", _part(graph, each, x), to=TensorProto.BOOL) for each in body.unknown]
+    flags = [graph.add("IsNaN", graph.add("Sub", margins, margins))]  # x - x is NaN also where x is infinite.
+    if not body.takes_missing:
+        flags += [graph.add("IsNaN", values) for values in columns.values()]
+    flags += [graph.add("Cast", _part(graph, part, columns), to=TensorProto.BOOL) for part in body.unknown]
+    return flags
 
 
-def _forest(graph: Graph, forest: Forest, x: Mapping[str, str]) -> str:
-    nodes: list[tuple[Any, ...]] = []
-    leaves: list[tuple[Any, ...]] = []
-    for number, tree in enumerate(forest.trees):
-        for at, node in enumerate(tree):
-            where = number, at, node.column, float(node.cut)
-            if node.left < 0:
-                nodes.append((*where, "LEAF", 0, 0, 0))
-                leaves.append((number, at, number % forest.width, float(node.value)))
-            elif forest.categories[node.column]:  # The one level goes right.
-                nodes.append((*where, "BRANCH_EQ", node.left + 1, node.left, int(not node.missing_left)))
-            else:
-                nodes.append((*where, "BRANCH_LT", node.left, node.left + 1, int(node.missing_left)))
-    keys = (
-        "treeids",
-        "nodeids",
-        "featureids",
-        "values",
-        "modes",
-        "truenodeids",
-        "falsenodeids",
-        "missing_value_tracks_true",
-    )
-    lists = {f"nodes_{key}": each for key, each in zip(keys, zip(*nodes, strict=True), strict=True)}
-    keys_of_leaves = "treeids", "nodeids", "ids", "weights"
-    lists |= {f"target_{key}": each for key, each in zip(keys_of_leaves, zip(*leaves, strict=True), strict=True)}
-    inputs = graph.add("Cast", graph.add("Concat", *(x[name] for name in forest.names), axis=1), to=TensorProto.FLOAT)
-    sums = graph.add("TreeEnsembleRegressor", inputs, domain="ai.onnx.ml", n_targets=forest.width, **lists)
-    return graph.add("Add", graph.add("Cast", sums, to=DOUBLE), graph.constant(forest.start, np.float64))
+def _forest_margins(graph: Graph, forest: Forest, columns: Columns) -> str:
+    """Return `Forest.margins`. ONNX takes trees as lists, of which each has one attribute of all nodes."""
+    lists: dict[str, list[Any]] = defaultdict(list)
+    for tree_id, tree in enumerate(forest.trees):
+        for node_id, node in enumerate(tree):
+            for name, value in _node_attributes(forest, tree_id, node_id, node).items():
+                lists[name].append(value)
+    inputs = graph.add("Concat", *(columns[name] for name in forest.names), axis=1)
+    inputs = graph.add("Cast", inputs, to=TensorProto.FLOAT)  # Trees compare in float32, as XGBoost does.
+    sums = graph.add("TreeEnsembleRegressor", inputs, domain=ML_DOMAIN, n_targets=forest.width, **lists)
+    return graph.add("Add", graph.add("Cast", sums, to=TensorProto.DOUBLE), graph.double(forest.start))
+
+
+def _node_attributes(forest: Forest, tree_id: int, node_id: int, node: Node) -> dict[str, Any]:
+    """Return a node's entries in the attributes of ONNX's `TreeEnsembleRegressor`."""
+    place = {
+        "nodes_treeids": tree_id,
+        "nodes_nodeids": node_id,
+        "nodes_featureids": node.column,
+        "nodes_values": float(node.cut),
+    }
+    if node.left < 0:
+        leaf = {
+            "target_treeids": tree_id,
+            "target_nodeids": node_id,
+            "target_ids": tree_id % forest.width,  # With several classes, the trees take turns.
+            "target_weights": float(node.value),
+        }
+        return place | _branch("LEAF", 0, 0, is_missing_true=False) | leaf
+    left, right = node.left, node.left + 1
+    if forest.categories[node.column]:  # The one level that equals the cut goes right.
+        return place | _branch("BRANCH_EQ", right, left, is_missing_true=not node.missing_left)
+    return place | _branch("BRANCH_LT", left, right, is_missing_true=node.missing_left)
+
+
+def _branch(mode: str, if_true: int, if_false: int, *, is_missing_true: bool) -> dict[str, Any]:
+    return {
+        "nodes_modes": mode,
+        "nodes_truenodeids": if_true,
+        "nodes_falsenodeids": if_false,
+        "nodes_missing_value_tracks_true": int(is_missing_true),
+    }

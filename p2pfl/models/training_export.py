@@ -1,4 +1,4 @@
-"""Writes the model of a run to a file for other programs."""
+"""Writes the model of a training for PyTorch, and says whether all members have the same one."""
 
 from pathlib import Path
 
@@ -9,60 +9,55 @@ from p2pfl.learning.starting_point import CARRIED, FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.report.run_folder import PeerRun
-from p2pfl.report.trained_model import TrainedModel, metadata_of, open_model
+from p2pfl.report.trained_model import TrainedModel, metadata_of
 
 
-def export_run(
-    path: Path, output: Path, member: str | None, every_name: bool = True, *, finetuned: bool = False
-) -> tuple[str, str]:
-    """Write a run's model as safetensors, or as ONNX if the file's name ends in `.onnx`.
+def save_for_torch(path: Path, trained: TrainedModel) -> None:
+    """Write a model as safetensors.
 
     A name without an ending becomes a folder for `from_pretrained`, if training started from such a folder.
 
-    Args:
-        path: the run's folder, or a member's.
-        output: the file.
-        member: whose model; None for the first that finished.
-        every_name: see `save_model`. False for an initial model, which older versions read, too.
-        finetuned: write the member's fine-tuned model, and not the common one.
-
-    Returns:
-        Whose model; and why it is not known to be that of all members, or an empty text.
-
     Raises:
-        InvalidConfig: there is no such run or model, the file cannot be written, or the model does not read a table and
-            cannot be written as ONNX.
+        InvalidConfig: the file cannot be written.
     """
-    trained = open_model(path, member, finetuned=finetuned)
-    if output.suffix.lower() == ".onnx":
-        from p2pfl.models.network_onnx import save_onnx  # noqa: PLC0415 - needs the extra `onnx`
-
-        save_onnx(output, trained)
-    elif (output.is_dir() or not output.suffix) and any(key.startswith(FILE) for key in carried_by(trained.task)):
-        _save_pretrained(output, trained)
-    else:
-        charter = trained.run.charter
-        purpose = purpose_of(charter.task, charter.model.parameters)
-        save_model(output, trained.model, metadata_of(trained) | {CREATED_FOR: purpose}, every_name)
-    return trained.peer.name, _doubt(trained.peer)
+    names_folder = path.is_dir() or not path.suffix
+    if names_folder and any(key.startswith(FILE) for key in carried_by(trained.task)):
+        _save_pretrained(path, trained)
+        return
+    charter = trained.run.charter
+    purpose = purpose_of(charter.task, charter.model.parameters)
+    save_model(path, trained.model, metadata_of(trained) | {CREATED_FOR: purpose}, every_name=True)
 
 
-def _doubt(peer: PeerRun) -> str:
-    rounds = [ended for _, ended in peer.rounds_ended()]
+def export_lines(path: Path, trained: TrainedModel) -> list[str]:
+    """Return the lines that say whose model was written, with a warning unless it is known to be that of all."""
+    member = trained.peer.name
+    if trained.is_finetuned:
+        return [f"{path}: the fine-tuned model of {member}"]
+    if warning := _warning(trained.peer):
+        return [f"{path}: the model of {member}", f"warning: {warning}"]
+    return [f"{path}: the model of {member}, within the tolerance of all others"]
+
+
+def _warning(peer: PeerRun) -> str:
+    """Return why a member's model is not known to be that of all members; empty if it is."""
     if peer.outcome.reason:
         return printable(peer.outcome.reason)
     if peer.outcome.agreed:
         return ""
     if peer.outcome.kind != "done":
         return "the peer was stopped before the end, so the others can have another model"
+    rounds = [ended for _, ended in peer.rounds_ended()]
     absent = sorted(rounds[-1].absent) if rounds else []
     if not absent:
         return "the members' models can differ by more than the charter's tolerance; this is only one of them"
     heard = {name for ended in rounds for name in ended.heard}
-    missed = [
-        f"{name} {'missed the end' if name in heard or peer.first_round else 'never took part'}" for name in absent
+    lacks_first_rounds = peer.first_round > 0  # Then the trace cannot show that somebody never took part.
+    absences = [
+        f"{name} missed the end" if name in heard or lacks_first_rounds else f"{name} never took part"
+        for name in absent
     ]
-    return f"{', '.join(missed)}; who lacks the model gets it with p2pfl fetch"
+    return f"{', '.join(absences)}; who lacks the model gets it with p2pfl fetch"
 
 
 def _save_pretrained(folder: Path, trained: TrainedModel) -> None:

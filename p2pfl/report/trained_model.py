@@ -10,7 +10,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.task import Data, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
-from p2pfl.learning.vector import Vector, load_model
+from p2pfl.learning.vector import load_model
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.report.run_folder import PeerRun, Run, open_run, task_of
 
@@ -28,6 +28,7 @@ class TrainedModel:
         task: the charter's task.
         model: the model, with its trained parameters.
         origin: the metadata of its file.
+        is_finetuned: whether it is the member's fine-tuned model, and not the common one.
     """
 
     run: Run
@@ -35,6 +36,7 @@ class TrainedModel:
     task: Task
     model: nn.Module
     origin: Mapping[str, str] = field(default_factory=dict)
+    is_finetuned: bool = False
 
     @property
     def table(self) -> TableTerms | None:
@@ -60,38 +62,48 @@ def true_data(task: Task, settings: Mapping[str, object]) -> Data:
     return read_data(task.for_reports() if isinstance(task, Tabular) else task, settings)
 
 
-def choose_peer(run: Run, member: str | None) -> tuple[PeerRun, Vector]:
-    """Return the member asked for, or the first that finished with a model, and that model.
+def peers_named(run: Run, member: str | None) -> list[PeerRun]:
+    """Return the member that `--member` names, or without that option all members of a run.
+
+    Raises:
+        InvalidConfig: there is no such member.
+    """
+    peers = [peer for peer in run.peers if member in (None, peer.name)]
+    if not peers:
+        raise InvalidConfig(f"{run.path}: has no member {member}; it has {', '.join(peer.name for peer in run.peers)}")
+    return peers
+
+
+def choose_peer(run: Run, member: str | None) -> PeerRun:
+    """Return the member asked for, or the first that finished with a model.
 
     Raises:
         InvalidConfig: there is no such member, or it left no model.
     """
-    if member is not None and all(peer.name != member for peer in run.peers):
-        raise InvalidConfig(f"{run.path}: has no member {member}; it has {', '.join(peer.name for peer in run.peers)}")
-    candidates = [peer for peer in run.peers if member in (None, peer.name)]
-    left = [(peer, peer.model) for peer in candidates if peer.model is not None]
-    if not left:
+    candidates = peers_named(run, member)
+    with_model = [peer for peer in candidates if peer.model is not None]
+    if not with_model:
         ends = ", ".join(f"{peer.name} ({peer.outcome.kind})" for peer in candidates)
         raise InvalidConfig(f"{run.path}: has no trained model: {ends}; let the run finish, or choose another run")
     # A model that the others agreed on goes before one that was left behind; of equals, `max` takes the first.
-    return max(left, key=lambda each: (each[0].outcome.agreed, each[0].outcome.kind == "done"))
+    return max(with_model, key=lambda peer: (peer.outcome.agreed, peer.outcome.kind == "done"))
 
 
-def open_model(path: Path, member: str | None, *, finetuned: bool = False) -> TrainedModel:
+def load_trained(path: Path, member: str | None, *, finetuned: bool = False) -> TrainedModel:
     """Load a member's model, or its `finetuned` one, from the folder of a run, or from its own folder.
 
     Raises:
         InvalidConfig: there is no such run, member or model.
     """
     run = open_run(path)
-    peer, _ = choose_peer(run, member)
+    peer = choose_peer(run, member)
     task = task_of(run.federation, peer.home)
     model = make_model(task)
     file = peer.home.run_path / (FINETUNED_FILE if finetuned else MODEL_FILE)
-    origin = load_model(file, model) if file.exists() or not finetuned else {}
+    origin = {} if finetuned and not file.exists() else load_model(file, model)
     if finetuned and origin.get("charter") != run.charter.hash().hex():
         raise InvalidConfig(f"{run.path}: {peer.name} has no fine-tuned model under this charter; run p2pfl finetune")
-    return TrainedModel(run, peer, task, model, origin)
+    return TrainedModel(run, peer, task, model, origin, finetuned)
 
 
 def metadata_of(trained: TrainedModel) -> dict[str, str]:

@@ -215,4 +215,6 @@ def _of_vertical(job: JobHandle, own: OwnJob[Any]) -> Outcome:
 def _exported(job: JobHandle, name: str) -> bytes:
     own = job.finished()
     with TemporaryDirectory(dir=own.folder) as folder:
-        return job.implementation.export(own, Path(folder, name), None)[0].read_bytes()
+        file = Path(folder, name)
+        job.result().export(file)
+        return file.read_bytes()

@@ -6,7 +6,8 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.models.predictions import predict_file
-from tests.report.trained import NUMBER, TERMS, trained_model, write_rows
+from p2pfl.models.task_model import TaskModel
+from tests.report.trained import NUMBER, TERMS, network_model, write_rows
 
 pytest.importorskip("onnx", reason="the extra onnx is not installed")
 onnxruntime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed")
@@ -43,9 +44,7 @@ ROWS = [
 
 
 def save(trained, path):
-    from p2pfl.models.network_onnx import save_onnx
-
-    save_onnx(path, trained)
+    trained.export(path)
     return path
 
 
@@ -55,7 +54,7 @@ def as_file(folder):
 
 
 def test_a_service_gives_the_same_scores(tmp_path):
-    trained = trained_model(tmp_path)
+    trained = network_model(tmp_path)
     expected = predict_file(trained, as_file(tmp_path)).table
     found = service(save(trained, tmp_path / "model.onnx"), cells_of(ROWS))
     assert found["label"].tolist() == expected["label"]
@@ -66,7 +65,7 @@ def test_a_service_gives_the_same_scores(tmp_path):
 
 def test_a_service_clips_numbers_as_the_charter_says(tmp_path):
     columns = {**TERMS.columns, "visits": TERMS.columns["visits"].model_copy(update={"outside": "clip"})}
-    trained = trained_model(tmp_path, TERMS.model_copy(update={"columns": columns}))
+    trained = network_model(tmp_path, TERMS.model_copy(update={"columns": columns}))
     expected = predict_file(trained, as_file(tmp_path)).table
     found = service(save(trained, tmp_path / "model.onnx"), cells_of(ROWS))
     assert found["label"].tolist() == expected["label"]
@@ -74,7 +73,7 @@ def test_a_service_clips_numbers_as_the_charter_says(tmp_path):
 
 
 def test_a_service_gives_the_same_numbers(tmp_path):
-    trained = trained_model(tmp_path, NUMBER)
+    trained = network_model(tmp_path, NUMBER)
     expected = predict_file(trained, as_file(tmp_path)).table
     found = service(save(trained, tmp_path / "model.onnx"), cells_of(ROWS))
     np.testing.assert_allclose(found["prediction"], expected["prediction"], rtol=1e-6)
@@ -85,7 +84,7 @@ def test_columns_may_have_the_names_of_results(tmp_path):
     terms = TableTerms(
         target=TargetTerms(column="y", classes=("0", "1")), columns={"label": column, "Concat/1": column}
     )
-    trained = trained_model(tmp_path, terms)
+    trained = network_model(tmp_path, terms)
     found = service(save(trained, tmp_path / "model.onnx"), {"label": ["a", "", "zz"], "Concat/1": ["b", "b", "b"]})
     file = write_rows(tmp_path, "label,Concat/1\na,b\n,b\nzz,b\n")
     expected = predict_file(trained, file).table
@@ -94,8 +93,7 @@ def test_columns_may_have_the_names_of_results(tmp_path):
 
 
 def test_only_tables_can_be_exported(tmp_path):
-    trained = trained_model(tmp_path)
-    trained.run.charter.task.source = "digits"
+    trained = TaskModel(network_model(tmp_path).trained)
     with pytest.raises(InvalidConfig, match="only models of tables can be written as ONNX"):
         save(trained, tmp_path / "model.onnx")
 
@@ -103,7 +101,7 @@ def test_only_tables_can_be_exported(tmp_path):
 def test_inputs_say_what_they_take(tmp_path):
     import onnx
 
-    model = onnx.load(save(trained_model(tmp_path, TERMS), tmp_path / "model.onnx"))
+    model = onnx.load(save(network_model(tmp_path, TERMS), tmp_path / "model.onnx"))
     described = {each.name: each.doc_string for each in model.graph.input}
     assert described == {
         "income": "from 0 to 9000, or NaN",
@@ -128,7 +126,7 @@ def test_a_service_reads_spellings_and_codes_as_predict_does(tmp_path, values, i
         "None", "none", "AA", " Aa", "aa", "A+B", "aab", "", " ", "NA", "-", "99", "ja", "N", "1.0",
     ]  # fmt: skip
     rows = [(x, y, z) for text in texts for x, y, z in ((text, values[0], -1), (values[0], text, -2))]
-    trained = trained_model(
+    trained = network_model(
         tmp_path, TERMS.model_copy(update={"columns": columns}), {"reading": {"columns": {"z": {"missing": [-2]}}}}
     )
     file = write_rows(tmp_path, "x,y,z\n" + "".join(f"{x},{y},{z}\n" for x, y, z in rows))

@@ -10,7 +10,8 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import Evaluation, measure
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.models.predictions import predict_file
+from p2pfl.models.predictions import PredictOptions
+from p2pfl.models.task_model import TaskModel
 from p2pfl.report.summary import PeerSummary
 from p2pfl.report.trained_model import TrainedModel
 
@@ -49,7 +50,7 @@ def trained(task, folder):
 
 def predicted(task, folder):
     np.save(folder / "new.npy", np.ones((2, 3), np.float32))
-    return list(predict_file(trained(task, folder), folder / "new.npy").table)
+    return list(TaskModel(trained(task, folder)).predict(folder / "new.npy", PredictOptions()).table)
 
 
 def test_a_model_that_gives_numbers_has_a_column_for_each(tmp_path):

@@ -11,14 +11,13 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.evaluation import predict
-from p2pfl.models.cutoffs import Cutoff, choose_cutoff
-from p2pfl.models.predictions import predict_file
-from p2pfl.models.reasons import Reasons, score
+from p2pfl.models.cutoffs import choose_cutoff
+from p2pfl.models.network_model import score
+from p2pfl.models.predictions import PredictOptions, predict_file
 from p2pfl.node.disk import table_files
 from p2pfl.report.table_files import as_csv, write_table
-from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.table import read_table
-from tests.report.trained import NUMBER, TERMS, trained_model, write_rows
+from tests.report.trained import NUMBER, TERMS, network_model, write_rows
 
 FAULTS = ["", "column 'visits': outside 0 to 50", "", "", "column 'city': a value that the charter does not have", ""]
 
@@ -28,8 +27,8 @@ def lines_of(table):
 
 
 @pytest.fixture
-def trained(tmp_path):
-    return trained_model(tmp_path, data={"path": str(write_examples(tmp_path))})
+def model(tmp_path):
+    return network_model(tmp_path, data={"path": str(write_examples(tmp_path))})
 
 
 def write_examples(folder, count=200):
@@ -42,8 +41,8 @@ def write_examples(folder, count=200):
     return write_rows(folder, "\n".join(["visits,income,job,city,left", *rows, ""]), "own.csv")
 
 
-def test_each_row_has_its_id_and_a_score_or_the_reason_why_not(trained, tmp_path):
-    found = predict_file(trained, write_rows(tmp_path))
+def test_each_row_has_its_id_and_a_score_or_the_reason_why_not(model, tmp_path):
+    found = predict_file(model, write_rows(tmp_path))
     header, *lines = lines_of(found.table)
     assert header == ["patient", "cost", "label", "p(no)", "p(yes)", "problem"]
     assert [line[0] for line in lines] == ["P-7", "'=1+1", "P-9", "P-10", "P-11", "P-12"]
@@ -56,82 +55,82 @@ def test_each_row_has_its_id_and_a_score_or_the_reason_why_not(trained, tmp_path
     assert (found.rows, found.problems) == (6, 2)
 
 
-def test_rows_without_problems_or_ids_have_scores_only(trained, tmp_path):
-    found = predict_file(trained, write_rows(tmp_path, "visits,income,job,city\n12,5,craft,Ulm\n"))
+def test_rows_without_problems_or_ids_have_scores_only(model, tmp_path):
+    found = predict_file(model, write_rows(tmp_path, "visits,income,job,city\n12,5,craft,Ulm\n"))
     assert list(found.table) == ["label", "p(no)", "p(yes)"]
 
 
-def test_no_row_may_be_left_to_score(trained, tmp_path):
-    found = predict_file(trained, write_rows(tmp_path, "visits,income,job,city\n120,5,craft,Ulm\n"))
+def test_no_row_may_be_left_to_score(model, tmp_path):
+    found = predict_file(model, write_rows(tmp_path, "visits,income,job,city\n120,5,craft,Ulm\n"))
     assert lines_of(found.table)[1] == ["", "", "", "column 'visits': outside 0 to 50"]
 
 
-def test_chosen_columns_take_the_place_of_the_others(trained, tmp_path):
+def test_chosen_columns_take_the_place_of_the_others(model, tmp_path):
     file = write_rows(tmp_path)
-    found = predict_file(trained, file, ["visits", "left"])
+    found = predict_file(model, file, PredictOptions(keep=["visits", "left"]))
     assert [line[:2] for line in lines_of(found.table)][:3] == [["visits", "left"], ["12", "yes"], ["70", "no"]]
     assert "patient" not in found.table
     with pytest.raises(InvalidConfig, match="there is no column 'name'; the columns are patient, "):
-        predict_file(trained, file, ["name"])
+        predict_file(model, file, PredictOptions(keep=["name"]))
 
 
-def test_a_column_named_as_the_result_keeps_its_cells(trained, tmp_path):
-    found = predict_file(trained, write_rows(tmp_path, "label,visits,income,job,city\nA,12,5,craft,Ulm\n"))
+def test_a_column_named_as_the_result_keeps_its_cells(model, tmp_path):
+    found = predict_file(model, write_rows(tmp_path, "label,visits,income,job,city\nA,12,5,craft,Ulm\n"))
     assert list(found.table) == ["label (in the file)", "label", "p(no)", "p(yes)"]
     assert found.table["label (in the file)"] == ["A"]
 
 
-def test_a_cut_off_decides_on_the_label(trained, tmp_path):
+def test_a_cut_off_decides_on_the_label(model, tmp_path):
     file = write_rows(tmp_path)
-    scores = predict_file(trained, file).table["p(yes)"]
+    scores = predict_file(model, file).table["p(yes)"]
     middle = float(np.nanmedian(scores))
-    labels = predict_file(trained, file, cutoff=Cutoff(middle, "")).table["label"]
+    labels = predict_file(model, file, PredictOptions(cutoff=repr(middle))).table["label"]
     assert labels == ["" if np.isnan(p) else "yes" if p >= middle else "no" for p in scores.tolist()]
 
 
-def test_rules_choose_the_cut_off_from_held_out_examples(trained):
-    test = trained.data().test
-    scores = predict(trained.task, trained.model, test.inputs)[1][:, 1]
+def test_rules_choose_the_cut_off_from_held_out_examples(model):
+    test = model.trained.data().test
+    scores = predict(model.trained.task, model.trained.model, test.inputs)[1][:, 1]
     positive = test.targets.numpy() == 1
 
     def rates(cutoff):
         return (scores[positive] >= cutoff).mean(), (scores[~positive] >= cutoff).mean()
 
-    found = choose_cutoff("sensitivity=0.9", trained)
+    found = choose_cutoff("sensitivity=0.9", model)
     assert rates(found.value)[0] >= 0.9 > rates(np.nextafter(found.value, 1))[0]
     assert found.origin == f"sensitivity=0.9, from {len(test)} held-out examples"
-    assert (scores >= choose_cutoff("share=0.25", trained).value).mean() == pytest.approx(0.25, abs=1 / len(test))
-    true, false = rates(choose_cutoff("balanced", trained).value)
+    assert (scores >= choose_cutoff("share=0.25", model).value).mean() == pytest.approx(0.25, abs=1 / len(test))
+    true, false = rates(choose_cutoff("balanced", model).value)
     assert true - false == max(t - f for t, f in map(rates, scores))
-    assert choose_cutoff("cost=4", trained).value == 0.2
-    assert choose_cutoff("0.35", trained).value == 0.35
+    assert choose_cutoff("cost=4", model).value == 0.2
+    assert choose_cutoff("0.35", model).value == 0.35
 
 
 @pytest.mark.parametrize(
     "wanted", ["1.5", "-0.1", "nan", "best", "balanced=1", "sensitivity", "share=0", "cost=-1", ""]
 )
-def test_other_cut_offs_are_refused(trained, wanted):
+def test_other_cut_offs_are_refused(model, wanted):
     with pytest.raises(InvalidConfig, match="must be a probability from 0 to 1, balanced, "):
-        choose_cutoff(wanted, trained)
+        choose_cutoff(wanted, model)
 
 
-def test_reasons_add_up_to_the_score(trained, tmp_path):
-    inputs = trained.data().test.inputs
+def test_reasons_add_up_to_the_score(model, tmp_path):
+    inputs = model.trained.data().test.inputs
     labels = torch.ones(len(inputs), dtype=torch.int64)
-    effects = Reasons(trained, 2).effects(inputs, labels)
-    mean = trained.data().train.inputs.mean(0, keepdim=True)
+    effects = torch.from_numpy(model.effects(model.labelled_rows(None).inputs, labels.numpy())).float()
+    mean = model.trained.data().train.inputs.mean(0, keepdim=True)
     with torch.no_grad():
-        gap = score(trained.model(inputs), labels) - score(trained.model(mean), labels[:1])
+        gap = score(model.trained.model(inputs), labels) - score(model.trained.model(mean), labels[:1])
     torch.testing.assert_close(effects.sum(1), gap, atol=0.02, rtol=0.02)
     job, city = (list(TERMS.columns).index(name) for name in ("job", "city"))
     assert not effects[:, [job, city]].any()  # all rows are alike in these
 
 
-def test_reasons_speak_for_the_label(trained, tmp_path):
-    found = predict_file(trained, write_rows(tmp_path), reasons=Reasons(trained, 2)).table
+def test_reasons_speak_for_the_label(model, tmp_path):
+    found = predict_file(model, write_rows(tmp_path), PredictOptions(reasons=2)).table
     assert list(found)[-5:] == ["reason 1", "effect 1", "reason 2", "effect 2", "problem"]
-    inputs = to_inputs(read_table(tmp_path / "new.csv", TERMS.columns, every_row=True))
-    effects = Reasons(trained, 2).effects(torch.from_numpy(inputs)).numpy()
+    inputs, _ = model.encode(read_table(tmp_path / "new.csv", TERMS.columns, every_row=True))
+    effects = model.effects(inputs, model.predict(inputs).argmax(1))
     for row, fault in enumerate(FAULTS):
         speak = [] if fault else [place for place in np.argsort(-effects[row]) if effects[row, place] > 0]
         names = [list(TERMS.columns)[place] for place in speak[:2]]
@@ -145,11 +144,11 @@ def test_numbers_are_predicted_with_their_reasons(tmp_path):
     own = write_rows(
         tmp_path, "visits,income,job,city,cost\n" + "12,5,craft,Ulm,200\n30,9,office,Bonn,400\n" * 10, "own.csv"
     )
-    trained = trained_model(tmp_path, NUMBER, {"path": str(own)})
-    found = predict_file(trained, write_rows(tmp_path), reasons=Reasons(trained, 1)).table
+    model = network_model(tmp_path, NUMBER, {"path": str(own)})
+    found = predict_file(model, write_rows(tmp_path), PredictOptions(reasons=1)).table
     assert list(found) == ["patient", "left", "prediction", "reason 1", "effect 1", "problem"]
     with pytest.raises(InvalidConfig, match="--cutoff: is for models with two classes"):
-        choose_cutoff("0.5", trained)
+        choose_cutoff("0.5", model)
 
 
 TABLE = {"id": ["=1+1", "-5", "007", ""], "p": np.array([0.25, np.nan, 1.0, 0.5])}

@@ -14,7 +14,7 @@ from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.upload_log import Owner, Spent
 from p2pfl.node.switch import switch_to_next_charter
-from p2pfl.report.trained_model import open_model
+from p2pfl.report.trained_model import load_trained
 from tests.commands.test_change import run
 from tests.node.charter.test_drafts import signed_by
 from tests.node.homes import keep_change
@@ -50,7 +50,7 @@ def test_the_own_model_has_the_rounds_of_all_versions_and_each_version_has_its_m
     (home.path / "run/finished").unlink()  # as in the backup of a peer that was stopped for the change
     assert train_own(home.path, None, lambda *_: None).rounds == 25
     assert train_own(home.path / "run", None, lambda *_: None).rounds == 20
-    assert [open_model(home.path / name, None).run.charter.version for name in ("run", "run-2", "")] == [1, 2, 2]
+    assert [load_trained(home.path / name, None).run.charter.version for name in ("run", "run-2", "")] == [1, 2, 2]
 
 
 def test_export_names_who_never_took_part(tmp_path, capsys):

@@ -7,6 +7,7 @@ import torch
 
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.learning.task import load_task, make_model
+from p2pfl.models.network_model import NetworkModel
 from p2pfl.report.trained_model import TrainedModel
 
 TERMS = TableTerms(
@@ -38,12 +39,17 @@ def trained_model(folder: Path, terms: TableTerms = TERMS, data: dict[str, objec
     task_terms = SimpleNamespace(source="tabular", table=terms)
     charter = SimpleNamespace(task=task_terms, hash=lambda: b"\1" * 32)
     home = SimpleNamespace(data=data or {}, run_path=folder, config=SimpleNamespace(seed=0))
-    peer = SimpleNamespace(home=home, name="ant", outcome=SimpleNamespace(rounds=3, agreed=True))
+    peer = SimpleNamespace(home=home, name="ant", outcome=SimpleNamespace(rounds=3, agreed=True, reason=""))
     width = next(layer for layer in model.modules() if isinstance(layer, torch.nn.Linear)).in_features
     inputs = torch.rand(200, width) * 2 - 1
     inputs[:, 2:] = (inputs[:, 2:] > 0).float()
     task.measure(model, SimpleNamespace(inputs=inputs, targets=torch.linspace(200, 500, 200)))
     return TrainedModel(SimpleNamespace(charter=charter), peer, task, model)
+
+
+def network_model(folder: Path, terms: TableTerms = TERMS, data: dict[str, object] | None = None) -> NetworkModel:
+    """Return `trained_model` as the commands use it."""
+    return NetworkModel(trained_model(folder, terms, data), terms)
 
 
 def write_rows(folder: Path, text: str = ROWS, name: str = "new.csv") -> Path:

@@ -209,7 +209,8 @@ def test_a_partner_answers_only_the_label_holder_and_within_the_budget(unlinked,
     assert scored(1) == ["shop does not know this person"]
     assert (shop.folder / "scoring.bin").read_bytes()[64:112] != table[64:112]  # The key.
     assert "5 of 5" in job.implementation.describe(shop)[-1]
-    assert "rule" in job.implementation.export(shop, tmp_path / "points.csv", None)[0].read_text()
+    job.implementation.result(shop).export(tmp_path / "points.csv")
+    assert "rule" in (tmp_path / "points.csv").read_text()
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ from p2pfl.node.jobs.training import start_model
 from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.switch import switch_to_next_charter
-from p2pfl.report.trained_model import open_model
+from p2pfl.report.trained_model import load_trained
 from tests.commands.test_change import run
 from tests.node.charter.test_drafts import new_home, signed_by
 from tests.node.charter.wires import in_memory
@@ -284,9 +284,9 @@ def test_a_late_member_fetches_the_result_that_enough_members_name(homes, monkey
 
     assert fetch(homes[1]) == (Start(), ["m1"])
     with pytest.raises(InvalidConfig, match="has no trained model"):
-        open_model(late.path, None)
+        load_trained(late.path, None)
     assert fetch(*homes[1:3])[1] == ["m1", "m2"]
-    assert np.array_equal(open_model(late.path, None).model.state_dict()[SHARED], tensor(homes[1], AVERAGE_FILE))
+    assert np.array_equal(load_trained(late.path, None).model.state_dict()[SHARED], tensor(homes[1], AVERAGE_FILE))
 
 
 def test_a_version_without_rounds_keeps_the_trained_model(tmp_path, monkeypatch):

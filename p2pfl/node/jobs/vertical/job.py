@@ -6,8 +6,6 @@ import hashlib
 import json
 import math
 import os
-import sys
-from collections import Counter
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.errors import InvalidConfig, P2pflError, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import validate
-from p2pfl.core.text import elapsed_text, printable
+from p2pfl.core.text import elapsed_text
 from p2pfl.core.verdict import Judgment
 from p2pfl.node.disk.home import Dataset
 from p2pfl.node.disk.store import replace_durably
@@ -175,51 +173,6 @@ class VerticalKind(Kind[VerticalCharter]):
         elif (job.folder / MODEL).exists():
             lines.append(f"to score: p2pfl predict FOLDER FILE --job {job.id[:8]}")
         return lines
-
-    def evaluate(self, job: Own, table: Path | None) -> Values:
-        """Return the metrics on the held-out people."""
-        report = self.result(job).report
-        if table is not None or report.alone is None or report.together is None:
-            raise InvalidConfig(
-                "only the label holder of a joint model has metrics, on the job's held-out people; "
-                "to measure on another table, score it with `p2pfl predict`"
-            )
-        both = {"alone": report.alone, "together": report.together}
-        return {f"{key} {name}": metrics[key] for key in report.alone for name, metrics in both.items()}
-
-    def predict(self, job: Own, table: Path, out: Path) -> list[str]:
-        """Score a table, and count the rows that the joint model has not scored."""
-        from p2pfl.node.disk.table_files import write_table
-
-        lines: list[str] = []
-        found = self.result(job).predict(table, _tell)
-        write_table(out, found)
-        for (model, note), count in Counter(zip(found["model"], found["note"], strict=True)).most_common(10):
-            lines.append(f"{count:,} {f'scored {model}' if model else 'not scored'}{f': {note}' if note else ''}")
-        return lines
-
-    def export(self, job: Own, out: Path | None, form: str | None) -> list[Path]:
-        """Write this member's part: trees for XGBoost, and else a table of points or questions."""
-        from p2pfl.node.disk.store import write_atomic
-        from p2pfl.node.disk.table_files import write_table
-        from p2pfl.node.jobs.vertical.files import load_model
-        from p2pfl.vertical.models import Model, Trees
-        from p2pfl.vertical.points import points_of
-
-        kept = load_model(job.folder) or self.result(job).model
-        trees = kept.together if isinstance(kept, Model) and isinstance(kept.together, Trees) else None
-        if form not in (None, "xgboost" if trees else "csv"):
-            raise InvalidConfig(f"this part of a model can be written only as {'xgboost' if trees else 'csv'}")
-        out = out or Path(f"{job.id[:8]}.{'json' if trees else 'csv'}")
-        if trees:
-            write_atomic(out, json.dumps(trees.xgboost).encode())
-        else:
-            write_table(out, points_of(kept))
-        return [out]
-
-
-def _tell(line: str) -> None:
-    sys.stderr.write(f"{printable(line)}\n")
 
 
 def _path_of(dataset: Dataset) -> Path:

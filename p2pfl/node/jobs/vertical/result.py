@@ -1,5 +1,6 @@
 """What a member has after a vertical job: its report, and a model that scores files and single applicants."""
 
+import json
 import os
 import tempfile
 from collections.abc import Callable, Mapping
@@ -13,14 +14,16 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.disk.table_files import Table
+from p2pfl.node.disk.store import write_atomic
+from p2pfl.node.disk.table_files import Table, write_table
 from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.vertical import files
 from p2pfl.node.jobs.vertical.lookups import Asker
 from p2pfl.tables.read_options import ReadOptions, options_of
 from p2pfl.tables.table import read_table
-from p2pfl.vertical.models import Model
+from p2pfl.vertical.models import Model, Trees
 from p2pfl.vertical.people import ids_of, numbers_of
+from p2pfl.vertical.points import points_of
 from p2pfl.vertical.report import Report
 from p2pfl.vertical.scoring import score
 from p2pfl.vertical.terms import VerticalCharter
@@ -107,6 +110,18 @@ class VerticalResult:
         if not model:
             raise InvalidConfig(f"the applicant cannot be scored: {note}")
         return Score(float(value), str(model), str(note))
+
+    def export(self, path: Path) -> None:
+        """Write this member's part: the label holder's trees for XGBoost, and else a table of points or questions.
+
+        Raises:
+            InvalidConfig: it has none, or the file cannot be written.
+        """
+        part = files.load_model(self._job.folder) or self.model  # Without a file, `self.model` says why.
+        if isinstance(part, Model) and isinstance(part.together, Trees):
+            write_atomic(path, json.dumps(part.together.xgboost).encode())
+        else:
+            write_table(path, points_of(part))
 
     def _predict(self, path: Path, options: ReadOptions, tell: Callable[[str], None]) -> Table:
         model = self.model

@@ -1,0 +1,86 @@
+"""`open_model` finds the model that a command's RUN, `--job` and `--member` name."""
+
+# Each kind of model is imported only when it is opened: that of a training loads torch, which takes seconds.
+# ruff: noqa: PLC0415
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.models.model import Model, TableModelAdapter
+
+if TYPE_CHECKING:
+    from p2pfl.node.consortium.client import JobHandle
+
+
+def open_model(run: Path, job: "JobHandle | None", member: str | None = None, *, finetuned: bool = False) -> Model:
+    """Return the model of a job, or else the one in `run`.
+
+    Args:
+        run: the folder of a run, of a member or of a study's answer, or the `.json` file of a study's model.
+        job: a job of the member in `run`, or None.
+        member: whose model of a training; by default that of the first member that finished.
+        finetuned: take a training's fine-tuned model, and not the common one.
+
+    Raises:
+        InvalidConfig: there is no such model, or `member` or `finetuned` is given for what is no training.
+    """
+    kind = _kind_in(run) if job is None else _kind_of(job)
+    if kind == "training":
+        return _open_training(training_folder(run, job), member, finetuned=finetuned)
+    if member or finetuned:
+        option = "--member" if member else "--finetuned"
+        raise InvalidConfig(f"{option} applies only to a training, and this is a {kind}; leave it out")
+    if job is not None and kind == "vertical job":
+        from p2pfl.models.vertical_model import VerticalModel
+
+        return VerticalModel(job.finished())
+    from p2pfl.models.study_model import StudyModel
+
+    return TableModelAdapter(StudyModel.load(run) if job is None else StudyModel.of_job(job.finished()))
+
+
+def training_folder(run: Path, job: "JobHandle | None") -> Path:
+    """Return the folder of a training: that of `job`, or without a job `run` itself.
+
+    Raises:
+        P2pflError: the job is no training, or has no result at this member.
+    """
+    if job is None:
+        return run
+    if job.kind != "training":
+        raise InvalidConfig(f"job {job.id[:8]} is of the kind {job.kind}; this command needs a training")
+    from p2pfl.node.jobs.training.job import home_of
+
+    return home_of(job.finished()).path
+
+
+def _kind_in(run: Path) -> str:
+    """Return whether a path holds a `study` or a `training`."""
+    has_answer = (run / "answer.json").is_file() or (run / "model.json").is_file()
+    is_member = (run / "peer.toml").exists()  # A member may have exported a model.json into its own folder.
+    return "study" if run.suffix == ".json" or (has_answer and not is_member) else "training"
+
+
+def _kind_of(job: "JobHandle") -> str:
+    """Return whether a job is a `study`, a `training` or a `vertical job`."""
+    from p2pfl.node.jobs.kind import KINDS
+
+    if job.kind == "training":
+        return "training"
+    if job.kind == "vertical":
+        return "vertical job"
+    if KINDS.get(job.kind) == "study":
+        return "study"
+    raise InvalidConfig(f"job {job.id[:8]} is of the kind {job.kind}, and has no model; `p2pfl jobs` shows its result")
+
+
+def _open_training(folder: Path, member: str | None, *, finetuned: bool) -> Model:
+    from p2pfl.models.network_model import NetworkModel
+    from p2pfl.models.task_model import TaskModel
+    from p2pfl.report.trained_model import load_trained
+
+    trained = load_trained(folder, member, finetuned=finetuned)
+    if trained.table is None:
+        return TaskModel(trained)
+    return TableModelAdapter(NetworkModel(trained, trained.table))

@@ -1,0 +1,139 @@
+"""The model of a training that reads no table, such as one of pictures. Its task knows its inputs and metrics."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from operator import itemgetter
+from pathlib import Path
+from typing import NoReturn
+
+import numpy as np
+from torch import Tensor, nn
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.evaluation import are_classes, forward, measure, predict, score
+from p2pfl.learning.metrics import Evaluation
+from p2pfl.learning.nested import Nested, as_tensors, on_tensors, tensors
+from p2pfl.learning.task import Data, Examples, LoopTask, Task, blame
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.vector import flatten, share_the_rest
+from p2pfl.models.cutoffs import Cutoff, ScoredRows, cutoff_for
+from p2pfl.models.own_model import load_own_model
+from p2pfl.models.predictions import Predictions, PredictOptions, class_columns, labels_of
+from p2pfl.models.quality import Measured, Quality
+from p2pfl.models.training_export import export_lines, save_for_torch
+from p2pfl.node.disk.table_files import Column
+from p2pfl.report.trained_model import TrainedModel
+
+MAX_NUMBERS = 1000
+"""The most numbers that a model may give for each input. Each becomes a column of the result."""
+
+
+@dataclass(frozen=True)
+class TaskModel:
+    """A member's model from a training that reads no table. See `Model` for the methods."""
+
+    trained: TrainedModel
+
+    def predict(self, file: Path, options: PredictOptions) -> Predictions:
+        """Score the inputs that the task reads from a file."""
+        if option := options.first_given("keep", "read", "reasons"):
+            raise InvalidConfig(f"{option}: is for tables; this task reads another kind of file")
+        task = self.trained.task
+        cutoff = None if options.cutoff is None else cutoff_for(options.cutoff, len(task.classes), self._held_out)
+        with blame(task, "read_inputs"):
+            inputs = as_tensors(task.read_inputs(file))
+        return Predictions(self._answers(inputs, cutoff), rows=len(next(tensors(inputs))), cutoff=cutoff)
+
+    def _held_out(self) -> ScoredRows:
+        examples = self.trained.data().test
+        _, probabilities = predict(self.trained.task, self.trained.model, examples.inputs)
+        return ScoredRows(probabilities[:, 1], examples.targets.numpy() == 1, "held-out examples")
+
+    def _answers(self, inputs: Nested, cutoff: Cutoff | None) -> dict[str, Column]:
+        """Return the columns of the result. The output for the first input shows which kind of model this is."""
+        task, model = self.trained.task, self.trained.model
+        with blame(task, "model"):
+            first = forward(model, on_tensors(itemgetter(slice(1)), inputs))
+        if first.ndim == 1:
+            return {"prediction": forward(model, inputs).double().numpy()}
+        if self._gives_classes(first):
+            _, probabilities = predict(task, model, inputs)
+            classes = self.trained.class_names(probabilities.shape[1])
+            return class_columns(classes, labels_of(probabilities, cutoff), probabilities)
+        if (count := first[0].numel()) > MAX_NUMBERS:
+            raise InvalidConfig(
+                f"{type(task).__name__}.model gives {count} numbers for each input, too many for a table; "
+                "p2pfl export writes the model for use in Python"
+            )
+        outputs = forward(model, inputs).flatten(1).double().numpy()
+        return {f"output {place}": column for place, column in enumerate(outputs.T)}
+
+    def _gives_classes(self, outputs: Tensor) -> bool:
+        """Return whether outputs [1, ...] are scores of classes."""
+        task = self.trained.task
+        if isinstance(task, LoopTask):  # Its loss is hidden in its loop.
+            return bool(task.classes)
+        if type(task).loss is Task.loss:  # The default loss is the cross-entropy.
+            return True
+        try:
+            targets = self.trained.data().test.targets
+        except InvalidConfig:  # The data is not on this machine, so only the shape can tell.
+            return outputs.ndim == 2
+        return are_classes(outputs, targets)
+
+    def evaluate(self, file: Path | None) -> Measured:
+        """Measure the model on the member's held-out examples."""
+        if file is not None:
+            raise InvalidConfig(f"{file}: this task reads no table; leave out the file to measure on held-out examples")
+        data = self.trained.data()
+        own_model = load_own_model(self.trained)
+        quality = self._quality(self.trained.model, data.test)
+        classes: tuple[str, ...] = ()
+        if isinstance(quality.evaluation, Evaluation):
+            classes = self.trained.class_names(len(quality.evaluation.confusion))
+        return Measured(
+            member=self.trained.peer.name,
+            model=quality,
+            source="held-out examples",
+            examples=len(data.test),
+            classes=classes,
+            alone=None if own_model is None else self._quality(own_model, data.test),
+            positive=None if quality.scores is None else data.test.targets.numpy() == 1,
+            notes=data.notes,
+        )
+
+    def _quality(self, model: nn.Module, examples: Examples) -> Quality:
+        task = self.trained.task
+        if isinstance(task, LoopTask):
+            return Quality(metrics_of(self.trained, model, examples))
+        evaluation = measure(task, model, examples)
+        if not isinstance(evaluation, Evaluation) or len(evaluation.confusion) != 2:
+            return Quality(evaluation)
+        _, probabilities = predict(task, model, examples)
+        return Quality(evaluation, probabilities[:, 1])
+
+    def importance(self, file: Path | None, watch: Callable[[int, int], None]) -> NoReturn:  # noqa: ARG002
+        """Refuse: there are no columns."""
+        raise InvalidConfig(f"{self.trained.run.path}: this task reads no table, so it has no columns")
+
+    def export(self, path: Path) -> list[str]:
+        """Write the model as safetensors, or as a folder of transformers."""
+        if path.suffix.lower() == ".onnx":
+            raise InvalidConfig(f"{path}: only models of tables can be written as ONNX; write a .safetensors file")
+        save_for_torch(path, self.trained)
+        return export_lines(path, self.trained)
+
+
+def metrics_of(trained: TrainedModel, model: nn.Module, examples: Examples) -> dict[str, float]:
+    """Return the loss and the task's metrics of a model by name, and the AUC of a classifier with two classes."""
+    task, terms = trained.task, trained.run.charter.training
+    if isinstance(task, LoopTask):  # It measures in its own loop, which only a trainer sets up.
+        data = Data(examples, examples)
+        trainer = Trainer(task, data, local_steps=terms.local_steps, batch_size=terms.batch_size, clip_norm=0.0, seed=0)
+        share_the_rest(model, trainer.model)
+        return trainer.evaluate(flatten(model))
+    metrics = score(task, model, examples)
+    evaluation = measure(task, model, examples)
+    if isinstance(evaluation, Evaluation) and len(evaluation.confusion) == 2 and not np.isnan(evaluation.auc):
+        metrics["auc"] = evaluation.auc
+    return metrics

@@ -1,0 +1,69 @@
+"""The model of a vertical job. A member has only its own part of it, so much that other models can do is refused."""
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.models.predictions import Predictions, PredictOptions
+from p2pfl.models.quality import Measured, Quality
+from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.vertical.result import VerticalResult
+from p2pfl.vertical.terms import VerticalCharter
+
+MAX_SUMMARY_LINES = 10
+"""Each line counts the rows with one note. Notes can differ from row to row."""
+
+
+@dataclass(frozen=True)
+class VerticalModel:
+    """What this member has of the model of a vertical job that is done. See `Model` for the methods."""
+
+    job: OwnJob[VerticalCharter]
+
+    def predict(self, file: Path, options: PredictOptions) -> Predictions:
+        """Score a table together with the partners, and count the rows that the joint model has not scored."""
+        if option := options.first_given("keep", "cutoff", "reasons", "read"):
+            raise InvalidConfig(f"{option} does not apply to the model of a vertical job; leave it out")
+        table = VerticalResult(self.job).predict(file, options.tell)
+        summary = []
+        outcomes = Counter(zip(table["model"], table["note"], strict=True))
+        for (model, note), count in outcomes.most_common(MAX_SUMMARY_LINES):
+            line = f"{count:,} scored {model}" if model else f"{count:,} not scored"
+            summary.append(f"{line}: {note}" if note else line)
+        return Predictions(table, rows=len(table["model"]), summary=tuple(summary))
+
+    def evaluate(self, file: Path | None) -> Measured:
+        """Return the metrics on the held-out people, as the job has recorded them."""
+        report = VerticalResult(self.job).report
+        if file is not None or report.alone is None or report.together is None:
+            raise InvalidConfig(
+                "only the label holder of a joint model has metrics, on the job's held-out people; "
+                "to measure on another table, score it with `p2pfl predict`"
+            )
+        metrics = {}
+        for name in report.alone:
+            for model, values in (("alone", report.alone), ("together", report.together)):
+                value = values[name]  # None where the rows do not define it, such as an AUC with one class.
+                metrics[f"{name} {model}"] = math.nan if value is None else value
+        return Measured(self.job.member, Quality(metrics), source=None)
+
+    def importance(self, file: Path | None, watch: Callable[[int, int], None]) -> NoReturn:  # noqa: ARG002
+        """Refuse: nobody can shuffle the columns of another member."""
+        raise InvalidConfig(
+            "importance needs all columns of a model, and in a vertical job each member has only its own; "
+            "`p2pfl jobs FOLDER JOB` shows the job's report"
+        )
+
+    def export(self, path: Path) -> list[str]:
+        """Write this member's part."""
+        if path.suffix.lower() in (".onnx", ".safetensors"):
+            raise InvalidConfig(
+                f"{path}: a member has only its part of a vertical model, which cannot be written as {path.suffix}; "
+                "name a .csv file, or a .json file for the label holder's trees"
+            )
+        VerticalResult(self.job).export(path)
+        return [f"wrote {path}"]
