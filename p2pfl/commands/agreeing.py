@@ -58,13 +58,14 @@ def verify_key(home: "Home") -> None:
 
 def say_cautions(draft: "BaseCharter") -> None:
     """Say what everybody must know before joining a draft."""
-    from p2pfl.node.disk.first_release import needs_new_release
+    from p2pfl.node.disk.first_release import oldest_release
     from p2pfl.node.monitoring.status import what_others_see
 
     if line := what_others_see(draft):
         say(line)
-    if reason := needs_new_release(draft):
-        say(f"all members need p2pfl 0.2.0 or later for this charter: {reason}")
+    release, reason = oldest_release(draft)
+    if reason:
+        say(f"all members need p2pfl {release} or later for this charter: {reason}")
 
 
 def propose(

@@ -46,6 +46,8 @@ MAX_PARTS = 64
 """The most `parts`. With more, models drift apart between two averages of a value; a guess."""
 MAX_IN_BYTES = 16
 """The largest `group_size` with `bits = 8`. Then a sum of 31 members has room for 9 different values of each."""
+SEEDS = 2**32
+"""How many seeds of an initial model there are."""
 MAX_EPSILON = 128.0
 """Far above any value that protects. The error of sampling noise grows with e^epsilon, and is negligible up to here."""
 TABULAR_3 = "0ca1d830b4a2d61d3821380812b22b56c891cb5887bcd37a81fc87454646cd5d"
@@ -100,6 +102,8 @@ class ModelTerms(Settings):
         averaged: `trained` for the parameters that require a gradient, and the buffers that training changes. All other
             values stay as in the initial model. None, as in older charters, for everything that is floating point.
         constant: with `averaged = "trained"`, the buffers that training does not change.
+        seed: for a built-in task, the seed from which every member computes the file's values again; see
+            `p2pfl.learning.seeded_weights`. None if the author of the terms chose them.
     """
 
     file: str
@@ -107,6 +111,7 @@ class ModelTerms(Settings):
     parameters: Annotated[int, Field(ge=1)]
     averaged: Literal["trained"] | None = None
     constant: Names | None = None
+    seed: Annotated[int, Field(ge=0, lt=SEEDS)] | None = None
 
     _check_file = field_validator("file")(_check_file)
 
@@ -421,3 +426,14 @@ class Deadlines(Settings):
         if self.silence < 2 * self.heartbeat:
             raise ValueError("silence must be at least twice heartbeat, or healthy peers would count as dead")
         return self
+
+
+def can_stop(values: Mapping[str, Any]) -> bool:
+    """Return whether a charter with these settings can have `training.patience`."""
+    training, averaging = values.get("training", {}), values.get("averaging", {})
+    return (
+        training.get("algorithm", "d-psgd") == "d-psgd"
+        and (not isinstance(rounds := training.get("rounds", 0), int) or rounds <= MAX_WITH_PATIENCE)
+        and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
+        and not (averaging.get("defense") or values.get("privacy"))
+    )

@@ -23,6 +23,7 @@ from p2pfl.learning.task import Data, LoopTask, make_model
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, flatten, load_model
+from p2pfl.node.charter.noise_terms import plain_training
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.run_folder import PeerRun, Run, task_of
 from p2pfl.report.simple_models import simple_metrics
@@ -191,8 +192,8 @@ def initial_model(run: Run, peer: PeerRun) -> nn.Module:
 
 
 def training_of(run: Run, peer: PeerRun) -> Training:
-    """Return the settings with which a member trains alone."""
-    terms = run.charter.training
+    """Return the settings with which a member trains alone: those that the run would have without noise."""
+    terms = plain_training(run.charter)
     return Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.home.config.seed, terms.patience or 0)
 
 

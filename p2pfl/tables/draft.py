@@ -12,15 +12,16 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.settings import validate
+from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
+from p2pfl.tables.columns import read_columns
 from p2pfl.tables.faults import listed
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.matching import folded
 from p2pfl.tables.numerals import ANSWERS, NO, YES, FileHints, read_numerals
 from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
-from p2pfl.tables.summary import ColumnSummary, Described, TableSummary, describe_table
-from p2pfl.tables.table import target_column
+from p2pfl.tables.summary import MIN_COUNT, ColumnSummary, Described, TableSummary, describe_table
+from p2pfl.tables.table import Column, read_each, target_column
 
 MAX_DIFFERENT = 50.0
 """How many times as large one member's numbers may be as another's, before they are told to compare units. A guess: a
@@ -49,6 +50,58 @@ def training_for(terms: TableTerms) -> dict[str, Any]:
     return {"patience": PATIENCE, "local_steps": STEPS, "batch_size": BATCH}
 
 
+def with_scales(table: Mapping[str, Any], path: Path | None, options: ReadOptions = NO_OPTIONS) -> dict[str, Any]:
+    """Return a table's terms with `scaling = "charter"`, which needs no sum over the members' rows.
+
+    Each number without a mean and a deviation gets those of the drafter's table, rounded, since all members see them.
+
+    Args:
+        table: the keys of `TableTerms`.
+        path: the drafter's table. Without one, the scales follow from the ranges, which costs accuracy.
+        options: how to read it.
+
+    Raises:
+        InvalidConfig: the terms are wrong, or the file cannot be read.
+    """
+    target = validate(TargetTerms, table.get("target"), "task.table.target")
+    columns = validate(_Columns, {"columns": table.get("columns")}, "task.table").columns
+    unscaled = {name: terms for name, terms in columns.items() if terms.kind == "number" and terms.mean is None}
+    if target.classes is None and target.mean is None:
+        unscaled[target.column] = target_column(target)
+    scales = {name: _scale_of_range(terms) for name, terms in unscaled.items()}
+    if path is not None and unscaled:
+        file = read_columns(path, set(unscaled), options).named_as(unscaled)
+        scales |= dict(read_each(file, unscaled, lambda read: (read.name, _rounded_scale(read.column))))
+    target_scale = scales.pop(target.column, {})
+    return merged({"target": target_scale, "columns": scales}, table) | {"scaling": "charter"}
+
+
+class _Columns(Settings):
+    columns: dict[str, ColumnTerms]
+
+
+def _scale_of_range(terms: ColumnTerms) -> dict[str, float]:
+    low, high = terms.low or 0.0, terms.high or 0.0
+    return {"mean": (low + high) / 2, "deviation": (high - low) / 4}
+
+
+def _rounded_scale(column: Column) -> dict[str, float]:
+    """Return a number's deviation to one digit, and its mean to a quarter of that."""
+    numbers = column.clipped()
+    numbers = numbers[np.isfinite(numbers)]
+    if len(numbers) < MIN_COUNT:
+        return _scale_of_range(column.terms)
+    usual = float(np.median(numbers))
+    if np.count_nonzero(numbers != usual) < MIN_COUNT:
+        # The deviation would tell what these few rows hold.
+        deviation, mean = _scale_of_range(column.terms)["deviation"], usual
+    else:
+        deviation, mean = float(numbers.std()), float(numbers.mean())
+    deviation = float(f"{deviation:.0e}") or _scale_of_range(column.terms)["deviation"]
+    step = deviation / 4
+    return {"mean": float(f"{round(mean / step) * step:.12g}"), "deviation": deviation}
+
+
 def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS, *, stays_here: bool = False) -> TableDraft:
     """Propose terms from a single table. With `stays_here`, as for a rehearsal, they list rare classes, too.
 
@@ -75,7 +128,8 @@ def draft_terms(
     Raises:
         InvalidConfig: a file cannot be read, or one of `names` is missing or cannot be used.
     """
-    wanted = None if names is None else [*names, *([target] if target else [])]
+    targets = [target] if target else []
+    wanted = None if names is None else [*names, *targets]
     tables = {str(path): describe_table(path, target, options, wanted, stays_here=True) for path in paths}
     members = [_Member(file, each.summary) for file, each in tables.items()]
     proposed, review = _inputs(members, target)
@@ -176,39 +230,40 @@ def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None
         if column.kind == "unused":
             return None, [f"left out: it {column.why}{f' ({member.file})' if len(members) > 1 else ''}"]
         columns[member.file] = column
-    found = list(columns.values())
-    missing = {"missing": "zero" if any(column.missing for column in found) else "refuse", **_codes(found)}
-    are_flags = all(column.kind == "number" or _are_answers(column.values) for column in found)
-    if all(column.kind == "number" for column in found) or (are_flags and _has_flags(found)):
-        return {"kind": "number", **_range(found), **missing}, _compared(columns)
+    summaries = list(columns.values())
+    missing = {"missing": "zero" if any(column.missing for column in summaries) else "refuse", **_codes(summaries)}
+    are_flags = all(column.kind == "number" or _are_answers(column.values) for column in summaries)
+    if all(column.kind == "number" for column in summaries) or (are_flags and _has_flags(summaries)):
+        return {"kind": "number", **_range(summaries), **missing}, _compared(columns)
     if odd := [each for each, column in columns.items() if not column.values]:
         return None, [f"left out: it holds numbers in {odd[0]}, and text in others"]
-    values, lines = _united(found)
+    values, lines = _united(summaries)
     terms: dict[str, Any] = {"kind": "category", "values": sorted(values), **missing}
-    if any(column.rare for column in found):
+    if any(column.rare for column in summaries):
         terms |= {"other": True}
         lines.append("values in few rows count as other; add those that all members use")
     return terms, lines
 
 
-def _target(found: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], str]:
-    are_numbers = all(column.kind == "number" for column in found)
-    has_rare = any(column.rare for column in found) and not all(_are_answers(column.values) for column in found)
-    if are_numbers and (has_rare or not all(column.values for column in found)):
-        return {"column": name, **_range(found), **_codes(found)}, "the target, a number"
-    if not all(column.values for column in found):
+def _target(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], str]:
+    are_numbers = all(column.kind == "number" for column in summaries)
+    has_rare = any(column.rare for column in summaries) and not all(_are_answers(column.values) for column in summaries)
+    if are_numbers and (has_rare or not all(column.values for column in summaries)):
+        return {"column": name, **_range(summaries), **_codes(summaries)}, "the target, a number"
+    if not all(column.values for column in summaries):
         raise InvalidConfig(f"target {name!r} is a number in some files, and text in others; write all alike")
-    values, lines = _united(found)
+    values, lines = _united(summaries)
     if len(values) < 2:
-        what = f"target {name!r} has {len(values)} value in {'this file' if len(found) == 1 else 'these files'}"
-        hint = f"; describe the tables with --target {name}, which tells both of two classes" * any(
-            c.rare for c in found
-        )
+        what = f"target {name!r} has {len(values)} value in {'this file' if len(summaries) == 1 else 'these files'}"
+        hint = ""
+        if any(column.rare for column in summaries):
+            hint = f"; describe the tables with --target {name}, which tells both of two classes"
         raise InvalidConfig(f"{what}; it needs two classes or more{hint}")
     classes = sorted(values, key=lambda value: (_size_of(value) if are_numbers else 0, value.casefold() in YES, value))
-    ranked = f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
-    told = f"the target, {len(classes)} classes{ranked * (len(classes) == 2)}"
-    return {"column": name, "classes": classes, **_codes(found)}, "; ".join([told, *lines])
+    told = f"the target, {len(classes)} classes"
+    if len(classes) == 2:
+        told += f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
+    return {"column": name, "classes": classes, **_codes(summaries)}, "; ".join([told, *lines])
 
 
 def _size_of(text: str) -> float:
@@ -218,15 +273,15 @@ def _size_of(text: str) -> float:
     return float(np.nan_to_num(read_numerals(pa.array([text]), FileHints("."), None, ColumnOptions()).values[0]))
 
 
-def _codes(found: Sequence[ColumnSummary]) -> dict[str, Any]:
+def _codes(summaries: Sequence[ColumnSummary]) -> dict[str, Any]:
     """Return the terms for missing codes that all members have. One member's code may be another's value."""
-    codes = [code for code in found[0].codes if all(code in column.codes for column in found)]
+    codes = [code for code in summaries[0].codes if all(code in column.codes for column in summaries)]
     return {"missing_codes": codes} if codes else {}
 
 
-def _range(found: Iterable[ColumnSummary]) -> dict[str, Any]:
+def _range(summaries: Iterable[ColumnSummary]) -> dict[str, Any]:
     """Return the terms for a range that holds the numbers of all members, but for a few that are far away."""
-    numbers = [column for column in found if column.kind == "number"]
+    numbers = [column for column in summaries if column.kind == "number"]
     low, high = min(column.low or 0.0 for column in numbers), max(column.high or 0.0 for column in numbers)
     # Members whose tables the draft has not seen have a few such numbers, too. But a flag of 2 is an error.
     clips = (low, high) != (0, 1) or any(column.beyond for column in numbers)
@@ -238,9 +293,9 @@ def _are_answers(values: Sequence[str]) -> bool:
     return bool(values) and all(value.casefold() in ANSWERS for value in values)
 
 
-def _has_flags(found: Iterable[ColumnSummary]) -> bool:
+def _has_flags(summaries: Iterable[ColumnSummary]) -> bool:
     """Return whether some members write a flag as 1 and 0, so that those who write yes and no can be read alike."""
-    return any(column.kind == "number" and (column.low, column.high) == (0.0, 1.0) for column in found)
+    return any(column.kind == "number" and (column.low, column.high) == (0.0, 1.0) for column in summaries)
 
 
 def _compared(columns: Mapping[str, ColumnSummary]) -> list[str]:
@@ -255,25 +310,27 @@ def _compared(columns: Mapping[str, ColumnSummary]) -> list[str]:
     return [f"numbers in {most} are about {factor:,.0f} times as large as in {least}; agree on one unit"]
 
 
-def _united(found: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
+def _united(summaries: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
     """Return the values of all members, each once, although they may write it differently; and what to review."""
     told: list[str] = []
     # In a single table, letters alone may be codes: F, N and T.
-    has_words = any(len(value) > 1 for value in found[0].values)
-    if (len(found) > 1 or has_words) and all(_are_answers(column.values) and not column.exact for column in found):
+    has_words = any(len(value) > 1 for value in summaries[0].values)
+    if (len(summaries) > 1 or has_words) and all(
+        _are_answers(column.values) and not column.exact for column in summaries
+    ):
         words = [
-            [value for column in found for value in column.values if value.casefold() in each]
+            [value for column in summaries for value in column.values if value.casefold() in each]
             for each in (NO | {"0"}, YES | {"1"})
         ]
         if all(words):
-            if any(len(column.values) > 2 for column in found):
+            if any(len(column.values) > 2 for column in summaries):
                 told = [f"{listed(tuple(dict.fromkeys(each)))} are one value" for each in words if len(set(each)) > 1]
             return [each[0] for each in words], told
-    exact = {value for column in found for value in column.exact}
-    if len({folded(value) for value in found[0].values}) == 1:  # AA, Aa and aa
-        exact.update(found[0].values if len(found[0].values) > 1 else ())
+    exact = {value for column in summaries for value in column.exact}
+    if len({folded(value) for value in summaries[0].values}) == 1:  # AA, Aa and aa
+        exact.update(summaries[0].values if len(summaries[0].values) > 1 else ())
     united: dict[str, str] = {}
-    for value in (value for column in found for value in column.values):
+    for value in (value for column in summaries for value in column.values):
         known = united.setdefault(f" {value}" if value in exact else folded(value), value)
         if known != value and value not in united.values():
             how = "letter case" if value.casefold() == known.casefold() else "notation"

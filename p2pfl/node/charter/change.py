@@ -8,11 +8,12 @@ from typing import Any
 from p2pfl.core.charter import AnyCharter, BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.core.terms import MAX_WITH_PATIENCE
+from p2pfl.core.terms import can_stop
 from p2pfl.crypto.charter import continues, draft_id, kept_keys
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.drafts import Change, Drafts, DraftStore
 from p2pfl.node.charter.membership import unused_version
+from p2pfl.node.charter.noise_terms import has_least_noise, with_least_noise
 from p2pfl.node.disk.home import Home
 
 
@@ -66,6 +67,9 @@ def draft_change(
     }
     if rounds is not None:
         values["training"] |= {"rounds": rounds}
+        # Fewer rounds keep the noise: less of it would spend a whole new budget on the rounds that are left.
+        if isinstance(present, Charter) and rounds > present.training.rounds and has_least_noise(present):
+            values = with_least_noise(values)
     return validate(type(present), values, "draft").grown(present.size)
 
 
@@ -119,7 +123,7 @@ def _says_the_same(change: Change, draft: BaseCharter, present: BaseCharter, any
 def with_settings(
     draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str], *, may_drop_patience: bool = True
 ) -> AnyCharter:
-    """Return a draft with other settings.
+    """Return a draft with other settings. Noise that followed from its terms follows from the new ones.
 
     Args:
         draft: the draft.
@@ -146,6 +150,9 @@ def with_settings(
     is_named = any(change.startswith("training.patience") for change in changes)
     if may_drop_patience and "training" in changed and not is_named and not can_stop(changed):
         changed["training"]["patience"] = None
+    names_noise = any(change.startswith("privacy.examples.noise") for change in changes)
+    if isinstance(draft, Charter) and has_least_noise(draft) and not names_noise:
+        changed = with_least_noise(changed)
     result = validate(type(draft), changed, "draft")
     is_chosen = any(change.startswith("averaging.combine_groups") for change in changes)
     return result if is_chosen else result.grown(draft.size)
@@ -157,17 +164,6 @@ def _value(text: str) -> Any:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
         return text
-
-
-def can_stop(values: Mapping[str, Any]) -> bool:
-    """Return whether a charter with these settings can have `training.patience`."""
-    training, averaging = values.get("training", {}), values.get("averaging", {})
-    return (
-        training.get("algorithm", "d-psgd") == "d-psgd"
-        and (not isinstance(rounds := training.get("rounds", 0), int) or rounds <= MAX_WITH_PATIENCE)
-        and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
-        and not (averaging.get("defense") or values.get("privacy"))
-    )
 
 
 def verify_enough(draft: BaseCharter) -> None:

@@ -5,18 +5,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
 from p2pfl.core.charter import AnyCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.core.terms import ABSENT, PROTECTION, WEIGHT_CLASSES, ModelTerms, TaskTerms
+from p2pfl.core.terms import ABSENT, PROTECTION, SEEDS, WEIGHT_CLASSES, ModelTerms, TaskTerms, can_stop
+from p2pfl.gossip.group.grouping import group_count
 from p2pfl.gossip.overlay.topology import TOPOLOGIES
 from p2pfl.gossip.theory.graphs import parse
 from p2pfl.learning.constants import float_buffers, frozen_parameters, hold_constants, huge_buffers, mark
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.learning.starting_point import STARTED, carried_by, start_from
+from p2pfl.learning.seeded_weights import seeded_weights
+from p2pfl.learning.starting_point import STARTED, carried_by, start_from, start_of
 from p2pfl.learning.task import (
     LoadedTask,
     Task,
@@ -30,11 +33,14 @@ from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.learning.trainers.ranges import is_large
 from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
-from p2pfl.node.charter.change import can_stop, with_settings
+from p2pfl.node.charter.change import with_settings
+from p2pfl.node.charter.cohorts import with_cohorts
+from p2pfl.node.charter.noise_terms import Epsilon, with_epsilon
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
-from p2pfl.tables.draft import PATIENCE, training_for
+from p2pfl.tables.draft import PATIENCE, training_for, with_scales
+from p2pfl.tables.read_options import options_of
 
 INITIAL_FILE = "initial.safetensors"
 
@@ -50,13 +56,14 @@ def draft_charter(
     *,
     start: Path | None = None,
     tell: Callable[[str], None] = lambda _: None,
+    names_seed: bool = False,
 ) -> Charter:
     """Draft a charter without members, and write its initial model into `folder`.
 
     Args:
         folder: the folder of the charter, in which a task file is looked up.
         name: the federation's name.
-        task_source: a built-in task or `file.py:ClassName`.
+        task_source: a built-in task, one of its versions as `tabular@2`, or `file.py:ClassName`.
         terms: more tables of the charter, such as `training`. What they leave open there suits the table, if there is
             one; None keeps the charter's default.
         seed: the seed of the initial model.
@@ -65,11 +72,14 @@ def draft_charter(
             all buffers are averaged.
         start: a checkpoint to start from, in place of the task's `starts_from`.
         tell: is called with lines on how far a checkpoint fits the model.
+        names_seed: whether the terms of every built-in task name the seed. Releases before 0.3.0 refuse that key, so
+            by default only a task that they lack anyway has it.
 
     Raises:
         InvalidConfig: the task or a term cannot be used; then nothing is written.
     """
-    loaded = load_task(task_source, folder, table=table)
+    task_source, version = source_and_version(task_source)
+    loaded = load_task(task_source, folder, version, table)
     start_from(loaded.task, start)
     values = {
         "name": name,
@@ -82,9 +92,26 @@ def draft_charter(
         "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
     }
     draft = validate(Charter, values, "draft").grown()
+    if draft.invited and "regroup" not in terms.get("averaging", {}):
+        draft = with_cohorts(draft, [draft.size])
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
     verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
-    return _with_model(folder, draft, loaded, seed, data, tell)
+    return _with_model(folder, draft, loaded, seed, data, tell, names_seed=names_seed)
+
+
+def source_and_version(task: str) -> tuple[str, str | None]:
+    """Return the source of a task such as `tabular@2`, and the `task.sha256` of that version; None if it names none.
+
+    Raises:
+        InvalidConfig: the built-in task has no such version.
+    """
+    source, at, number = task.partition("@")
+    if not at or source not in BUILT_IN or ":" in number:
+        return task, None
+    versions = {str(place): sha256 for place, sha256 in enumerate(BUILT_IN[source], start=1)}
+    if number not in versions:
+        raise InvalidConfig(f"the task {source} has no version {number!r}; name one of {', '.join(versions)}")
+    return source, versions[number]
 
 
 def _training(terms: Mapping[str, Any], table: TableTerms | None) -> dict[str, Any]:
@@ -140,17 +167,54 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
     """
     is_drafted = isinstance(draft, Charter) and draft.task.table is not None and draft.training.patience == PATIENCE
     result = with_settings(draft, values, changes, may_drop_patience=is_drafted)
-    if isinstance(result, Charter) and isinstance(draft, Charter) and result.task != draft.task:
-        return result.model_copy(update={"model": redraw_model(folder / CHARTER_FILE, result).model})
-    return result
+    if not isinstance(result, Charter) or not isinstance(draft, Charter):
+        return result
+    changed: dict[str, Any] = {}
+    if result.task != draft.task:
+        changed["model"] = redraw_model(folder / CHARTER_FILE, result, result.model.seed or 0).model
+    # Whoever drafted several groups without cohorts has chosen that.
+    had_one_group = not draft.size or group_count(draft.size, draft.averaging) == 1
+    if result.size and had_one_group and not any(change.startswith("averaging.regroup") for change in changes):
+        changed["averaging"] = with_cohorts(result, [result.size]).averaging
+    return result.model_copy(update=changed)
+
+
+def change_epsilon(folder: Path, draft: Charter, epsilon: Epsilon, data: Mapping[str, Any]) -> Charter:
+    """Return a draft with noise for each row, or without. If its scaling changes, its model is created again.
+
+    Args:
+        folder: the draft's folder.
+        draft: without members.
+        epsilon: what `--epsilon` says.
+        data: the drafter's `[data]`, whose table gives the means and deviations.
+
+    Raises:
+        InvalidConfig: the task or a setting does not work with noise.
+    """
+    values = with_epsilon(draft, epsilon)
+    if epsilon != "none" and draft.task.all_member_rounds:
+        path = Path(data["path"]) if "path" in data else None
+        values["task"]["table"] = with_scales(values["task"]["table"], path, options_of(data))
+    changed = validate(Charter, values, "draft")
+    if changed.task != draft.task:
+        changed = redraw_model(folder / CHARTER_FILE, changed, changed.model.seed or 0)
+    task = load_agreed_task(changed, folder).task
+    verify_terms(task, changed.training, changed.averaging, changed.example_budget is not None)
+    return changed
 
 
 def _with_model(
     folder: Path, draft: Charter, loaded: LoadedTask, seed: int, data: Mapping[str, Any] | None,
-    tell: Callable[[str], None],
+    tell: Callable[[str], None], *, names_seed: bool = False,
 ) -> Charter:  # fmt: skip
-    """Write an initial model into `folder`; return the draft with its size and hash."""
+    """Write an initial model into `folder`; return the draft with its size, hash and seed."""
     model = untrained(loaded.task, seed, tell)
+    is_drawn = draft.task.source in BUILT_IN and not isinstance(loaded.task, Script) and start_of(loaded.task) is None
+    named_seed = seed % SEEDS if is_drawn and (names_seed or draft.task.is_tabular_3) else None
+    if named_seed is not None:
+        shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
+        weights = seeded_weights(draft.task.source, shapes, named_seed)
+        model.load_state_dict({name: torch.from_numpy(values) for name, values in weights.items()})
     chosen = _averaged(draft, loaded.task, model, data)
     hold_constants(loaded.task, model, draft.model.model_copy(update=chosen))
     mark(loaded.task, model)
@@ -159,7 +223,7 @@ def _with_model(
     size = layout(model).size
     save_model(path, model, {"task": draft.task.source, CREATED_FOR: purpose_of(draft.task, size)})
     sha256 = sha256_of(path, "the initial model")
-    written = draft.model.model_copy(update={"sha256": sha256, "parameters": size, **chosen})
+    written = draft.model.model_copy(update={"sha256": sha256, "parameters": size, "seed": named_seed, **chosen})
     return draft.model_copy(update={"model": written})
 
 
@@ -188,7 +252,7 @@ def complete_draft(folder: Path, draft: Charter, task: LoadedTask) -> Charter:
     if draft.task.source not in BUILT_IN:
         write_atomic(folder / task.path.name, task.path.read_bytes())
     sha256 = sha256_of(folder / draft.model.file, "the initial model")
-    return draft.model_copy(update={"model": draft.model.model_copy(update={"sha256": sha256})})
+    return draft.model_copy(update={"model": draft.model.model_copy(update={"sha256": sha256, "seed": None})})
 
 
 def topology_terms(topology: str) -> dict[str, Any]:

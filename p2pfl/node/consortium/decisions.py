@@ -87,7 +87,7 @@ def propose(file: LedgerFile, signer: Signer, wish: JobRequest, tell: Callable[[
         folder = JobFolder(Path(made, "job"))
         folder.create()
         request = Request(
-            wish.kind, wish.values, wish.beside, folder.files, home, dataset, options, invited, earlier, tell
+            wish.kind, wish.values, wish.beside, folder.files, home, dataset, options, invited, earlier, tell, fewest
         )
         title, terms = kind.draft(request)
         # Members that are not invited see the file's hash, and without the random part could guess the terms.

@@ -38,11 +38,26 @@ def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
         return []
     from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415 - a standing peer needs no networkx
 
+    faults = [*topology_faults(charter), *_seed_faults(path, charter)]
     if _is_plain(charter) and _is_unchanged(path, charter.task, charter.model):
-        return topology_faults(charter)
+        return faults
     from p2pfl.node.disk.federation import task_faults  # noqa: PLC0415 - loads torch
 
-    return [*topology_faults(charter), *task_faults(path, charter)]
+    return [*faults, *task_faults(path, charter)]
+
+
+def _seed_faults(path: Path, charter: Charter) -> list[str]:
+    """Return a line if the terms name a seed, and the initial model does not follow from it."""
+    source, model = charter.task.source, charter.model
+    if model.seed is None:
+        return []
+    if source not in BUILT_IN or source == "script":
+        return [f"model.seed applies only to built-in tasks, not to {source}; remove it"]
+    from p2pfl.learning.seeded_weights import follows_from_seed  # noqa: PLC0415 - a standing peer needs no numpy
+
+    if follows_from_seed(path.parent / model.file, source, model.seed):
+        return []
+    return [f"the initial model is not the one that model.seed = {model.seed} gives; do not agree to these terms"]
 
 
 def _is_plain(charter: Charter) -> bool:

@@ -1,4 +1,4 @@
-"""What release 0.1 can read. It refuses a charter with any other key or value."""
+"""What earlier releases can read. They refuse a charter with any other key or value."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -27,8 +27,22 @@ _KEYS = {
 _TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar10-resnet mnist femnist shakespeare"
 
 
+def oldest_release(charter: BaseCharter) -> tuple[str, str]:
+    """Return the oldest release that can read a charter, and why none before it can; no reason for the first."""
+    if isinstance(charter, Charter):
+        examples = None if charter.privacy is None else charter.privacy.examples
+        if examples is not None and examples.rate is not None:
+            return "0.3.0", "it has privacy.examples.rate"
+        if charter.task.is_tabular_3:
+            return "0.3.0", "it has version 3 of the task tabular"
+        if charter.model.seed is not None:
+            return "0.3.0", "it has model.seed"
+    reason = needs_new_release(charter)
+    return ("0.2.0" if reason else "0.1.0"), reason
+
+
 def needs_new_release(charter: BaseCharter) -> str:
-    """Return why all members of this charter need release 0.2.0; empty if 0.1 can take part."""
+    """Return why all members of this charter need release 0.2.0 or later; empty if 0.1 can take part."""
     if not isinstance(charter, Charter):
         return "it has no task"
     source = charter.task.source

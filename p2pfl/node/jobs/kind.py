@@ -205,6 +205,7 @@ class Request:
         invited: the names of all who are invited, the proposer too.
         continues: the job with whose model this one begins; None for none.
         tell: prints a line for the proposer.
+        min_members: the fewest members with which the job may start.
     """
 
     kind: str
@@ -217,6 +218,7 @@ class Request:
     invited: tuple[str, ...]
     continues: Job[Any] | None
     tell: Callable[[str], None]
+    min_members: int
 
 
 class Progress(Protocol):
