@@ -33,8 +33,8 @@ MAX_KEPT_BYTES = 19 * 1024
 """Longer bodies are ignored, because two of them may not fit into a proof. Older versions pass them on."""
 MAX_KEYS_BYTES = 256
 MAX_SEALED_BYTES = 256
-MAX_PRODUCTS_BYTES = 80
-"""For one chunk: `PRODUCT_BYTES` of `p2pfl.crypto.masking.products`. A group of 64 members has 64 chunks, so 5.5 kB."""
+MAX_CHECKSUMS_BYTES = 80
+"""For one chunk: `CHECKSUM_BYTES` of `p2pfl.crypto.masking.checksums`. A group of 64 has 64 chunks, so 5.5 kB."""
 MAX_SIGNATURE_BYTES = 256
 DIGEST_BYTES = 32
 KEY_BYTES = 32
@@ -241,9 +241,11 @@ class Challenge:
 
 @dataclass(frozen=True, slots=True)
 class Products:
-    """The inner products of the signer's upload with the random words, without its masks.
+    """The signer's checksums: inner products of its upload, without its masks, with the random words.
 
-    See `p2pfl.crypto.masking.products`.
+    Saved traces name the class and its fields, so these say "products".
+
+    See `p2pfl.crypto.masking.checksums`.
 
     Attributes:
         products: of the signer, in the chunks' order; empty for a chunk that is not checked, or was not computed in
@@ -268,7 +270,7 @@ class SecondChallenge(Challenge):
 
 @dataclass(frozen=True, slots=True)
 class SecondProducts(Products):
-    """The products for the results that replace refuted ones."""
+    """The checksums for the results that replace refuted ones."""
 
     kind: ClassVar[int] = 15
 
@@ -369,7 +371,7 @@ class SecondReturnedShares(ReturnedShares):
 
 @dataclass(frozen=True, slots=True)
 class Recount:
-    """The signer has compared results with the uploads, because products did not show that they are the sums.
+    """The signer has compared results with the uploads, because checksums did not show that they are the sums.
 
     Attributes:
         digests: the digests of the results that it found to be right, in the chunks' order; zeros for all others.
@@ -582,8 +584,8 @@ _CHECKS: dict[str, Callable[[str, object], object]] = {
     "chunk": lambda name, value: integer(name, value, MAX_GROUP - 1),
     "nonce": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "by_deputy": lambda name, value: integer(name, value, 2**MAX_GROUP - 1),
-    "products": lambda name, value: _short(name, value, MAX_PRODUCTS_BYTES),
-    "witnessed": lambda name, value: _short(name, value, MAX_PRODUCTS_BYTES),
+    "products": lambda name, value: _short(name, value, MAX_CHECKSUMS_BYTES),
+    "witnessed": lambda name, value: _short(name, value, MAX_CHECKSUMS_BYTES),
     "digest": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "results": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "unchecked": lambda name, value: integer(name, value, 2**MAX_GROUP - 1),

@@ -42,7 +42,7 @@ enum {
     LINE = 16,     /* words in a cache line */
     AHEAD = 512,   /* words that are requested from memory before they are needed */
     PARTS = 4,     /* what one pass adds */
-    PRODUCTS = 16, /* as in products.py */
+    PRODUCTS = 16, /* CHECKSUMS in checksums.py */
     STRIP = 8,     /* rows that are multiplied at a time, each in a register */
     TILE = 64,     /* values that are decoded at a time */
     PIECE = 2048,  /* bytes that are masked at a time */

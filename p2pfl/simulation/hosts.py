@@ -151,7 +151,7 @@ class Host:
         draw: the source of randomness for this peer.
         outgoing: by neighbor, the direction of their link in which this peer sends.
         disk: what survives a crash.
-        life: how often it has crashed. Events that belong to an earlier life are ignored.
+        incarnation: how often it has crashed. Events that belong to an earlier incarnation are ignored.
         machine: its protocol; None while it is down.
         timers: by key, when the timer is due on this peer's clock, and the number of the event that fires it.
         writing: records that are being written, the oldest first.
@@ -177,7 +177,7 @@ class Host:
         self.draw = stream(seed, f"peer/{place}")
         self.outgoing: dict[PeerId, Direction] = {}
         self.disk = Disk()
-        self.life = 0
+        self.incarnation = 0
         self.machine: Machine | None = None
         self.timers: dict[str, tuple[float, int]] = {}
         self.writing: deque[Record] = deque()
@@ -233,16 +233,16 @@ class Host:
 
     # Its process
 
-    def begin_life(self, machine: Machine, now: float) -> None:
+    def begin_incarnation(self, machine: Machine, now: float) -> None:
         """Run a new machine from the virtual time `now` on. Its monotonic clock starts at a random value."""
         self.machine = machine
         self._latest = -math.inf
         self._origin = (now, self.draw.uniform(0.0, 1e6))
         self.disk_free_at = self.worker_free_at = now
 
-    def end_life(self) -> list[Record]:
+    def end_incarnation(self) -> list[Record]:
         """Lose everything but the disk. Return the records that were being written, the oldest first."""
-        self.life += 1
+        self.incarnation += 1
         self.machine, self.frozen = None, False
         self.timers.clear()
         self.backlog.clear()

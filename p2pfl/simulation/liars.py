@@ -164,7 +164,7 @@ LIES: dict[str, Way] = {
     "rival": Way("signs another sum of the chunk whose deputy it is", summing.contradict),
     "wreck": Way("signs a sum of random words", summing.wreck),
     "overwrite": Way("writes 1e6 into its part of the last average", summing.overwrite),
-    "products": Way("signs other products for one member than for the rest", summing.tell_other_products),
+    "products": Way("signs other products for one member than for the rest", summing.tell_other_checksums),
     "accuse": Way("tells false products of an honest aggregator, so that its sum seems wrong", summing.accuse),
     "deny": Way("claims to lack the upload of the aggregator whose deputy it is", summing.deny),
     "obstruct": Way("tells false products, and does not help to compare the sums with the uploads", summing.obstruct),
@@ -173,7 +173,7 @@ LIES: dict[str, Way] = {
     "poison": Way("trains to NaN", learn=updating.learn_nan),
     "clip": Way(
         "contributes the largest values that a sum represents",
-        session=updating.WithoutPauses,
+        session=updating.WithoutSuspensions,
         learn=updating.learn_the_largest,
     ),
     "far": Way(

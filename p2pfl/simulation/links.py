@@ -61,7 +61,8 @@ class Links:
         charter: the charter's hash, for the Hellos.
         strict: whether each message is encoded and decoded on its way.
         feed: hands an input to a peer's machine at once, and returns the effects once they have been carried out.
-        deliver: hands an input to a peer's machine if the peer has not crashed since the given life; later if the peer
+        deliver: hands an input to a peer's machine if the peer has not crashed since the given incarnation; later if
+        the peer
             is frozen.
         log: gets (time, sender's place, receiver's place, message) for each message that is lost; None for no log.
     """
@@ -330,7 +331,7 @@ class Links:
         if link.up[direction.side]:
             link.up[direction.side] = False
             down = LinkDown(effect.peer, effect.error.reason)
-            self._events.add(self._events.now, self._deliver, peer, peer.life, down)
+            self._events.add(self._events.now, self._deliver, peer, peer.incarnation, down)
         self._events.add(self._events.now + GRACE, self._close, link, link.epoch, "closed by the neighbor")
 
     def drop(self, peer: Host, effect: DropLink) -> None:
@@ -339,7 +340,9 @@ class Links:
         if direction is None:
             return
         if direction.link.up[direction.side]:
-            self._events.add(self._events.now, self._deliver, peer, peer.life, LinkDown(effect.peer, effect.reason))
+            self._events.add(
+                self._events.now, self._deliver, peer, peer.incarnation, LinkDown(effect.peer, effect.reason)
+            )
         self._close_from(direction, "closed by the neighbor", tell=True)
         self._dial_after(direction.link, direction.link.pause)
 

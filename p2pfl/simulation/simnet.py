@@ -209,10 +209,10 @@ class Network:
         for number, fault in enumerate(self.faults.faults):
             if isinstance(fault, Lie) and fault.peer == peer.place:
                 against = frozenset(self.peers[place].peer for place in fault.against)
-                draw = stream(self.seed, f"lie/{peer.place}/{peer.life}/{number}")
+                draw = stream(self.seed, f"lie/{peer.place}/{peer.incarnation}/{number}")
                 sign = peer.spec.sign
                 machine = LyingMachine(machine, fault, peer.place, against, sign, lambda: self.now, draw)
-        peer.begin_life(machine, self.now)
+        peer.begin_incarnation(machine, self.now)
         self._feed(peer, Started())
         self._links.start(peer)
 
@@ -241,26 +241,26 @@ class Network:
         faults = () if self._director is None else self._director.step(self, peer, input, effects)
         if effects or type(input) is BulkOffered:  # No check has a rule for a step without effects, except on an offer.
             self._check(peer, input, effects)
-        self._carry_out(peer, peer.life, effects, faults)
+        self._carry_out(peer, peer.incarnation, effects, faults)
         return effects
 
     def _carry_out(
-        self, peer: Host, life: int, effects: Sequence[Effect], faults: Sequence[tuple[int, Fault]] = ()
+        self, peer: Host, incarnation: int, effects: Sequence[Effect], faults: Sequence[tuple[int, Fault]] = ()
     ) -> None:
         """Carry out the effects of a step, and begin the director's faults between them."""
-        if peer.life != life:
+        if peer.incarnation != incarnation:
             return
         done = 0
         for number, fault in faults:
-            self._carry_out(peer, life, effects[done:number])
+            self._carry_out(peer, incarnation, effects[done:number])
             done = number
             if fault.at > self.now:
                 self._events.add(fault.at, self._begin, fault)
             else:
                 self._begin(fault)
         if peer.frozen and done < len(effects):
-            peer.backlog.append((self._carry_out, (peer, life, effects[done:])))
-        elif peer.life == life:
+            peer.backlog.append((self._carry_out, (peer, incarnation, effects[done:])))
+        elif peer.incarnation == incarnation:
             for effect in effects[done:]:
                 self._handlers[type(effect)](peer, effect)
 
@@ -272,12 +272,12 @@ class Network:
             if check.watches_liars or not peer.lying:
                 check.step(step)
 
-    def _deliver(self, peer: Host, life: int, input: Input) -> None:
-        """Hand an input to the machine of a peer, unless it has crashed since `life`; later if it is frozen."""
-        if peer.life != life:
+    def _deliver(self, peer: Host, incarnation: int, input: Input) -> None:
+        """Hand an input to the machine of a peer, unless it has crashed since `incarnation`; later if it is frozen."""
+        if peer.incarnation != incarnation:
             return
         if peer.frozen:
-            peer.backlog.append((self._deliver, (peer, life, input)))
+            peer.backlog.append((self._deliver, (peer, incarnation, input)))
         else:
             self._feed(peer, input)
 
@@ -324,7 +324,7 @@ class Network:
         except P2pflError as error:
             answer, peer.fails = WorkFailed(error), False
         peer.worker_free_at = begins + steps * peer.spec.step_seconds * peer.slowness
-        self._events.add(peer.worker_free_at, self._deliver, peer, peer.life, answer)
+        self._events.add(peer.worker_free_at, self._deliver, peer, peer.incarnation, answer)
 
     def _compute(self, peer: Host, effect: Compute) -> None:
         answer: Input
@@ -333,21 +333,21 @@ class Network:
         except P2pflError as error:
             answer = WorkFailed(error)
         seconds = effect.size / self._conditions.compute * peer.slowness
-        self._events.add(self.now + seconds, self._deliver, peer, peer.life, answer)
+        self._events.add(self.now + seconds, self._deliver, peer, peer.incarnation, answer)
 
     def _persist(self, peer: Host, effect: Persist) -> None:
         begins = max(self.now, peer.disk_free_at)
         seconds = peer.draw.lognormvariate(math.log(self._conditions.fsync), self._conditions.spread)
         peer.disk_free_at = begins + seconds
         peer.writing.append(effect.record)
-        self._events.add(peer.disk_free_at, self._end_write, peer, peer.life, effect)
+        self._events.add(peer.disk_free_at, self._end_write, peer, peer.incarnation, effect)
 
-    def _end_write(self, peer: Host, life: int, effect: Persist) -> None:
-        if peer.life == life:
+    def _end_write(self, peer: Host, incarnation: int, effect: Persist) -> None:
+        if peer.incarnation == incarnation:
             record = peer.writing.popleft()
             self._write(peer, record)
             base = peer.disk.checkpoint.base if isinstance(record, Checkpoint) and peer.disk.checkpoint else None
-            self._deliver(peer, life, Persisted(effect.key, base))
+            self._deliver(peer, incarnation, Persisted(effect.key, base))
 
     def _write(self, peer: Host, record: Record) -> None:
         peer.disk.write(record)
@@ -364,14 +364,14 @@ class Network:
                 self._crash(fault)
             case Freeze(peer=place):
                 self.peers[place].frozen = self.peers[place].running
-                self._events.add(fault.until, self._thaw, self.peers[place], self.peers[place].life)
+                self._events.add(fault.until, self._thaw, self.peers[place], self.peers[place].incarnation)
             case ClockSkew(_, place, rate, jump):
                 self.peers[place].skew(self.now, rate, jump)
                 self._reset_timers(self.peers[place])
             case FailWork(_, place):
                 self.peers[place].fails = True
             case Stop(_, place):
-                self._deliver(self.peers[place], self.peers[place].life, StopRequested())
+                self._deliver(self.peers[place], self.peers[place].incarnation, StopRequested())
             case Slow() | Cut() | Partition() | Loss() | Delay() | Duplicate() | Reorder():
                 self._active.append(fault)
                 self._apply_active()
@@ -401,7 +401,7 @@ class Network:
         peer = self.peers[fault.peer]
         if not peer.running:
             return
-        writing = peer.end_life()
+        writing = peer.end_incarnation()
         # Records are written one after the other, so a crash leaves the first few of them on the disk.
         for record in writing[: peer.draw.randint(0, len(writing)) if fault.kept is None else fault.kept]:
             self._write(peer, record)
@@ -428,8 +428,8 @@ class Network:
             self._count_unfinished()
             self._start(peer)
 
-    def _thaw(self, peer: Host, life: int) -> None:
-        if peer.life != life or not peer.frozen:
+    def _thaw(self, peer: Host, incarnation: int) -> None:
+        if peer.incarnation != incarnation or not peer.frozen:
             return
         peer.frozen = False
         timers_first = peer.draw.random() < 0.5

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto import loops
+from p2pfl.crypto.masking.checksums import checksums, words_of
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector, add_chunks, unmask
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.crypto.masking.products import products, words_of
 from p2pfl.crypto.masking.ring import Ring, decode_into
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE
 from p2pfl.crypto.suite import suite
@@ -61,7 +61,7 @@ def test_masked_words_and_residuals_are_equal(count: int, members: int, kind: st
         hidden.block_into(0, 0, out.data)
         ring.leave_residual(residual := given.copy(), WEIGHT_ONE)
         sources = [partial(hidden.block_into, 0), words_of(out)]
-        read, stored = products(hidden.suite, hidden.layout, 0, bytes(32), sources)
+        read, stored = checksums(hidden.suite, hidden.layout, 0, bytes(32), sources)
         assert read == stored
         return hidden.clipped, out.tobytes(), residual.tobytes(), read
 
@@ -72,11 +72,11 @@ def test_masked_words_and_residuals_are_equal(count: int, members: int, kind: st
 @needs_loops
 @pytest.mark.parametrize("count", COUNTS)
 @pytest.mark.parametrize("bits", [8, 16, 32])
-def test_sums_and_their_products_are_equal(count: int, bits: int) -> None:
+def test_sums_and_their_checksums_are_equal(count: int, bits: int) -> None:
     def summed() -> list[bytes]:
         total = chunk_of(count, bits)
         add_chunks(Ring(bits, 8, 1.0), total.data, [chunk_of(count, bits, seed).data for seed in range(1, 8)], -1)
-        return [total.tobytes(), *products(suite("aes"), Layout(count, 1, bits), 0, bytes(32), [words_of(total)])]
+        return [total.tobytes(), *checksums(suite("aes"), Layout(count, 1, bits), 0, bytes(32), [words_of(total)])]
 
     compiled, plain = both(summed)
     assert compiled == plain

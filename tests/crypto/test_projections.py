@@ -2,8 +2,8 @@
 
 import numpy as np
 
+from p2pfl.crypto.masking.checksums import words_of
 from p2pfl.crypto.masking.layout import Layout
-from p2pfl.crypto.masking.products import words_of
 from p2pfl.crypto.masking.projections import PROJECTIONS, Words, length, project
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.crypto.suite import suite

@@ -149,8 +149,8 @@ class Netem:
 
     def plug(self, number: int, pid: int, told: socket.socket) -> None:
         end, mac = f"peer{number}", f"02:00:00:00:00:{number + 1:02x}"
-        remove_link(end)  # of a life before, if it is not gone yet
-        # The same MAC in each life: the others remember it.
+        remove_link(end)  # of a incarnation before, if it is not gone yet
+        # The same MAC in each incarnation: the others remember it.
         run("ip", "link", "add", end, "type", "veth", "peer", "name", "eth0", "address", mac, "netns", str(pid))
         run("ip", "link", "set", end, "master", "bridge", "up")
         told.send(b"!")

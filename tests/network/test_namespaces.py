@@ -79,7 +79,7 @@ class Traces:
         return [entry.event for entry in read_trace(file)] if file.exists() else []
 
     def records(self, number: int) -> list[RoundEnded]:
-        """The records of a peer's latest life."""
+        """The records of a peer's latest incarnation."""
         events = self.events(number)
         starts = [place for place, event in enumerate(events) if isinstance(event, PeerStarted)]
         return [event for event in events[starts[-1] if starts else 0 :] if isinstance(event, RoundEnded)]

@@ -219,7 +219,7 @@ def test_a_vote_too_many_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_peer_that_is_killed_between_any_two_effects_never_uploads_votes_or_reveals_twice(
     place: int, every: int
 ) -> None:
-    """`SpentOnce` and `RevealedOnce` hold at each step, over all lives; and the other three's sum is exact."""
+    """`SpentOnce` and `RevealedOnce` hold at each step, over all incarnations; and the other three's sum is exact."""
     plans = kills(1, 4, place)
     assert len(plans) > 40
     verdicts = [run_plan(plan) for plan in plans[place % every :: every]]

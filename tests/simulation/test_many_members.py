@@ -267,5 +267,5 @@ def test_256_members_of_which_a_tenth_crash_and_return_end_with_one_model(monkey
     crashes = [Crash(1.5 + 0.1 * number, 10 * number, 1.0 + number % 4) for number in range(26)]
     network = run(*crashes, peers=256, group=8, rounds=2)
     the_model(network)
-    assert sum(peer.life > network.peers[1].life for peer in network.peers) == 26
+    assert sum(peer.incarnation > network.peers[1].incarnation for peer in network.peers) == 26
     assert max(len(ended.enrolled) for peer in network.peers for ended in events(peer, RoundEnded)) <= 15

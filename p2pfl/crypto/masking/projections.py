@@ -23,8 +23,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.crypto.masking.checksums import Source
 from p2pfl.crypto.masking.layout import Layout
-from p2pfl.crypto.masking.products import Source
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.crypto.suite import Suite
 

@@ -82,7 +82,7 @@ def why(conviction: Conviction) -> str:
     return f"{conviction.lie} in round {conviction.round}, which {whose} prove"
 
 
-def paused(round: Round, name: str, sums: int) -> Note:
+def suspended_for_losses(round: Round, name: str, sums: int) -> Note:
     """Return a note that this peer leaves a member out of some sums."""
     return Note(
         f"round {round}: again a sum was lost that depended on {name}, so this peer suspends it for the next "
@@ -127,7 +127,7 @@ def given_up(waiting: Waiting) -> RoundFailed:
     )
 
 
-def stands_aside(round: Round, name: str, rounds: int) -> Note:
+def suspended_for_standstill(round: Round, name: str, rounds: int) -> Note:
     """Return a note that a member stays out of the next sessions, because that ended a standstill."""
     return Note(
         f"round {round}: after several failed rounds there was a sum without {name}, so it is suspended for {rounds} "

@@ -53,7 +53,7 @@ from p2pfl.gossip.group.proven import proven_average, proven_last
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.gossip.group.start import START, Start
 from p2pfl.gossip.group.state import GroupState
-from p2pfl.gossip.group.suspension import LeftOut
+from p2pfl.gossip.group.suspension import Suspensions
 from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.last_average import LastAverage
@@ -108,7 +108,7 @@ class GroupMachine:
         self._ending, self._median = state.ending, state.median
         self._inbox, self._bounds = Inbox(state), Bounds(plan, initial, masks, weight)
         self._training, self._pace = LocalTraining(plan), StarPace(plan, state.members, state.presence)
-        self._behind, self._elimination, self._left_out = FallingBehind(), Elimination(), LeftOut(plan)
+        self._behind, self._elimination, self._suspensions = FallingBehind(), Elimination(), Suspensions(plan)
         self._start, self._batching = Start(state), Batching(state)
         self._own = OwnModel(state, self._bounds, self._training, resume)
         self._syncing = Syncing(state, self._bounds, self._inbox.past)
@@ -301,13 +301,13 @@ class GroupMachine:
         base = plan.part(self.round).of(self._state.carried.base)
         for conviction in self._state.excluded.convictions:
             self._elimination.exclude(conviction.who)
-        suspended = self._left_out.suspended(terms, self._elimination.resting(self.round))
+        suspended = self._suspensions.suspended(terms, self._elimination.suspended(self.round))
         session = self.session_type(terms, self._keyring, self._patience, now, masks, self.weight, base, suspended)
         session.heard_at = lambda who: self._presence.heard_in_round_at(who, self.round)
         self._state.session = session
         for conviction in self._state.excluded.convictions:
             session.convict(conviction)
-        self._pace.unready = self._left_out.unready.members
+        self._pace.unready = self._suspensions.unready.members
         effects += self._inbox.announced.end_round(Round(self.round - 1), None)
         effects += self._presence.announce(self.round)
         if self.round < plan.rounds:
@@ -451,7 +451,7 @@ class GroupMachine:
             average, outcome = self._state.carried.base, Outcome.LATE if session.enrolled else Outcome.FULL
             self._inbox.past.last = settled, average
         notes, far = self._own.adopt(session, outcome, average)
-        effects += notes + self._left_out.note(session, far=far)
+        effects += notes + self._suspensions.note(session, far=far)
         effects += [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
         # Members that found the lengths right know of no mismatch, and would let nobody rest.
         self._elimination.note(self.round, {} if session.is_released else session.mismatches)

@@ -13,14 +13,14 @@ from p2pfl.gossip.group import events
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.context import Suspended
-from p2pfl.gossip.round.pauses import FORGIVEN, Pauses
+from p2pfl.gossip.round.losses import FORGIVEN, Losses
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 
 # Finds the member that spoils sums in a way that masks hide, and leaves it out of the next ones.
 #
-# A sum is spoiled if its average is far beyond the step limit, or if products contradict it although it is right.
-# Nobody sees whose update or products did that. But that member was in every such sum, so each of them clears all
+# A sum is spoiled if its average is far beyond the step limit, or if checksums contradict it although it is right.
+# Nobody sees whose update or checksums did that. But that member was in every such sum, so each of them clears all
 # others. Where groups change, that is enough. Where they do not, the members that are left take turns to pause. This
 # proves nothing, so nobody is excluded: a member that pauses still adopts the averages, and returns by itself.
 
@@ -41,7 +41,7 @@ class CommonCause:
         self._turns_from = 0
         """The first round in which members may take turns again."""
 
-    def paused(self, terms: Terms) -> tuple[int, ...]:
+    def suspended(self, terms: Terms) -> tuple[int, ...]:
         """Return who pauses in a round: one member or none. Peers that saw the same sums draw the same one."""
         present = self._possible.intersection(terms.group) if self._left > 0 else ()
         if len(self._possible) > 1 and terms.round < self._turns_from:
@@ -50,7 +50,7 @@ class CommonCause:
 
     def note_void(self, terms: Terms) -> None:
         """Stop taking turns for a while: if an honest member pauses, a liar can keep the rest from any sum."""
-        if self.paused(terms):
+        if self.suspended(terms):
             self._turns_from = terms.round + FORGIVEN
 
     def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> tuple[list[int], int] | None:
@@ -78,7 +78,7 @@ class CommonCause:
         self._left = TURNS[self._level]
         return (
             (sorted(self._possible), self._left)
-            if len(self._possible) <= 2 <= self._level and self.paused(terms)
+            if len(self._possible) <= 2 <= self._level and self.suspended(terms)
             else None
         )
 
@@ -106,10 +106,10 @@ class Standstill:
         self._until = -FORGIVEN
         """The last round in which the member `_kept` stands aside."""
 
-    def aside(self, terms: Terms) -> int | None:
+    def suspended(self, terms: Terms) -> int | None:
         """Return who stands aside in a round. Nobody does for a peer that has missed the round before."""
         is_all = terms.center is None and len(terms.group) == len(terms.roster) > terms.min_survivors
-        if not terms.guards.suspends or not is_all or terms.round != self._next:
+        if not terms.guards.suspends_for_failures or not is_all or terms.round != self._next:
             return None
         if self._kept is not None:
             return self._kept
@@ -129,7 +129,7 @@ class Standstill:
         Returns:
             The member that stays aside from now on, and for how many rounds; None if there is no news.
         """
-        aside = self.aside(terms)
+        aside = self.suspended(terms)
         # Only a sum ends the count. A liar can make each peer in turn miss some rounds.
         self._next = terms.round + 1
         if not averaged:
@@ -228,22 +228,24 @@ def _failures(session: Session) -> dict[Cause, int]:
 # Whom a peer leaves out of sums without a proof: for a while, and without an accusation.
 
 
-class LeftOut:
-    """The pauses after lost chunks (`Pauses`), spoiled sums (`CommonCause`) and failed rounds (`Standstill`).
+class Suspensions:
+    """The pauses after lost chunks (`Losses`), spoiled sums (`CommonCause`) and failed rounds (`Standstill`).
 
     And those after failed attempts to enroll (`Unready`).
     """
 
     def __init__(self, plan: GroupPlan) -> None:
-        self._plan, self._lost, self._spoiled, self._standstill = plan, Pauses(), CommonCause(), Standstill()
+        self._plan, self._lost, self._spoiled, self._standstill = plan, Losses(), CommonCause(), Standstill()
         self._has_failed, self.unready = False, Unready()
         self._far = b""
         """The digest of the last average, if it was far and members may stop; else empty."""
 
     def suspended(self, terms: Terms, resting: frozenset[int]) -> Suspended:
         """Return whom a new session leaves out. Members pause in this order, as far as the sum can spare them."""
-        paused = tuple(dict.fromkeys((*self._lost.paused, *self._spoiled.paused(terms))))
-        return Suspended(resting, self._standstill.aside(terms), self.unready.left_out(terms), self._has_failed, paused)
+        paused = tuple(dict.fromkeys((*self._lost.suspended, *self._spoiled.suspended(terms))))
+        return Suspended(
+            resting, self._standstill.suspended(terms), self.unready.left_out(terms), self._has_failed, paused
+        )
 
     def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
         """Count a session that has ended, given its average if that was far away; return notes on pauses that begin."""
@@ -258,7 +260,7 @@ class LeftOut:
         self._far = digest(far) if far is not None and terms.may_stop else b""
         averaged, has_cause = () if is_lost else averaged, is_lost or bool(causes)
         if kept := self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause):
-            notes.append(Emit(events.stands_aside(terms.round, plan.names[kept[0]], kept[1])))
+            notes.append(Emit(events.suspended_for_standstill(terms.round, plan.names[kept[0]], kept[1])))
         for (who, is_star), rounds in self.unready.note(session):
             notes.append(Emit(events.unready(terms.round, plan.names[who], rounds, is_star=is_star)))
         if session.survivors is None:
@@ -267,11 +269,11 @@ class LeftOut:
             self._lost.end()
             self._spoiled.note_void(terms)
         if pause := self._lost.note(session.acknowledged_for, causes):
-            notes.append(Emit(events.paused(terms.round, plan.names[pause[0]], pause[1])))
-        if not plan.guards.pauses or terms.center not in (None, plan.me) or session.survivors is None:
+            notes.append(Emit(events.suspended_for_losses(terms.round, plan.names[pause[0]], pause[1])))
+        if not plan.guards.suspends_for_losses or terms.center not in (None, plan.me) or session.survivors is None:
             return notes
         # Without a check, an aggregator that is not in the sum could have led it away.
-        is_spoiled = (far is not None and bool(session.audit) and not plan.has_median) or session.has_wrong_products
+        is_spoiled = (far is not None and bool(session.audit) and not plan.has_median) or session.has_wrong_checksums
         if found := self._spoiled.note(terms, session.survivors, is_spoiled=is_spoiled):
             notes.append(Emit(events.common_cause(terms.round, [plan.names[who] for who in found[0]], found[1])))
         return notes

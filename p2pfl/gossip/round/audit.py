@@ -1,11 +1,11 @@
-"""How random products show whether a masked result is the sum of what the survivors uploaded.
+"""How random checksums show whether a masked result is the sum of what the survivors uploaded.
 
 Once all results are signed, the survivors draw random words together (`Challenge`). Each survivor multiplies its own
 words with them, and signs that inner product (`Products`). The inner product of the result must be the sum of theirs. A
-short pad for each pair of survivors, which cancels in the sum, hides the single products.
+short pad for each pair of survivors, which cancels in the sum, hides the single checksums.
 
-The signer of a result could hide a false sum in its own product. So the chunk's other holder tells the signer's
-product: it holds the signer's upload. That upload still has the masks that the signer shares with the other survivors.
+The signer of a result could hide a false sum in its own checksum. So the chunk's other holder tells the signer's
+checksum: it holds the signer's upload. That upload still has the masks that the signer shares with the other survivors.
 These put the same masks on their own words instead of a pad, so nobody has to make more than one stream of masks again.
 In a star, a leaf takes the other holder's part (`Certificate.witness`). If the other holder did not survive, or there
 is none, the signer's own word has to do, and the verdict is `UNBOUND`.
@@ -29,16 +29,16 @@ from p2pfl.core.statements import (
     SecondProducts,
     SecondRecount,
 )
+from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES, Source, add_up, checksums, pads, unmasked, words_of
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.crypto.masking.products import PRODUCT_BYTES, Source, add_up, pads, products, unmasked, words_of
 from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.round.plain_sum import add_up_to
 from p2pfl.gossip.round.statement_store import Statements
 
 CHALLENGES: tuple[type[Challenge], ...] = (Challenge, SecondChallenge)
-PRODUCTS: tuple[type[Products], ...] = (Products, SecondProducts)
+CHECKSUMS: tuple[type[Products], ...] = (Products, SecondProducts)
 RECOUNTS: tuple[type[Recount], ...] = (Recount, SecondRecount)
 """The kinds of statements in the two runs of the check. The second run is for results that replace refuted ones."""
 
@@ -46,10 +46,10 @@ RECOUNTS: tuple[type[Recount], ...] = (Recount, SecondRecount)
 class Verdict(StrEnum):
     """How the check of a chunk's result ended, from the best verdict to the worst.
 
-    PASSED: the result is the sum. COMPARED: products did not show that, but members have compared it with the uploads.
-    UNBOUND: it is the sum if its signer's own product is true. AGREED: products contradicted it, but another member
+    PASSED: the result is the sum. COMPARED: checksums did not show that, but members have compared it with the uploads.
+    UNBOUND: it is the sum if its signer's own checksum is true. AGREED: checksums contradicted it, but another member
     made the same result, or compared it with the uploads, so it counts. SETTLED: enough others have checked and adopted
-    the result, so it counts, although this peer's own check failed. INCOMPLETE: products of a survivor other than the
+    the result, so it counts, although this peer's own check failed. INCOMPLETE: checksums of a survivor other than the
     signer are missing, and the result counts as if there were no check. LOST: no result of the chunk counts.
     """
 
@@ -70,7 +70,7 @@ class Refuted:
         signer: who signed it.
         digest: its commitment.
         rival: who signed another result of the same chunk; None if nobody did.
-        is_unchecked: whether only the signer's own product is missing, so that nobody knows if the result is wrong.
+        is_unchecked: whether only the signer's own checksum is missing, so that nobody knows if the result is wrong.
     """
 
     signer: int
@@ -109,7 +109,7 @@ def challenge_key(
     """Return the key of the random words for a chunk, and the member that counts as the result's signer.
 
     If aggregator and deputy signed the same result, some members hold the signature of the one and some that of the
-    other. All must agree on whose product the other holder tells. So the challenges decide: the signer is the
+    other. All must agree on whose checksum the other holder tells. So the challenges decide: the signer is the
     aggregator if any of them was signed by a member that holds its signature.
 
     Args:
@@ -152,7 +152,7 @@ class Own:
 
     Attributes:
         hidden: the own vector under its masks.
-        streams: the mask that it shares with the result's signer, if the other holder tells the signer's product.
+        streams: the mask that it shares with the result's signer, if the other holder tells the signer's checksum.
         pairs: the masks that it shares with all other survivors, from which the pads are made.
     """
 
@@ -163,7 +163,7 @@ class Own:
 
 @dataclass(frozen=True, slots=True)
 class Vouched:
-    """The upload of a result's signer, whose product this peer tells.
+    """The upload of a result's signer, whose checksum this peer tells.
 
     Attributes:
         upload: uint8 [size of the chunk].
@@ -185,11 +185,11 @@ def multiply(
         chunk: the chunk's number.
         key: of the random words.
         result: of the chunk, uint8 [size of the chunk].
-        own: this peer's part; None if it tells no product of its own.
-        vouched: the signer's part; None if this peer does not tell its product.
+        own: this peer's part; None if it tells no checksum of its own.
+        vouched: the signer's part; None if this peer does not tell its checksum.
 
     Returns:
-        The products of the own words with their pads, of the signer's words, and of the result; empty where there is
+        The checksums of the own words with their pads, of the signer's words, and of the result; empty where there is
         none.
 
     Raises:
@@ -200,18 +200,18 @@ def multiply(
         sources[0] = partial(own.hidden.block_into, chunk, masks=own.streams)
     if vouched is not None:
         sources[1] = unmasked(suite, layout, chunk, vouched.upload, vouched.masks)
-    found = dict(zip(sources, products(suite, layout, chunk, key, tuple(sources.values())), strict=True))
+    found = dict(zip(sources, checksums(suite, layout, chunk, key, tuple(sources.values())), strict=True))
     if own is not None:
         found[0] = add_up(layout.bits, [found[0], pads(suite, key, own.pairs)])
     return found.get(0, b""), found.get(1, b""), found[2]
 
 
 def is_bound(survivors: Sequence[int], signer: int, other: int | None) -> bool:
-    """Return whether the product of a result's signer is told by somebody else.
+    """Return whether the checksum of a result's signer is told by somebody else.
 
     Args:
         survivors: the certified ones.
-        signer: of the result. It has no product if its own update was left out of the sum.
+        signer: of the result. It has no checksum if its own update was left out of the sum.
         other: the chunk's other holder; None if there is none.
     """
     return signer in survivors and other in survivors
@@ -222,12 +222,12 @@ def is_own_part_missing(
 ) -> bool:
     """Return whether a check cannot be completed because of the result's signer, and of nobody else.
 
-    It may have kept its own upload from the other holder, or its own product to itself, to hide a false sum. Arguments
+    It may have kept its own upload from the other holder, or its own checksum to itself, to hide a false sum. Arguments
     are those of `verdict_of`.
     """
 
-    def has(products: Sequence[bytes]) -> bool:
-        return len(products) > chunk and len(products[chunk]) == PRODUCT_BYTES
+    def has(checksums: Sequence[bytes]) -> bool:
+        return len(checksums) > chunk and len(checksums[chunk]) == CHECKSUM_BYTES
 
     if other is not None and is_bound(survivors, signer, other):
         return other in said and has(said[other].products) and not has(said[other].witnessed)
@@ -243,7 +243,7 @@ def verdict_of(
     said: Mapping[int, Products],
     result: bytes | None,
 ) -> tuple[Verdict, bool] | None:
-    """Compare the sum of the survivors' products with the product of the result.
+    """Compare the sum of the survivors' checksums with the checksum of the result.
 
     Args:
         bits: of the words; None for a sum in the clear.
@@ -251,12 +251,12 @@ def verdict_of(
         signer: of the result.
         other: the chunk's other holder; None if there is none.
         survivors: the certified ones.
-        said: by member, the products of this run.
-        result: the product of the result; None until it is computed.
+        said: by member, the checksums of this run.
+        result: the checksum of the result; None until it is computed.
 
     Returns:
-        The verdict if the two are equal, and whether they are. `INCOMPLETE` if a survivor could not tell a product.
-        None while products are missing.
+        The verdict if the two are equal, and whether they are. `INCOMPLETE` if a survivor could not tell a checksum.
+        None while checksums are missing.
     """
     bound, summands = is_bound(survivors, signer, other), []
     for who in survivors:
@@ -265,7 +265,7 @@ def verdict_of(
             continue
         told = said[teller].witnessed if who == signer and bound else said[teller].products
         summand = told[chunk] if chunk < len(told) else b""
-        if len(summand) != PRODUCT_BYTES:
+        if len(summand) != CHECKSUM_BYTES:
             return Verdict.INCOMPLETE, True
         summands.append(summand)
     if len(summands) < len(survivors) or result is None:

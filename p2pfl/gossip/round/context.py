@@ -62,18 +62,19 @@ class Suspended:
     """Whom a session leaves out or waits for, because of what happened in earlier rounds.
 
     Attributes:
-        resting: members that this round goes on without, to find out who lies; see `p2pfl.gossip.round.elimination`.
-        aside: who stands aside after a standstill; see `p2pfl.gossip.group.suspension`.
+        for_mismatch: members that this round goes on without, to find out who lies; see
+        `p2pfl.gossip.round.elimination`.
+        for_standstill: who stands aside after a standstill; see `p2pfl.gossip.group.suspension`.
         unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension`.
         follows_failure: whether the last round of this peer gave it no whole average.
-        paused: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.pauses`.
+        for_losses: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.losses`.
     """
 
-    resting: frozenset[int] = frozenset()
-    aside: int | None = None
+    for_mismatch: frozenset[int] = frozenset()
+    for_standstill: int | None = None
     unready: int | None = None
     follows_failure: bool = False
-    paused: tuple[int, ...] = ()
+    for_losses: tuple[int, ...] = ()
 
 
 class Context:
@@ -137,7 +138,7 @@ class Context:
 
     @property
     def is_recounted(self) -> bool:
-        """Whether members compare a result with the uploads if products do not show that it is the sum."""
+        """Whether members compare a result with the uploads if checksums do not show that it is the sum."""
         return self.is_checked and self.terms.guards.recounts and self.terms.center is None
 
     @property
@@ -153,7 +154,7 @@ class Context:
     @property
     def remembers_unready(self) -> bool:
         """Whether members leave out one that has kept earlier sessions from beginning."""
-        return self.masks is not None and self.terms.guards.suspends and not self.terms.after_training
+        return self.masks is not None and self.terms.guards.suspends_for_failures and not self.terms.after_training
 
     def lacks_base(self, enrolled: Enrolled) -> bool:
         """Return whether a session sums changes from a base that this peer does not have, so it cannot use the sum."""

@@ -53,7 +53,7 @@ class Elimination:
         if who in self._suspects:
             self._found = {}
 
-    def resting(self, round: Round) -> frozenset[int]:
+    def suspended(self, round: Round) -> frozenset[int]:
         """Return the member that rests in a round; nobody if nobody is suspected, or one is convicted."""
         possible = sorted(self._suspects)
         return frozenset([possible[round % len(possible)]]) if len(possible) > 1 else frozenset()

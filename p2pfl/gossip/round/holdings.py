@@ -134,7 +134,7 @@ class Holdings:
 
     @property
     def is_witness(self) -> bool:
-        """Whether this peer is the leaf of a star that has to tell the center's product."""
+        """Whether this peer is the leaf of a star that has to tell the center's checksum."""
         return self.certificate is not None and self.certificate.witness == self.context.terms.me and not self.verdicts
 
     def awaits_center(self) -> bool:
@@ -249,7 +249,7 @@ class Holdings:
     def _is_checked_by_others(self, content: Result) -> bool:
         """Return whether more members than may collude have begun to check a result.
 
-        Their stages may be much shorter than this peer's, and they would not wait so long for its products.
+        Their stages may be much shorter than this peer's, and they would not wait so long for its checksums.
         """
         terms, challenges = self.context.terms, self.context.statements.of(Challenge, self.enrolled.id)
         checkers = [who for who in self.enrolled.members if who in challenges]

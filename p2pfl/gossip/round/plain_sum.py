@@ -1,6 +1,6 @@
 """How chunks in the clear are combined, and how members check the result.
 
-The check is that of `p2pfl.gossip.round.audit`, in floating point and without pads, as nothing is secret. A product
+The check is that of `p2pfl.gossip.round.audit`, in floating point and without pads, as nothing is secret. A checksum
 is u' Z v, where Z has a chunk's weighted values in rows, and u and v are uniformly random in [-1, 1]. Products are
 linear, so those of the uploads add up to that of their average, but for its rounding to float32.
 """
@@ -13,18 +13,18 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Payload, Vector
-from p2pfl.crypto.masking.products import PRODUCT_BYTES
+from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES
 from p2pfl.crypto.masking.sum_header import MAX_LOSS, MAX_STEPS
 from p2pfl.gossip.round.chunks import HEADER, Format, averaged
 from p2pfl.gossip.vectors import write_median
 
 TOLERANCE = 2.0**-22
-"""By how much products may differ, as a share of the result's L2 norm. Rounding changes a value by at most 2^-24 of it,
-so this is at least 12 standard deviations of what it does to a product."""
+"""How much checksums may differ, as a share of the result's L2 norm. Rounding changes a value by at most 2^-24 of it,
+so this is at least 12 standard deviations of what it does to a checksum."""
 _TINY = 1e-30
 """Differences below this do not count: processors can be set to take the smallest numbers for zero."""
-_PRODUCT = np.dtype("<f8")
-_PRODUCTS = PRODUCT_BYTES // _PRODUCT.itemsize
+_CHECKSUM = np.dtype("<f8")
+_CHECKSUMS = CHECKSUM_BYTES // _CHECKSUM.itemsize
 _COLUMNS, _ROWS = 512, 32
 """The width of Z, and how many rows are multiplied at a time: so few that BLAS starts no threads."""
 
@@ -56,20 +56,20 @@ def _is_readable(form: Format, chunk: int, result: Payload, survivors: int) -> b
 def multiply(
     form: Format, chunk: int, survivors: int, key: bytes, result: Payload, own: Payload | None, vouched: Payload | None
 ) -> tuple[bytes, bytes, bytes]:
-    """Return the products of the own upload, the signer's and the result; see `p2pfl.gossip.round.audit.multiply`.
+    """Return the checksums of the own upload, the signer's and the result; see `p2pfl.gossip.round.audit.multiply`.
 
-    The result's products are followed by their tolerance. They are NaN if nobody could adopt the result.
+    The result's checksums are followed by their tolerance. They are NaN if nobody could adopt the result.
     """
     rows = 1 + -(-(len(result) - HEADER) // _COLUMNS)
-    drawn = blake3(key, derive_key_context="p2pfl 1 plain products").digest(4 * _PRODUCTS * (_COLUMNS + rows))
-    random = np.frombuffer(drawn, "<i4").reshape(-1, _PRODUCTS) / 2.0**31
-    mine, signers = (b"" if each is None else _products(each, random)[:-1].tobytes() for each in (own, vouched))
+    drawn = blake3(key, derive_key_context="p2pfl 1 plain products").digest(4 * _CHECKSUMS * (_COLUMNS + rows))
+    random = np.frombuffer(drawn, "<i4").reshape(-1, _CHECKSUMS) / 2.0**31
+    mine, signers = (b"" if each is None else _checksums(each, random)[:-1].tobytes() for each in (own, vouched))
     is_readable = _is_readable(form, chunk, result, survivors)
-    whole = _products(result, random) if is_readable else np.full(_PRODUCTS + 1, np.nan, _PRODUCT)
+    whole = _checksums(result, random) if is_readable else np.full(_CHECKSUMS + 1, np.nan, _CHECKSUM)
     return mine, signers, whole.tobytes()
 
 
-def _products(chunk: Payload, random: NDArray[np.float64]) -> NDArray[np.float64]:
+def _checksums(chunk: Payload, random: NDArray[np.float64]) -> NDArray[np.float64]:
     right, left = random[:_COLUMNS], random[_COLUMNS:]
     weight, loss, steps, has_metrics = chunk[:HEADER].tolist()
     header = np.array([1.0, loss / MAX_LOSS, steps / MAX_STEPS, has_metrics])
@@ -80,14 +80,14 @@ def _products(chunk: Payload, random: NDArray[np.float64]) -> NDArray[np.float64
         block[: len(values)], block[len(values) :] = values, 0.0
         total += (block.reshape(_ROWS, _COLUMNS)[: len(factors)] @ right * factors).sum(axis=0)
         squared += float(np.einsum("i,i", block, block))
-    return np.asarray(weight * np.append(total, TOLERANCE * squared**0.5), _PRODUCT)
+    return np.asarray(weight * np.append(total, TOLERANCE * squared**0.5), _CHECKSUM)
 
 
 def add_up_to(summands: Sequence[bytes], result: bytes) -> bool:
-    """Return whether the survivors' products add up to those of a result, as `multiply` returned them."""
+    """Return whether the survivors' checksums add up to those of a result, as `multiply` returned them."""
     if not result:
         return False
-    wanted = np.frombuffer(result, _PRODUCT)
+    wanted = np.frombuffer(result, _CHECKSUM)
     with np.errstate(all="ignore"):  # a member may sign any bytes
-        total = np.sum([np.frombuffer(each, _PRODUCT) for each in summands], axis=0)
+        total = np.sum([np.frombuffer(each, _CHECKSUM) for each in summands], axis=0)
         return bool((np.abs(total - wanted[:-1]) <= wanted[-1]).all())

@@ -354,7 +354,7 @@ class Certificate:
 
     @cached_property
     def witness(self) -> int | None:
-        """The leaf of a star that gets the center's upload, and tells its product; None if none does."""
+        """The leaf of a star that gets the center's upload, and tells its checksum; None if none does."""
         terms = self.enrolled.terms
         if not terms.checks_all or terms.center not in self.survivors:
             return None

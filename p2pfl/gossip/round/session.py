@@ -7,8 +7,8 @@
     unmask   survivors reveal what takes the masks off this sum, and off no other
     headers  members make sure that no survivor's upload spoils the sum, or go on without it
     reduce   each aggregator sums its chunk, signs the result and sends it to all
-    check    survivors show by random products that the results are the sums
-    recount  where products are missing, members compare the results with the uploads
+    check    survivors show by random checksums that the results are the sums
+    recount  where checksums are missing, members compare the results with the uploads
     lengths  if the charter asks for it, they also show that none of their updates is too long
     adopt    members sign what they adopted, which settles it for all: `Released`
     pull     beside all of them, what got lost is asked for again
@@ -57,8 +57,8 @@ from p2pfl.gossip.round.context import Context, Step, Suspended
 from p2pfl.gossip.round.conviction import Conviction, signed_once
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.losses import causes_of_loss
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.pauses import causes_of_loss
 from p2pfl.gossip.round.release import Keyring, Released, adopters, proof_of
 from p2pfl.gossip.round.rules import Certificate, Enrolled, Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -725,8 +725,8 @@ class Session:
         return set() if self._holdings is None else causes_of_loss(self._context, self._holdings)
 
     @property
-    def has_wrong_products(self) -> bool:
-        """Whether a survivor has signed products that failed a right sum, and nobody knows which one."""
+    def has_wrong_checksums(self) -> bool:
+        """Whether a survivor has signed checksums that failed a right sum, and nobody knows which one."""
         if not self.terms.checks_all or not self.convictions.keys().isdisjoint(self.survivors or ()):
             return False
         if self.terms.center == self.terms.me and not self.is_released:  # It knows that its sum is right.

@@ -1,11 +1,11 @@
 """The machine that runs one member's script. All members of the job have links to each other.
 
-Each process has a random *life*, and the hash of all members' lives names the *attempt*. After a crash a member has a
-new life, so all begin a new attempt with new scripts. No secret is ever saved, so none can serve twice. A link that
-breaks only delays an attempt.
+Each process has a random *incarnation*, and the hash of all members' incarnations names the *attempt*. After a crash a
+member has a new incarnation, so all begin a new attempt with new scripts. No secret is ever saved, so none can serve
+twice. A link that breaks only delays an attempt.
 
-A member's `STATUS` has its life, its attempt, its state, and how far both directions of the stream are. It is sent when
-that changes, and every few seconds. `DATA` is a piece of the stream.
+A member's `STATUS` has its incarnation, its attempt, its state, and how far both directions of the stream are. It is
+sent when that changes, and every few seconds. `DATA` is a piece of the stream.
 """
 
 import hashlib
@@ -48,9 +48,9 @@ from p2pfl.gossip.vertical.stream import Incoming, Outgoing
 
 STATUS, DATA = 0, 1
 RUNNING, DONE, FAILED = 0, 1, 2
-LIFE_BYTES = 16
+INCARNATION_BYTES = 16
 _STATUS = struct.Struct(">16s16sBQQQ")
-"""Life, attempt, state; bytes written, bytes received, and the limit for more."""
+"""Incarnation, attempt, state; bytes written, bytes received, and the limit for more."""
 _DATA = struct.Struct(">16sQ")
 """Attempt and offset."""
 TICK = 2.0
@@ -58,7 +58,7 @@ RESEND = 60.0
 """Seconds without a confirmation after which pieces count as lost, although the link seems to be up."""
 FAREWELL = 10.0
 """Seconds for which a member that has failed stays, so that the others hear of it."""
-MAX_LIVES = 10
+MAX_INCARNATIONS = 10
 MAX_WORK = 16
 """Most tasks that are given to the driver at once. A new attempt waits for them."""
 
@@ -68,7 +68,7 @@ class _Other:
     """What we know of another member."""
 
     name: str
-    lives: list[bytes] = field(default_factory=list)
+    incarnations: list[bytes] = field(default_factory=list)
     attempt: bytes = b""
     state: int = RUNNING
     written: int = 0
@@ -88,7 +88,7 @@ class ScriptMachine:
     Args:
         charter: the hash of the job's charter.
         others: the names of the other members.
-        life: `LIFE_BYTES` random bytes, new in each process.
+        incarnation: `INCARNATION_BYTES` random bytes, new in each process.
         script: makes this member's script, anew for each attempt.
 
     Attributes:
@@ -100,13 +100,13 @@ class ScriptMachine:
         self,
         charter: bytes,
         others: Mapping[PeerId, str],
-        life: bytes,
+        incarnation: bytes,
         script: Callable[[], Script[Any]],
         patience: float,
         progress: Progress = lambda *_: None,
     ) -> None:
         self.result: Any = None
-        self._charter, self._life, self._new_script = charter, life, script
+        self._charter, self._incarnation, self._new_script = charter, incarnation, script
         self._patience, self._progress = patience, progress
         self._others = {peer: _Other(name) for peer, name in others.items()}
         self._by_name = {other.name: other for other in self._others.values()}
@@ -167,14 +167,14 @@ class ScriptMachine:
         return []
 
     def _note_status(self, other: _Other, body: bytes, now: float) -> None:
-        life, attempt, state, written, received, limit = _STATUS.unpack(body)
-        if life in other.lives[:-1]:
+        incarnation, attempt, state, written, received, limit = _STATUS.unpack(body)
+        if incarnation in other.incarnations[:-1]:
             return
         other.heard = now
-        if life not in other.lives and self._state != FAILED:
-            if len(other.lives) == MAX_LIVES:
-                raise RoundFailed(f"{other.name} has crashed {MAX_LIVES} times; ask its operator why")
-            other.lives.append(life)
+        if incarnation not in other.incarnations and self._state != FAILED:
+            if len(other.incarnations) == MAX_INCARNATIONS:
+                raise RoundFailed(f"{other.name} has crashed {MAX_INCARNATIONS} times; ask its operator why")
+            other.incarnations.append(incarnation)
             self._begin_attempt()
         other.attempt, other.state, other.written = attempt, state, written
         if attempt == self._attempt:
@@ -183,9 +183,13 @@ class ScriptMachine:
             other.outgoing.confirm(received, limit)
 
     def _begin_attempt(self) -> None:
-        if all(other.lives for other in self._others.values()):
-            lives = sorted([self._life, *(other.lives[-1] for other in self._others.values())])
-            self._attempt, self._state, self._script = hashlib.sha256(b"".join(lives)).digest()[:16], RUNNING, None
+        if all(other.incarnations for other in self._others.values()):
+            incarnations = sorted([self._incarnation, *(other.incarnations[-1] for other in self._others.values())])
+            self._attempt, self._state, self._script = (
+                hashlib.sha256(b"".join(incarnations)).digest()[:16],
+                RUNNING,
+                None,
+            )
             for other in self._others.values():
                 other.outgoing, other.incoming = Outgoing(), Incoming()
 
@@ -271,7 +275,7 @@ class ScriptMachine:
                 continue
             written = 0 if self._state == RUNNING else other.outgoing.written
             counts = written, other.incoming.received, other.incoming.limit
-            status = _STATUS.pack(self._life, self._attempt, self._state, *counts)
+            status = _STATUS.pack(self._incarnation, self._attempt, self._state, *counts)
             if status != other.told:
                 other.told = status
                 effects.append(Send(peer, JobMessage(self._charter, Round(0), STATUS, status)))

@@ -1,1 +1,1 @@
-"""A member's files: settings, keys, charters, the ledger, checkpoints and traces."""
+"""A member's files: settings, keys, charters, the upload log, checkpoints and traces."""

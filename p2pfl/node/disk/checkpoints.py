@@ -1,4 +1,4 @@
-"""The state folder of a peer: from the ledger and the checkpoints in it, a restarted peer resumes.
+"""The state folder of a peer: from the upload log and the checkpoints in it, a restarted peer resumes.
 
     state/ledger                every `Uploading`, `Stepped` and `Voted` record since the oldest checkpoint
     state/round-12.checkpoint   the model and the trainer as they were before round 12; the newest few are kept
@@ -6,13 +6,13 @@
 Two guarantees hold. A record survives a crash of the machine once `Checkpoints.persist` has returned. And
 `Checkpoints.open` never accepts damaged state: it finds everything, or says in one line which file is wrong.
 
-If a crash cut the ledger's last record short, nobody knows which round it was for. The latest possible round then
+If a crash cut the upload log's last record short, nobody knows which round it was for. The latest possible round then
 counts as uploaded: that costs one round of participation, where a second upload in one round could reveal the member's
 update.
 
-Each checkpoint holds the number of ledger records at that time, and the ledger holds the round of the newest
-checkpoint. So neither can be replaced by an older copy unnoticed. If both are replaced together, or the ledger is cut
-exactly between two records that are younger than every checkpoint, this peer cannot notice it.
+Each checkpoint holds the number of upload log records at that time, and the upload log holds the round of the newest
+checkpoint. So neither can be replaced by an older copy unnoticed. If both are replaced together, or the upload log is
+cut exactly between two records that are younger than every checkpoint, this peer cannot notice it.
 
 A checkpoint's file has this form:
 
@@ -62,7 +62,7 @@ from p2pfl.node.disk.state_file import (
     verify_format,
 )
 from p2pfl.node.disk.store import make_folder, replace_durably, store_failed
-from p2pfl.node.disk.upload_log import LEDGER_FILE, Ledger, LedgerContents, LedgerRecord, read_ledger
+from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE, LogContents, LogRecord, UploadLog, read_upload_log
 
 CHECKPOINT_MAGIC = b"p2pfl checkpoint\n"
 HEAD_BYTES = 1 << 12
@@ -86,7 +86,7 @@ def encode_checkpoint(
         owner: whom it belongs to.
         checkpoint: what to write.
         trainer: the trainer's state, if there is any.
-        records: how many records the ledger has had so far.
+        records: how many records the upload log has had so far.
     """
     return _with_hash(_parts(owner, checkpoint, trainer, records))
 
@@ -189,7 +189,7 @@ def read_checkpoint(path: Path, owner: Owner, parameters: int, number: int) -> t
         number: the round that the file's name gives.
 
     Returns:
-        The checkpoint without its results, the trainer's state, and how many records the ledger had when it was
+        The checkpoint without its results, the trainer's state, and how many records the upload log had when it was
         written.
 
     Raises:
@@ -300,14 +300,14 @@ class Opened(NamedTuple):
 class Checkpoints:
     """The state folder of a running peer. Methods may be called from any thread.
 
-    A ledger record does not wait while a checkpoint is written, except for the moment at its end when the ledger is
-    pruned.
+    An upload log record does not wait while a checkpoint is written, except for the moment at its end when the upload
+    log is pruned.
     """
 
-    def __init__(self, lock: int, ledger: Ledger, found: "_Found", parameters: int, keep: int) -> None:
-        self._folder = ledger.path.parent
+    def __init__(self, lock: int, log: UploadLog, found: "_Found", parameters: int, keep: int) -> None:
+        self._folder = log.path.parent
         self._lock = lock
-        self._ledger = ledger
+        self._log = log
         self._rounds = found.rounds
         self._damaged = found.damaged
         self._parameters = parameters
@@ -338,7 +338,8 @@ class Checkpoints:
             steps: the number of noisy local steps per round, if gradients are noisy; charged likewise.
 
         Raises:
-            InvalidConfig: another process uses the folder; or the ledger or every checkpoint is damaged, missing, or
+            InvalidConfig: another process uses the folder; or the upload log or every checkpoint is damaged, missing,
+            or
                 belongs to another peer or charter. Nothing is changed then.
             StoreFailed: the folder cannot be written.
         """
@@ -348,26 +349,27 @@ class Checkpoints:
         lock = _lock(folder)
         try:
             owner = Owner(charter.hex(), peer)
-            contents = read_ledger(folder, owner)
+            contents = read_upload_log(folder, owner)
             found = _find_checkpoint(folder, owner, initial.size, contents)
             notes = list(found.notes)
             if contents.torn:
                 contents = _with_lost_record(contents, found.checkpoint, rho, steps)
                 notes.append(
-                    f"{folder / LEDGER_FILE}: a crash cut its last record short; "
+                    f"{folder / UPLOAD_LOG_FILE}: a crash cut its last record short; "
                     f"round {contents.records[-1].round} counts as uploaded, because it may have been"
                 )
             resumed = None
             if found.checkpoint is not None or contents.records:
                 resumed = resume(found.checkpoint or Checkpoint(Round(0), initial, None), contents.records)
                 resumed = replace(resumed, above=max(resumed.above, contents.newest - 1))
-            # Left by crashes during a write. One more than `keep` stays: the ledger may not refer to the newest yet.
+            # Left by crashes during a write. One more than `keep` stays: the upload log may not refer to the newest
+            # yet.
             surplus = [checkpoint_path(folder, number) for number in found.rounds[: -keep - 1]]
             for left in [*folder.glob(".*.tmp"), *surplus]:
                 with suppress(OSError):
                     left.unlink()
-            ledger = Ledger(folder / LEDGER_FILE, owner, contents)
-            return Opened(cls(lock, ledger, found, initial.size, keep), resumed, found.trainer, notes)
+            log = UploadLog(folder / UPLOAD_LOG_FILE, owner, contents)
+            return Opened(cls(lock, log, found, initial.size, keep), resumed, found.trainer, notes)
         except BaseException:
             os.close(lock)
             raise
@@ -375,17 +377,17 @@ class Checkpoints:
     @property
     def rho(self) -> float:
         """The privacy cost of all uploads since the charter came into force, in zCDP."""
-        return self._ledger.contents.rho
+        return self._log.contents.rho
 
     @property
     def steps(self) -> int:
         """The number of all noisy local steps since the charter came into force."""
-        return self._ledger.contents.steps
+        return self._log.contents.steps
 
     @property
-    def records(self) -> tuple[LedgerRecord, ...]:
-        """The records in the ledger: all since the oldest checkpoint, and in any case the last one of each kind."""
-        return self._ledger.contents.records
+    def records(self) -> tuple[LogRecord, ...]:
+        """The records in the upload log: all since the oldest checkpoint, and in any case the last one of each kind."""
+        return self._log.contents.records
 
     def persist(self, record: Record, trainer: bytes | None = None) -> MappedCheckpoint | None:
         """Write a record or a checkpoint durably: it survives a crash once this returns.
@@ -401,16 +403,16 @@ class Checkpoints:
 
         Raises:
             StoreFailed: the file cannot be written; earlier records and checkpoints are intact. After a failure the
-                ledger refuses all further records.
+                upload log refuses all further records.
             OutOfTurn: the record contradicts an earlier one (a second upload in a round, a different vote, an older
-                checkpoint), the checkpoint has the wrong size, or the ledger is full. Nothing is written then.
+                checkpoint), the checkpoint has the wrong size, or the upload log is full. Nothing is written then.
         """
         if isinstance(record, Checkpoint):
             with self._writing:
                 return self._write_checkpoint(record, trainer)
         if isinstance(record, Answered | NewEntries):
             raise OutOfTurn("a training has no such record")
-        self._ledger.append(record)
+        self._log.append(record)
         return None
 
     def _write_checkpoint(self, checkpoint: Checkpoint, trainer: bytes | None) -> MappedCheckpoint:
@@ -419,12 +421,12 @@ class Checkpoints:
         for vector in (checkpoint.base, checkpoint.update):
             if vector is not None and vector.shape != (self._parameters,):
                 raise OutOfTurn(f"a checkpoint of shape {list(vector.shape)} for a model of [{self._parameters}]")
-        path, ledger = checkpoint_path(self._folder, checkpoint.round), self._ledger
-        replace_durably(path, encode_checkpoint(ledger.owner, checkpoint, trainer, ledger.contents.total))
+        path, log = checkpoint_path(self._folder, checkpoint.round), self._log
+        replace_durably(path, encode_checkpoint(log.owner, checkpoint, trainer, log.contents.total))
         rounds = sorted({*self._rounds, checkpoint.round})
         self._rounds = rounds[-self._keep :]
-        ledger.prune(self._rounds[0], checkpoint.round)
-        # Old files are deleted last, when the new checkpoint is durable and the ledger refers to it.
+        log.prune(self._rounds[0], checkpoint.round)
+        # Old files are deleted last, when the new checkpoint is durable and the upload log refers to it.
         damaged = [old for old in self._damaged if old != path]
         for old in [*damaged, *(checkpoint_path(self._folder, number) for number in rounds[: -self._keep])]:
             try:
@@ -436,7 +438,7 @@ class Checkpoints:
 
     def close(self) -> None:
         """Close the files and unlock the folder. May be called again."""
-        self._ledger.close()
+        self._log.close()
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -449,7 +451,7 @@ def verify_state(folder: Path, charter: bytes, peer: PeerId, parameters: int) ->
         InvalidConfig: it cannot.
     """
     owner = Owner(charter.hex(), peer)
-    _find_checkpoint(folder, owner, parameters, read_ledger(folder, owner))
+    _find_checkpoint(folder, owner, parameters, read_upload_log(folder, owner))
 
 
 def _lock(folder: Path) -> int:
@@ -482,11 +484,12 @@ class _Found:
     notes: list[str]
 
 
-def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LedgerContents) -> _Found:
+def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogContents) -> _Found:
     """Find the newest intact checkpoint.
 
     Raises:
-        InvalidConfig: there are checkpoints, or there should be, and none can be used; or the ledger is older than the
+        InvalidConfig: there are checkpoints, or there should be, and none can be used; or the upload log is older than
+        the
             checkpoint.
     """
     paths = checkpoint_paths(folder)
@@ -501,7 +504,7 @@ def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: Ledg
             continue
         if records > contents.total:
             raise InvalidConfig(
-                f"{folder / LEDGER_FILE}: has had {contents.total} records, but {records} when {path.name} was "
+                f"{folder / UPLOAD_LOG_FILE}: has had {contents.total} records, but {records} when {path.name} was "
                 f"written: it was cut short, or replaced by an older copy; {recovery_advice(folder)}"
             )
         if number < contents.newest and not faults:
@@ -515,10 +518,8 @@ def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: Ledg
     return _Found(None, None, [], [], [])
 
 
-def _with_lost_record(
-    contents: LedgerContents, checkpoint: Checkpoint | None, rho: float, steps: int
-) -> LedgerContents:
-    """Return the contents of a torn ledger, plus an upload in the latest round that the lost record can have been for.
+def _with_lost_record(contents: LogContents, checkpoint: Checkpoint | None, rho: float, steps: int) -> LogContents:
+    """Return the contents of a torn log, plus an upload in the latest round that the lost record can have been for.
 
     If gradients are noisy, plus a round's local steps: the lost record may have been for either.
     """

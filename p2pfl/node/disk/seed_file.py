@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.store import make_folder, read_text, replace_durably
-from p2pfl.node.disk.upload_log import LEDGER_FILE
+from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 
 SEED_FILE = "seed"
 """In the state folder."""
@@ -28,7 +28,7 @@ def seed_for(run: Path, configured: int) -> int:
     """
     path = run / STATE_FOLDER / SEED_FILE
     if not path.exists():  # Trainings of release 0.1 have no such file, and began with the configured seed.
-        return configured if configured or path.with_name(LEDGER_FILE).exists() else secrets.randbits(63)
+        return configured if configured or path.with_name(UPLOAD_LOG_FILE).exists() else secrets.randbits(63)
     text = read_text(path, "the seed of this training").strip()
     if not (text.isascii() and text.isdecimal()):
         raise InvalidConfig(f"{path}: is not a number; remove it, which changes only what is drawn at random")

@@ -1,4 +1,4 @@
-"""How much a member has spent of the privacy budgets in its charter, according to its ledger."""
+"""How much a member has spent of the privacy budgets in its charter, according to its upload log."""
 
 import math
 from collections.abc import Iterator
@@ -56,7 +56,7 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
     """Return what a member has spent; None if the charter has no budgets, or if it does not list the member.
 
     Raises:
-        InvalidConfig: the ledger is damaged, missing, or belongs to another peer or charter.
+        InvalidConfig: the upload log is damaged, missing, or belongs to another peer or charter.
     """
     entry = charter.member(home.config.name)
     if entry is None or charter.privacy is None:
@@ -84,7 +84,7 @@ def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Sp
     """Yield each earlier charter under which this member's peer has trained, and what it spent under it.
 
     Raises:
-        InvalidConfig: a ledger is damaged.
+        InvalidConfig: an upload log is damaged.
     """
     for run in earlier_runs(home):
         before, owner = home_of_run(home, run), read_owner(run / STATE_FOLDER)
@@ -95,7 +95,7 @@ def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Sp
 
 
 def spendings_of(charter: Charter, spent: Spent) -> Spendings:
-    """Return the costs in a ledger as parts of a charter's budgets."""
+    """Return the costs in an upload log as parts of a charter's budgets."""
     budget, examples = charter.budget, charter.example_budget
     member = example = rho = of_any = None
     if budget is not None:

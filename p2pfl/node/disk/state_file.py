@@ -1,4 +1,4 @@
-"""What the ledger and the checkpoints have in common: format version, owner, errors, and the checkpoints' names."""
+"""What the upload log and the checkpoints have in common: format version, owner, errors, and the checkpoints' names."""
 
 from dataclasses import dataclass
 from pathlib import Path

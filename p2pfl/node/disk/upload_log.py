@@ -1,12 +1,12 @@
-"""The ledger: a file with a record of every upload, every vote and all noisy local steps, written before they happen.
+"""The upload log: a record of every upload, every vote and all noisy local steps, written before they happen.
 
-The ledger prevents that a peer uploads two vectors in one round, or votes for two sets of survivors, however often it
-crashes. It also counts what the peer has spent of its privacy budgets. So a record that was acknowledged must never get
-lost, and damage must be noticed.
+The upload log prevents that a peer uploads two vectors in one round, or votes for two sets of survivors, however often
+it crashes. It also counts what the peer has spent of its privacy budgets. So a record that was acknowledged must never
+get lost, and damage must be noticed.
 
-The ledger is a plain file and not an SQLite database. SQLite does not checksum its pages, so a flipped bit in a round
-number would go unnoticed; and its journal is a second file, so a copy of the database alone silently lacks the latest
-records. All the ledger needs is to append a hundred bytes, and to be rewritten with each checkpoint.
+The upload log is a plain file and not an SQLite database. SQLite does not checksum its pages, so a flipped bit in a
+round number would go unnoticed; and its journal is a second file, so a copy of the database alone silently lacks the
+latest records. All the upload log needs is to append a hundred bytes, and to be rewritten with each checkpoint.
 
 After a magic line, the file is a sequence of frames. The first frame's body is the head, each other body one record:
 
@@ -43,31 +43,32 @@ from p2pfl.node.disk.state_file import (
 )
 from p2pfl.node.disk.store import replace_durably, store_failed, write_all
 
-LEDGER_FILE = "ledger"
-LEDGER_MAGIC = b"p2pfl ledger\n"
-LEDGER_BYTES = 16 << 20
-"""Largest size of a ledger. It holds the records of a few rounds, each below a kilobyte for a hundred members."""
+UPLOAD_LOG_FILE = "ledger"
+"""The name and the first bytes are stored, so they keep an older word. This is not the consortium's ledger."""
+UPLOAD_LOG_MAGIC = b"p2pfl ledger\n"
+UPLOAD_LOG_BYTES = 16 << 20
+"""Largest size of an upload log. It holds the records of a few rounds, each below a kilobyte for a hundred members."""
 
 HEAD_BYTES = 1 << 12
-"""More bytes than the first frame of a ledger has."""
+"""More bytes than the first frame of an upload log has."""
 
-LedgerRecord = Uploading | Stepped | Voted
+LogRecord = Uploading | Stepped | Voted
 
 
 @dataclass(frozen=True, slots=True)
-class LedgerContents:
-    """What a ledger says.
+class LogContents:
+    """What an upload log says.
 
     Attributes:
         records: the records that are still in the file.
         before: the number of older records, which were pruned.
-        newest: the round of the newest checkpoint when the ledger was rewritten last; -1 if there was none.
+        newest: the round of the newest checkpoint when the upload log was rewritten last; -1 if there was none.
         torn: whether the last write was interrupted.
         pruned: the privacy cost of the pruned uploads, in zCDP.
         pruned_steps: the number of local steps in the pruned records.
     """
 
-    records: tuple[LedgerRecord, ...] = ()
+    records: tuple[LogRecord, ...] = ()
     before: int = 0
     newest: int = -1
     torn: bool = False
@@ -89,7 +90,7 @@ class LedgerContents:
         """The number of all records ever written."""
         return self.before + len(self.records)
 
-    def without(self, oldest: int, newest: int) -> "LedgerContents":
+    def without(self, oldest: int, newest: int) -> "LogContents":
         """Return the contents after pruning.
 
         The last record of each kind always stays. If an older checkpoint is restored from a backup, the last upload is
@@ -99,12 +100,12 @@ class LedgerContents:
             oldest: the round of the oldest checkpoint; older records go.
             newest: the round of the newest checkpoint.
         """
-        last: dict[type, LedgerRecord] = {}
+        last: dict[type, LogRecord] = {}
         for record in sorted(self.records, key=lambda record: record.round):
             last[type(record)] = record
         kept = tuple(r for r in self.records if r.round >= oldest or r is last[type(r)])
         gone = [r for r in self.records if not any(r is each for each in kept)]
-        return LedgerContents(
+        return LogContents(
             kept,
             self.total - len(kept),
             max(newest, self.newest),
@@ -129,26 +130,26 @@ def read_spent(folder: Path, charter: bytes, peer: PeerId) -> Spent:
         peer: the peer's id.
 
     Raises:
-        InvalidConfig: the ledger is damaged, missing, or belongs to another peer or charter.
+        InvalidConfig: the upload log is damaged, missing, or belongs to another peer or charter.
     """
-    contents = read_ledger(folder, Owner(charter.hex(), peer))
+    contents = read_upload_log(folder, Owner(charter.hex(), peer))
     return Spent(contents.rho, contents.steps)
 
 
-def read_ledger(folder: Path, owner: Owner) -> LedgerContents:
-    """Read the ledger in a state folder. An empty folder gives a ledger without records.
+def read_upload_log(folder: Path, owner: Owner) -> LogContents:
+    """Read the upload log in a state folder. An empty folder gives an upload log without records.
 
     Raises:
-        InvalidConfig: the ledger is damaged, missing, or belongs to another owner.
+        InvalidConfig: the upload log is damaged, missing, or belongs to another owner.
     """
-    path = folder / LEDGER_FILE
+    path = folder / UPLOAD_LOG_FILE
     try:
         with path.open("rb") as file:
-            content = file.read(LEDGER_BYTES + 1)
-        return parse_ledger(content, owner)
+            content = file.read(UPLOAD_LOG_BYTES + 1)
+        return parse_upload_log(content, owner)
     except FileNotFoundError as error:
         if not checkpoint_paths(folder):
-            return LedgerContents()
+            return LogContents()
         raise InvalidConfig(f"{path}: is missing, but there are checkpoints; {recovery_advice(folder)}") from error
     except OSError as error:
         raise InvalidConfig(f"{path}: cannot be read: {error.strerror}; {recovery_advice(folder)}") from error
@@ -157,9 +158,9 @@ def read_ledger(folder: Path, owner: Owner) -> LedgerContents:
 
 
 def read_owner(folder: Path) -> Owner | None:
-    """Return whom the ledger in a state folder belongs to; None if there is no ledger with an intact head."""
+    """Return whom the upload log in a state folder belongs to; None if there is no upload log with an intact head."""
     try:
-        with (folder / LEDGER_FILE).open("rb") as file:
+        with (folder / UPLOAD_LOG_FILE).open("rb") as file:
             bodies, _ = _split_frames(file.read(HEAD_BYTES))
         return Owner.of(json.loads(bodies[0]))
     except (OSError, Unusable, *INVALID_JSON_VALUE):
@@ -169,8 +170,8 @@ def read_owner(folder: Path) -> Owner | None:
 # The format
 
 
-def parse_ledger(content: bytes, owner: Owner) -> LedgerContents:
-    """Decode a ledger.
+def parse_upload_log(content: bytes, owner: Owner) -> LogContents:
+    """Decode an upload log.
 
     Raises:
         Unusable: it is damaged before its last frame, or belongs to another owner.
@@ -182,7 +183,7 @@ def parse_ledger(content: bytes, owner: Owner) -> LedgerContents:
         head = json.loads(bodies[0])
         verify_format(head)
         owner.verify(Owner.of(head))
-        return LedgerContents(
+        return LogContents(
             tuple(map(_decode, bodies[1:])),
             int(head["before"]),
             int(head["newest"]),
@@ -194,15 +195,15 @@ def parse_ledger(content: bytes, owner: Owner) -> LedgerContents:
         raise Unusable("has a record with a valid checksum and invalid content") from error
 
 
-def render_ledger(owner: Owner, contents: LedgerContents) -> tuple[bytes, bytes]:
-    """Return a ledger's bytes, and the SHA-256 of its last frame."""
+def render_upload_log(owner: Owner, contents: LogContents) -> tuple[bytes, bytes]:
+    """Return an upload log's bytes, and the SHA-256 of its last frame."""
     head = {"format": FORMAT, "charter": owner.charter, "peer": owner.peer}
     head |= {"before": contents.before, "newest": contents.newest}
     if contents.pruned:
         head["rho"] = contents.pruned
     if contents.pruned_steps:
         head["steps"] = contents.pruned_steps
-    content, digest = LEDGER_MAGIC, hashlib.sha256(LEDGER_MAGIC).digest()
+    content, digest = UPLOAD_LOG_MAGIC, hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
     for body in [json.dumps(head).encode(), *map(_encode, contents.records)]:
         frame, digest = make_frame(digest, body)
         content += frame
@@ -211,12 +212,12 @@ def render_ledger(owner: Owner, contents: LedgerContents) -> tuple[bytes, bytes]
 
 def _split_frames(content: bytes) -> tuple[list[bytes], bool]:
     """Return the bodies of all complete frames, and whether an incomplete frame follows them."""
-    if len(content) > LEDGER_BYTES:
-        raise Unusable(f"is not a ledger: it has more than {LEDGER_BYTES} bytes")
-    if not content.startswith(LEDGER_MAGIC[: len(content)]):
-        raise Unusable("is not a ledger, or its first bytes are damaged")
+    if len(content) > UPLOAD_LOG_BYTES:
+        raise Unusable(f"is not an upload log: it has more than {UPLOAD_LOG_BYTES} bytes")
+    if not content.startswith(UPLOAD_LOG_MAGIC[: len(content)]):
+        raise Unusable("is not an upload log, or its first bytes are damaged")
     bodies: list[bytes] = []
-    at, digest = len(LEDGER_MAGIC), hashlib.sha256(LEDGER_MAGIC).digest()
+    at, digest = len(UPLOAD_LOG_MAGIC), hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
     while at < len(content):
         head = content[at : at + 8]
         if len(head) < 8 or not any(content[at:]):
@@ -247,7 +248,7 @@ def make_frame(previous: bytes, body: bytes) -> tuple[bytes, bytes]:
     return head + body + digest, digest
 
 
-def _encode(record: LedgerRecord) -> bytes:
+def _encode(record: LogRecord) -> bytes:
     if isinstance(record, Stepped):
         return json.dumps(["stepped", record.round, record.steps]).encode()
     values: list[Any] = ["uploading", record.round, record.session.hex()]
@@ -258,7 +259,7 @@ def _encode(record: LedgerRecord) -> bytes:
     return json.dumps(values).encode()
 
 
-def _decode(body: bytes) -> LedgerRecord:
+def _decode(body: bytes) -> LogRecord:
     kind, number, session, *further = json.loads(body)
     if kind == "stepped" and not further:
         return Stepped(Round(int(number)), int(session))
@@ -270,19 +271,19 @@ def _decode(body: bytes) -> LedgerRecord:
     return Uploading(Round(int(number)), bytes.fromhex(session), *map(float, further))
 
 
-def _cost(record: LedgerRecord) -> float:
+def _cost(record: LogRecord) -> float:
     return record.rho if isinstance(record, Uploading) else 0.0
 
 
-def _steps(record: LedgerRecord) -> int:
+def _steps(record: LogRecord) -> int:
     return record.steps if isinstance(record, Stepped) else 0
 
 
 # Writing
 
 
-class Ledger:
-    """The ledger of a running peer, open for writing. Methods may be called from any thread.
+class UploadLog:
+    """The upload log of a running peer, open for writing. Methods may be called from any thread.
 
     Attributes:
         path: the file.
@@ -290,7 +291,7 @@ class Ledger:
         contents: what it says now.
     """
 
-    def __init__(self, path: Path, owner: Owner, contents: LedgerContents) -> None:
+    def __init__(self, path: Path, owner: Owner, contents: LogContents) -> None:
         """Write the file anew with `contents`, which removes a torn end.
 
         Raises:
@@ -304,14 +305,16 @@ class Ledger:
         self._file, self._size, self._digest = -1, 0, b""
         self._rewrite(contents)
 
-    def append(self, record: LedgerRecord) -> None:
+    def append(self, record: LogRecord) -> None:
         """Add a record durably; see `p2pfl.node.disk.checkpoints.Checkpoints.persist` for the errors."""
         with self._guard:
             if _is_known(record, self.contents.records):
                 return
             frame, digest = make_frame(self._digest, _encode(record))
-            if self._size + len(frame) > LEDGER_BYTES:
-                raise OutOfTurn(f"the ledger is full: {len(self.contents.records)} records since the last checkpoint")
+            if self._size + len(frame) > UPLOAD_LOG_BYTES:
+                raise OutOfTurn(
+                    f"the upload log is full: {len(self.contents.records)} records since the last checkpoint"
+                )
             with self._stopping_at_failure():
                 try:
                     write_all(self._file, frame)
@@ -324,7 +327,7 @@ class Ledger:
             self.contents = replace(self.contents, records=(*self.contents.records, record))
 
     def prune(self, oldest: int, newest: int) -> None:
-        """Remove the records that no checkpoint needs; see `LedgerContents.without`.
+        """Remove the records that no checkpoint needs; see `LogContents.without`.
 
         Raises:
             StoreFailed: the file cannot be written.
@@ -338,8 +341,8 @@ class Ledger:
             os.close(self._file)
             self._file = -1
 
-    def _rewrite(self, contents: LedgerContents) -> None:
-        content, digest = render_ledger(self.owner, contents)
+    def _rewrite(self, contents: LogContents) -> None:
+        content, digest = render_upload_log(self.owner, contents)
         with self._stopping_at_failure():
             replace_durably(self.path, [content])
             try:
@@ -364,7 +367,7 @@ class Ledger:
             raise
 
 
-def _is_known(record: LedgerRecord, records: Sequence[LedgerRecord]) -> bool:
+def _is_known(record: LogRecord, records: Sequence[LogRecord]) -> bool:
     """Return whether the same vote was recorded before.
 
     Raises:

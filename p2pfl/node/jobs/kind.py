@@ -3,11 +3,10 @@
 | who calls | what |
 |---|---|
 | the proposer's command | `draft` |
-| anybody who shows a job, the standing peer too | `charter`, `name_of`, `judge`, `summary`, `scope`, `cost`, `describe` |
-| the approver's command, or a process of its own for a policy | `check` |
-| the standing peer, under the ledger's lock, before it signs | `verify_members` |
-| the job's process | `run`; after the end, `answerer` |
-| commands and notebooks, after the end | `result`, `evaluate`, `predict`, `export`, `report` |
+| anybody who shows a job, the standing peer too | `charter`, `name_of`, `judge`, `summary`, `scope`, `cost`, `describe`
+| | the approver's command, or a process of its own for a policy | `check` | | the standing peer, under the ledger's
+lock, before it signs | `verify_members` | | the job's process | `run`; after the end, `answerer` | | commands and
+notebooks, after the end | `result`, `evaluate`, `predict`, `export`, `report` |
 
 The standing peer imports the kind's file, and must stay small. So import torch, pandas, scipy and Arrow only inside the
 methods that other processes call. Terms come from another member: the charter's class must bound and check them.

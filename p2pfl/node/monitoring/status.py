@@ -88,12 +88,12 @@ class Status:
         running: whether its peer runs now.
         finished: whether its peer has completed all rounds of this charter.
         charter: None if it cannot be read.
-        charter_fault: why the charter, the status file or the ledger cannot be read.
+        charter_fault: why the charter, the status file or the upload log cannot be read.
         members: the presence of each other member; `unknown` unless the peer runs.
         rounds: the number of rounds in the charter.
         peer: the content of the status file; None if there is none under this charter.
         model: None until one is saved.
-        privacy: what is spent of the charter's privacy budgets; None if it has none, or the ledger cannot be read.
+        privacy: what is spent of the charter's privacy budgets; None if it has none, or the upload log cannot be read.
         first_round: the first round in the peer's trace; 0 unless older parts were deleted.
         following: the draft of the next charter; None if there is none.
         changes: all drafts of the next charter that this member keeps.

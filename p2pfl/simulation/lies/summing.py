@@ -20,7 +20,7 @@ from p2pfl.core.statements import (
     Result,
 )
 from p2pfl.core.wire import Chunk, Part, StatementMessage
-from p2pfl.crypto.masking.products import add_up, products, words_of
+from p2pfl.crypto.masking.checksums import add_up, checksums, words_of
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.round.audit import multiply
 from p2pfl.gossip.round.chunks import HEADER, digest
@@ -193,7 +193,7 @@ def falsify_and_misname(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def falsify_and_cover(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum, and hide the error in the product of the own upload."""
+    """Sign a wrong masked sum, and hide the error in the checksum of the own upload."""
 
     def covered(work: Any) -> object:
         own, *others = work()
@@ -205,7 +205,7 @@ def falsify_and_cover(liar: Liar, effects: list[Effect]) -> list[Effect]:
             word, error = f"<u{layout.bits // 8}", np.zeros_like(result)
             wrong = result[HEADER_BYTES:].view(word) - np.asarray(right)[HEADER_BYTES:].view(word)
             error[HEADER_BYTES:] = wrong.view(np.uint8)
-            own = add_up(layout.bits, [own, *products(suite, layout, chunk, key, [words_of(error)])])
+            own = add_up(layout.bits, [own, *checksums(suite, layout, chunk, key, [words_of(error)])])
         return own, *others
 
     return [
@@ -269,12 +269,12 @@ def overwrite(liar: Liar, effects: list[Effect]) -> list[Effect]:
 # The check of the sums
 
 
-def _other(products: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    return tuple(bytes(byte ^ 1 for byte in each) for each in products)
+def _other(checksums: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    return tuple(bytes(byte ^ 1 for byte in each) for each in checksums)
 
 
-def tell_other_products(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign other products for some members than for the rest."""
+def tell_other_checksums(liar: Liar, effects: list[Effect]) -> list[Effect]:
+    """Sign other checksums for some members than for the rest."""
 
     def change(content: Content) -> Content:
         return replace(content, products=_other(content.products)) if isinstance(content, Products) else content
@@ -283,7 +283,7 @@ def tell_other_products(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def accuse(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Tell false products of the aggregator whose deputy the peer is, so that its right sum seems wrong."""
+    """Tell false checksums of the aggregator whose deputy the peer is, so that its right sum seems wrong."""
 
     def change(content: Content) -> Content:
         return replace(content, witnessed=_other(content.witnessed)) if isinstance(content, Products) else content
@@ -315,11 +315,11 @@ def deny(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def obstruct(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Tell false products, then send no upload again, and confirm no sum."""
+    """Tell false checksums, then send no upload again, and confirm no sum."""
     is_certified = liar.session is not None and liar.session.survivors is not None
     for chunk in range(len(liar.members) if is_certified else 0):
         effects = _without(effects, chunk)
-    return each_own(liar, tell_other_products(liar, effects), _confirm_nothing)
+    return each_own(liar, tell_other_checksums(liar, effects), _confirm_nothing)
 
 
 def frame(liar: Liar, effects: list[Effect]) -> list[Effect]:

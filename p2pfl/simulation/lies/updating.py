@@ -27,12 +27,12 @@ def learn_the_largest(liar: Liar, vector: Vector) -> Vector:
     return np.full_like(vector, UNMASKED if masks is None else masks.clip * (1 - 2.0**-10))
 
 
-class WithoutPauses(Session):
+class WithoutSuspensions(Session):
     """Does not help to find out whose update is too long."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._context.suspended = replace(self._context.suspended, paused=())
+        self._context.suspended = replace(self._context.suspended, for_losses=())
 
 
 class Overlong(Session):

@@ -127,11 +127,11 @@ def faults_of(draw):
 
 
 def simulate(seed):
-    world, lives = World(seed), dict.fromkeys(NAMES, 0)
+    world, incarnations = World(seed), dict.fromkeys(NAMES, 0)
 
     def build(name, disk):
-        lives[name] += 1
-        if lives[name] > 1 and world.draw.random() < 0.4:
+        incarnations[name] += 1
+        if incarnations[name] > 1 and world.draw.random() < 0.4:
             # A backup is restored. What only this member had is gone for good.
             del disk.entries[world.draw.randint(0, len(disk.entries)) :]
             kept = {line for host in network.peers for line in host.disk.entries}

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.feasibility import topology_faults
-from p2pfl.gossip.group.suspension import LeftOut
+from p2pfl.gossip.group.suspension import Suspensions
 from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.session import Session
@@ -235,8 +235,8 @@ def test_a_death_uncovers_no_update(members, expected):
 
 @pytest.mark.long_except("4-1-3")
 @pytest.mark.parametrize(("members", "paused", "left"), [(4, 1, 3), (4, 3, 3), (12, 1, 0)])
-def test_a_pause_uncovers_no_update_and_costs_no_round(monkeypatch, members, paused, left):
-    monkeypatch.setattr(LeftOut, "suspended", lambda *_: Suspended(paused=(paused,)))
+def test_a_suspension_uncovers_no_update_and_costs_no_round(monkeypatch, members, paused, left):
+    monkeypatch.setattr(Suspensions, "suspended", lambda *_: Suspended(for_losses=(paused,)))
     assert TwoBases(members).first_round() == ("late" if paused == members - 1 else "full", left)
 
 
@@ -290,7 +290,7 @@ class OwnLimits(GroupPump):
 
 @pytest.mark.long
 @pytest.mark.parametrize("lengths", [(0.9, 0.9, 0.45, 0.9), (0.9, 0.9, 0.45, 0.9, 0.2)])
-def test_a_liar_that_must_not_pause_and_keeps_the_bases_apart_stands_aside(lengths):
+def test_a_liar_that_must_stay_in_the_sums_and_keeps_the_bases_apart_is_suspended_in_its_turn(lengths):
     """Member 3 has the base of members 0 and 1. The others clip its far averages with other limits."""
     pump, useful = OwnLimits(lengths, liar=3), []
     for round, (survivors, total) in pump.sums.items():

@@ -17,9 +17,9 @@ from tests.gossip.round.test_all_sums import events, outcomes, run
 
 
 @pytest.fixture(autouse=True)
-def liar_never_stands_aside(monkeypatch):
-    aside = Standstill.aside
-    monkeypatch.setattr(Standstill, "aside", lambda self, terms: None if terms.me == 1 else aside(self, terms))
+def liar_is_never_suspended(monkeypatch):
+    aside = Standstill.suspended
+    monkeypatch.setattr(Standstill, "suspended", lambda self, terms: None if terms.me == 1 else aside(self, terms))
 
 
 @pytest.mark.long
@@ -50,7 +50,7 @@ def test_a_lie_that_nothing_else_stops_costs_few_rounds(monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("aside", [0, 2])
 def test_a_peer_that_alone_sees_a_standstill_costs_no_round(monkeypatch, aside):
-    monkeypatch.setattr(Standstill, "aside", lambda _, terms: aside if terms.me == 0 and terms.round < 6 else None)
+    monkeypatch.setattr(Standstill, "suspended", lambda _, terms: aside if terms.me == 0 and terms.round < 6 else None)
     for peer in run(Case(1, "none", None, 4, 4, 6, masked=True, protection=4), "salts"):
         assert set(outcomes(peer)) <= {"full", "late"}
 
@@ -113,7 +113,7 @@ def test_two_peers_that_both_stand_aside_do_not_wait_for_ever(monkeypatch):
             self._context.deadlines.now = now
             return self._enroll.advertise()
 
-    monkeypatch.setattr(Standstill, "aside", lambda _, terms: None if terms.round else min(terms.me, 2))
+    monkeypatch.setattr(Standstill, "suspended", lambda _, terms: None if terms.round else min(terms.me, 2))
     monkeypatch.setitem(LIES, "staying", Way("", session=Staying))
     for peer in run(Case(1, "none", None, 4, 4, 3, masked=True, protection=4), "staying"):
         assert outcomes(peer)[-2:] == ["full"] * 2
@@ -137,13 +137,13 @@ def test_members_with_different_bases_get_around_one_whose_sessions_all_fail(mon
 def turns(has_sum, rounds, *, was_tried=True):
     plan, standstill, found = plans_of(Case(1, peers=4, rounds=100, protection=4))[0][0], Standstill(), ""
     for terms in (plan.terms(Round(round)) for round in rounds):
-        aside = standstill.aside(terms)
+        aside = standstill.suspended(terms)
         standstill.note(terms, {0, 1, 2, 3} - {aside} if has_sum(terms.round, aside) else (), was_tried=was_tried)
         found += "." if aside is None else str(aside)
     return found
 
 
-def test_a_member_stands_aside_longer_if_the_standstill_returns():
+def test_a_member_is_suspended_longer_if_the_standstill_returns():
     assert turns(lambda _, aside: aside == 1, range(31)) == "...30" + "1" * 5 + "..." + "1" * 17 + "."
 
 

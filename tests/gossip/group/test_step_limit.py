@@ -61,7 +61,7 @@ def test_averages_of_honest_members_with_other_bases_stay_as_they_are(settings):
     [("clip", {}), ("clip", {"peers": 8}), ("clip", {"bits": 16, "clip_norm": 0.1}), ("obstruct", {})],
     ids=str,
 )
-def test_who_spoils_every_sum_is_named_and_pauses(lie, settings):
+def test_who_spoils_every_sum_is_named_and_is_suspended(lie, settings):
     honest = run(Lie(0.0, 1, lie), rounds=22, **settings)
     named = {note.text.split()[3] for peer in honest for note in events(peer, Note) if "was in all sums" in note.text}
     assert named == {"m1"}
@@ -74,7 +74,7 @@ def test_a_liar_that_hides_behind_another_member_hardly_meets_it_again():
     plan, cause, paused, named = plans_of(Case(1, peers=4, protection=4))[0][0], CommonCause(), [], []
     for round in range(300):
         terms = plan.terms(Round(round))
-        paused += (resting := cause.paused(terms))
+        paused += (resting := cause.suspended(terms))
         survivors = set(range(4)).difference(resting)
         named += (cause.note(terms, survivors, is_spoiled={1, 2} <= survivors) or ())[:1]
     assert set(map(tuple, named)) == {(1, 2)}

@@ -159,6 +159,6 @@ def test_pauses_grow_up_to_a_limit():
     assert [len(each) for each in pauses("1" * 99).split(".")] == [0, 0, 4, 8, 16, 32, 32, 0]
 
 
-def test_rare_failures_cost_nothing_and_a_void_sum_ends_a_pause():
+def test_rare_failures_cost_nothing_and_a_void_sum_ends_a_suspension():
     assert pauses("1...." * 20) == "." * 100
     assert pauses("2.v...") == ".xx..."

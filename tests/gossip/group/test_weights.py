@@ -160,7 +160,7 @@ def test_results_under_masks_are_the_integer_sums_themselves() -> None:
     totals = {read_header(result, 4, 4) for result in results.values()}
     assert len(totals) == 1, "every chunk says the same of the whole"
     assert totals.pop().weight == sum(round(alpha * WEIGHT_ONE) for alpha in ALPHAS)
-    # 2^16 is the pump's clip; a float32 holds the product, so each word is rounded once.
+    # 2^16 is the pump's clip; a float32 holds the checksum, so each word is rounded once.
     largest = (2**31 - 1) // 4 >> 5 << 5
     words = np.concatenate([np.frombuffer(result, "<i4", offset=16) for result in (results[i] for i in range(4))])
     exact = np.zeros(10, np.int64)

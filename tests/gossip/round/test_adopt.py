@@ -32,7 +32,7 @@ from tests.pump import FastKeyring, GroupPump, Node
 
 
 class TwoFaced(Federation):
-    """Member `liar` tells `victim` other products than the rest."""
+    """Member `liar` tells `victim` other checksums than the rest."""
 
     protection = 2
     liar, victim = 1, 2
@@ -56,7 +56,7 @@ class TwoFacedStar(TwoFaced, Star):
 
 @pytest.mark.long_except("4-None-None")
 @pytest.mark.parametrize(("members", "dead", "change_clip"), [(4, None, None), (5, 4, 64.0), (8, 3, None)])
-def test_who_is_told_other_products_adopts_what_the_others_do(
+def test_who_is_told_other_checksums_adopts_what_the_others_do(
     members: int, dead: int | None, change_clip: float | None
 ) -> None:
     pump = type("Sums", (TwoFaced,), {"change_clip": change_clip})(members, rounds=2)

@@ -53,13 +53,13 @@ def passes(values, change=lambda result: None, key=b""):
     uploads = [cut(row, 1, 0, WEIGHT_ONE >> who, Metrics(0.3, 7)) for who, row in enumerate(values)]
     result = averaged(uploads)
     change(result)
-    products = [multiply(form, 0, len(uploads), key, result, each, None) for each in uploads]
-    return add_up_to([each[0] for each in products], products[0][2])
+    checksums = [multiply(form, 0, len(uploads), key, result, each, None) for each in uploads]
+    return add_up_to([each[0] for each in checksums], checksums[0][2])
 
 
 @pytest.mark.parametrize("size", [1, 511, 512, 16384, 16385, 40000])
 @pytest.mark.parametrize("scale", [1.0, 1e20])
-def test_products_accept_rounding_and_find_a_small_error_anywhere(size, scale):
+def test_checksums_accept_rounding_and_find_a_small_error_anywhere(size, scale):
     values = (scale * np.random.default_rng(size).normal(size=(4, size))).astype(np.float32)
     assert all(passes(values, key=bytes([key])) for key in range(5))
     for place in (4, 4 + size // 2, -1):
@@ -118,9 +118,9 @@ def test_a_leaf_that_hinders_the_check_costs_no_round(lie, bits):
         assert not events(peer, MemberConvicted)
 
 
-def test_a_leaf_that_tells_only_the_center_its_true_products_is_excluded(monkeypatch):
+def test_a_leaf_that_tells_only_the_center_its_true_checksums_is_excluded(monkeypatch):
     def tell(liar, sent):
-        told = summing.tell_other_products(liar, sent)
+        told = summing.tell_other_checksums(liar, sent)
         return each_own(liar, told, lambda said: None if isinstance(said, Adopted | Recount) else said)
 
     monkeypatch.setitem(LIES, "two-faced", Way("", tell))
@@ -130,7 +130,7 @@ def test_a_leaf_that_tells_only_the_center_its_true_products_is_excluded(monkeyp
     assert [(each.member, each.round) for each in events(network.peers[0], MemberConvicted)] == [("m1", 0)]
 
 
-def test_products_count_that_come_in_time_only_for_the_center(monkeypatch):
+def test_checksums_count_that_come_in_time_only_for_the_center(monkeypatch):
     take = Session.take_statement
 
     def take_late(session, statement, now):

@@ -1,4 +1,4 @@
-"""The check of masked sums: who falsifies one alone is found out, and who lies of its product harms no model."""
+"""The check of masked sums: who falsifies one alone is found out, and who lies of its checksum harms no model."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -22,10 +22,10 @@ from p2pfl.core.statements import (
 from p2pfl.core.trace import Note
 from p2pfl.core.upload_log import Resume
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
+from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES, add_up, checksums, words_of
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.masks import Mask, pair_masks
-from p2pfl.crypto.masking.products import PRODUCT_BYTES, add_up, products, words_of
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
@@ -72,9 +72,9 @@ class Audited(GroupPump):
     summed = "/reduce/1"
     covers = False
     covered = "/multiply/0/1"
-    """Whether the liar puts right in its own product what it falsified."""
+    """Whether the liar puts right in its own checksum what it falsified."""
     slanders: frozenset[int] = frozenset()
-    """Whose own products are wrong."""
+    """Whose own checksums are wrong."""
 
     def __init__(self, *arguments: Any, lies: dict[int, Lie] | None = None, **options: Any) -> None:
         self.lies = lies or {}
@@ -97,12 +97,12 @@ class Audited(GroupPump):
 
     def told(self, place: int, effect: Compute) -> tuple[bytes, bytes, bytes]:
         own, vouched, result = effect.work()  # type: ignore[misc]
-        own = own or bytes(PRODUCT_BYTES)
+        own = own or bytes(CHECKSUM_BYTES)
         if place in self.slanders:
             own = add_up(32, [own, bytes(16) + b"\1" + bytes(63)])
         if self.covers and place in self.errors and str(effect.key).endswith(self.covered):
             cipher, layout, chunk, key, *_ = effect.work.args  # type: ignore[attr-defined]
-            own = add_up(32, [own, *products(cipher, layout, chunk, key, [words_of(self.errors[place])])])
+            own = add_up(32, [own, *checksums(cipher, layout, chunk, key, [words_of(self.errors[place])])])
         return own, vouched, result
 
     def finish_round(self) -> None:
@@ -118,7 +118,7 @@ class Audited(GroupPump):
 
 
 def replaced(protection: int | None) -> str:
-    """Return the audit of a round whose false sum was replaced. A proven liar tells no product for its deputy's sum."""
+    """Return the audit of a round whose false sum was replaced. A liar tells no checksum for its deputy's sum."""
     return "refuted, compared" if protection else "refuted, passed"
 
 
@@ -146,7 +146,7 @@ def test_honest_sums_pass(name: str) -> None:
 @pytest.mark.parametrize("covers", [False, True])
 @pytest.mark.parametrize("how", LIES)
 def test_a_falsified_sum_is_refuted_and_its_deputy_s_adopted(how: str, covers: bool, protection) -> None:
-    """Also where the liar's own product is made to fit: its deputy's word on the liar's upload counts."""
+    """Also where the liar's own checksum is made to fit: its deputy's word on the liar's upload counts."""
     pump = Audited(4, rounds=1, lies={LIAR: LIES[how]})
     pump.covers = covers
     pump.finish_round()
@@ -167,7 +167,7 @@ def test_a_liar_does_not_escape_by_silence(kind: type, protection) -> None:
     for place in (0, 2, 3):
         record = pump.nodes[place].rounds[0]
         assert record.audit.startswith("refuted")
-        # Its product is missing where its deputy's result is checked, and nothing unchecked replaces what is refuted.
+        # Its checksum is missing where its deputy's result is checked, and nothing unchecked replaces what is refuted.
         # Under a new charter, members compare that result with the uploads.
         assert record.outcome == (Outcome.FULL if kind is Challenge or protection else Outcome.PARTIAL)
         wrong = pump.nodes[place].adopted[Round(0)] - mean(pump, (0, 1, 2, 3), pump.initial)
@@ -205,7 +205,7 @@ def test_a_liar_that_shows_one_member_the_truth_is_refuted_all_the_same() -> Non
 
 
 @pytest.mark.parametrize("place", range(4))
-def test_a_wrong_product_costs_a_repetition_and_no_chunk(place: int) -> None:
+def test_a_wrong_checksum_costs_a_repetition_and_no_chunk(place: int) -> None:
     pump = Audited(4, rounds=1)
     pump.slanders = frozenset({place})
     pump.finish_round()
@@ -232,7 +232,7 @@ def test_a_deputy_cannot_slander_a_sum_to_put_its_own_in_its_place(protection) -
 
 
 @pytest.mark.parametrize("place", range(4))
-def test_one_that_dies_before_its_product_leaves_the_sums_valid(place: int, protection) -> None:
+def test_one_that_dies_before_its_checksum_leaves_the_sums_valid(place: int, protection) -> None:
     pump = Audited(4, rounds=1)
     die_at(pump, place, Products)
     pump.finish_round()
@@ -462,7 +462,7 @@ def test_what_four_members_tell_adds_up_and_shows_none_of_theirs(bits: int, boun
         vouched = Vouched(uploads[1], (left[1], *gone[1])) if bound and place == 2 else None
         mine, others, whole = multiply(cipher, layout, chunk, key, result, own, vouched)
         told[place] = Products(Round(0), bytes(32), (mine,), (others,))
-        (bare,) = products(cipher, layout, chunk, key, [partial(hidden[place].block_into, chunk, masks=())])
+        (bare,) = checksums(cipher, layout, chunk, key, [partial(hidden[place].block_into, chunk, masks=())])
         assert mine[:16] != bare[:16]
         assert mine[16:] != bare[16:]
     found = verdict_of(bits, chunk, 1, 2 if bound else None, range(4), told, whole)
@@ -491,7 +491,7 @@ def test_a_star_s_sums_are_checked(protection) -> None:
 
 @pytest.mark.parametrize("covers", [False, True])
 @pytest.mark.usefixtures("first_release")
-def test_a_center_that_falsifies_costs_the_round_unless_its_own_product_covers_it(covers: bool) -> None:
+def test_a_center_that_falsifies_costs_the_round_unless_its_own_checksum_covers_it(covers: bool) -> None:
     pump = Star(5, rounds=1, lies=dict.fromkeys(range(5), added(4, 1)))
     pump.covers = covers
     pump.finish_round()

@@ -17,7 +17,7 @@ from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
 from p2pfl.simulation.lies.liar import Way, each_message, each_own, resigned
-from p2pfl.simulation.lies.updating import WithoutPauses
+from p2pfl.simulation.lies.updating import WithoutSuspensions
 from p2pfl.simulation.simnet import SimulatedKeyring
 from p2pfl.simulation.standard import Case, plans_of
 from tests.gossip.round.test_all_sums import events, outcomes, run
@@ -25,7 +25,7 @@ from tests.gossip.round.test_all_sums import events, outcomes, run
 
 @pytest.fixture
 def beside(monkeypatch):
-    def honest(tell, session=WithoutPauses, **settings):
+    def honest(tell, session=WithoutSuspensions, **settings):
         monkeypatch.setitem(LIES, "combined", Way("", tell, session))
         return run(replace(Case(1, "none", None, 4, 4, 4, masked=True, protection=4), **settings), "combined")
 
@@ -33,8 +33,8 @@ def beside(monkeypatch):
 
 
 @pytest.mark.long
-def test_a_deputy_that_starves_its_aggregator_pauses_although_it_signs_a_sum(beside):
-    class Forgetful(WithoutPauses):
+def test_a_deputy_that_starves_its_aggregator_is_suspended_although_it_signs_a_sum(beside):
+    class Forgetful(WithoutSuspensions):
         def computed(self, key, result):
             effects = super().computed(key, result)
             if key.step == "reduce" and key.chunk == 0:
@@ -101,7 +101,7 @@ def test_turns_that_a_liar_has_caused_let_it_void_one_round_at_most(beside):
     def tell(liar, sent):
         round = liar.session.terms.round if liar.session else 0
         return (
-            summing.tell_other_products(liar, sent)
+            summing.tell_other_checksums(liar, sent)
             if round in (0, 1, 6)
             else summing.starve(liar, sent)
             if round > 6

@@ -105,7 +105,7 @@ class OfFive(Session):
 
 
 def test_who_stands_aside_does_not_count_as_taking_part(monkeypatch):
-    monkeypatch.setattr(Standstill, "aside", lambda *_: 0)
+    monkeypatch.setattr(Standstill, "suspended", lambda *_: 0)
     monkeypatch.setattr(Terms, "leader_rank", lambda _, __, place: bytes([place]))
     monkeypatch.setitem(LIES, "five", Way("", session=OfFive))
     assert min(sizes(run(Case(1, "none", None, 8, 8, 2, masked=True, protection=4), "five")[1])) >= 6

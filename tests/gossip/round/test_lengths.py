@@ -27,7 +27,7 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.trace import MemberConvicted, Note, RoundEnded
 from p2pfl.core.wire import Chunk, Message, Part
-from p2pfl.crypto.masking.products import words_of
+from p2pfl.crypto.masking.checksums import words_of
 from p2pfl.crypto.masking.projections import Words, add_up, project
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.limits.step_limit import StepLimit
@@ -133,7 +133,7 @@ def test_a_long_projection_convicts_its_signer(monkeypatch: pytest.MonkeyPatch) 
 class EnrollsAll(Enroll):
     """Adverts last, and proposes all members at once, also the one that rests."""
 
-    def _set_aside(self) -> frozenset[int]:
+    def _suspended(self) -> frozenset[int]:
         return frozenset()
 
     def advertise(self) -> list[Effect]:
@@ -431,7 +431,7 @@ def test_a_mismatch_in_a_round_that_has_an_average_lets_nobody_rest() -> None:
     assert session.mismatches.keys() == {LIAR, 4}
     pump.run(until=lambda: pump.round_of(4) > 0)
     assert pump.nodes[4].rounds[0].outcome == "full"
-    assert not pump.nodes[4].machine._elimination.resting(Round(1))
+    assert not pump.nodes[4].machine._elimination.suspended(Round(1))
 
 
 @pytest.mark.long
@@ -474,21 +474,21 @@ def test_a_witness_cannot_move_a_proof_to_another_round() -> None:
 
 def test_members_rest_in_turns_until_one_is_left() -> None:
     known = Elimination()
-    assert known.resting(Round(0)) == frozenset()
+    assert known.suspended(Round(0)) == frozenset()
     known.note(Round(0), mismatches(0, (0, 1, 2, 3), (0, 2)))
-    assert {min(known.resting(Round(round))) for round in range(1, 5)} == {0, 1, 2, 3}
+    assert {min(known.suspended(Round(round))) for round in range(1, 5)} == {0, 1, 2, 3}
     for round, resting in ((1, 0), (2, 2), (3, 3)):
         assert known.proof() == ()
         known.note(Round(round), mismatches(round, tuple({0, 1, 2, 3} - {resting}), (LIAR, 2 if resting != 2 else 3)))
     found = convict(measured(), SimulatedKeyring(SECRET, 0, 5), None, known.proof())
     assert (found.who, found.lie) == (1, Found.MISMATCH)
-    assert known.resting(Round(9)) == frozenset()
+    assert known.suspended(Round(9)) == frozenset()
 
 
 def test_one_signature_accuses_nobody() -> None:
     known = Elimination()
     known.note(Round(0), mismatches(0, (0, 1, 2), (0,)))
-    assert known.resting(Round(1)) == frozenset()
+    assert known.suspended(Round(1)) == frozenset()
     ring = SimulatedKeyring(SECRET, 0, 5)
     for proof in (mismatches(0, (1,), (0,)), mismatches(0, (0, 1, 2), (0, 2))):
         with pytest.raises(RemoteError, match="sent"):

@@ -291,7 +291,7 @@ def test_the_center_of_a_star_cannot_sum_with_a_few_of_its_leaves(
 
 
 @pytest.mark.usefixtures("first_release")
-def test_a_center_that_falsifies_and_keeps_its_product_to_itself_has_no_sum_adopted() -> None:
+def test_a_center_that_falsifies_and_keeps_its_checksum_to_itself_has_no_sum_adopted() -> None:
     pump = Star(5, rounds=2, lies=dict.fromkeys(range(5), added(4, 1)))
     center = pump.plan(0).terms(Round(0)).center
     chain(pump, lambda s, r, m: says(m, Products) and m.statement.signer == center)  # type: ignore[union-attr]

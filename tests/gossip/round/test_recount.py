@@ -1,4 +1,4 @@
-"""Results that products did not settle are compared with the uploads: a death lets no false sum through."""
+"""Results that checksums did not settle are compared with the uploads: a death lets no false sum through."""
 
 from dataclasses import replace
 
@@ -45,7 +45,7 @@ def test_a_false_sum_beside_a_death_costs_its_chunk_and_nothing_else(covers: boo
 
 
 def test_a_false_sum_whose_deputy_was_left_out_is_not_adopted() -> None:
-    """Nobody but the liar has its upload, so it hides the error in its own product."""
+    """Nobody but the liar has its upload, so it hides the error in its own checksum."""
     pump = Protected(8, rounds=1, lies={LIAR: added(4, 77)})
     pump.covers = True
     chain(pump, lambda s, r, m: s == 2 and is_upload(m))
@@ -57,7 +57,7 @@ def test_a_false_sum_whose_deputy_was_left_out_is_not_adopted() -> None:
         assert pump.holds(node, 0, 1, 3, 4, 5, 6, 7)
 
 
-def test_false_products_cost_no_chunk() -> None:
+def test_false_checksums_cost_no_chunk() -> None:
     pump = Protected(4, rounds=1)
     pump.slanders = frozenset({LIAR})
     pump.start()
@@ -69,15 +69,15 @@ def test_false_products_cost_no_chunk() -> None:
 
 
 def test_two_missing_uploads_of_living_members_excuse_no_unchecked_sum() -> None:
-    """Two members tell no product of the liar's chunk, and their uploads reach nobody who compares it."""
+    """Two members tell no checksum of the liar's chunk, and their uploads reach nobody who compares it."""
 
-    def without_product(said: Content) -> Content:
+    def without_checksum(said: Content) -> Content:
         if type(said) is not Products:
             return said
         return replace(said, products=(said.products[0], b"", *said.products[2:]))
 
     pump, unsure = Protected(8, rounds=1, lies={LIAR: added(4, 2**24)}), set()
-    pump.lies_told = dict.fromkeys((6, 7), without_product)
+    pump.lies_told = dict.fromkeys((6, 7), without_checksum)
     chain(pump, lambda s, r, m: s in (6, 7) and r != LIAR and is_upload(m) and m.chunk == LIAR)
     chain(pump, lambda s, r, m: r in (6, 7) and says(m, Products) and m.statement.signer == r)
     chain(pump, lambda s, r, m: bool(says(m, Recount) and unsure.add(m.statement.content.unchecked)))
@@ -87,7 +87,7 @@ def test_two_missing_uploads_of_living_members_excuse_no_unchecked_sum() -> None
     assert {node.rounds[0].outcome for node in pump.honest(LIAR, 6, 7)} == {Outcome.PARTIAL}
 
 
-def test_false_products_cost_no_sum_that_replaces_a_refuted_one() -> None:
+def test_false_checksums_cost_no_sum_that_replaces_a_refuted_one() -> None:
     """Under this charter the signer of the false sum stays, and takes part in the second check."""
     pump = type("Sums", (Federation,), {"protection": 2})(4, rounds=1, lies={LIAR: added(4, 77)})
     pump.lies_told[LIAR] = lambda said: (

@@ -10,7 +10,7 @@ from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
 from p2pfl.simulation.lies.agreeing import Selecting
 from p2pfl.simulation.lies.liar import Way
-from p2pfl.simulation.lies.updating import WithoutPauses
+from p2pfl.simulation.lies.updating import WithoutSuspensions
 from p2pfl.simulation.standard import Case
 from tests.gossip.round.test_all_sums import outcomes, run
 
@@ -41,7 +41,7 @@ class Splitting(Agree):
         return []
 
 
-class InStep(Selecting, WithoutPauses):
+class InStep(Selecting, WithoutSuspensions):
     stage = Splitting
 
     def advance(self, *given):
@@ -52,7 +52,7 @@ class InStep(Selecting, WithoutPauses):
 
 
 @pytest.mark.long
-def test_a_liar_that_changes_its_victim_pauses(monkeypatch):
+def test_a_liar_that_changes_its_victim_is_suspended(monkeypatch):
     def tell(liar, sent):
         return summing._without(sent, victim(liar.session.terms)) if liar.session else sent
 
@@ -61,7 +61,7 @@ def test_a_liar_that_changes_its_victim_pauses(monkeypatch):
         assert outcomes(peer)[8:] == ["full"] * 5
 
 
-def test_a_member_that_splits_the_votes_pauses(monkeypatch):
+def test_a_member_that_splits_the_votes_is_suspended(monkeypatch):
     monkeypatch.setitem(globals(), "victim", lambda _: 2)
     monkeypatch.setitem(LIES, "split", Way("", summing.starve, InStep))
     for peer in run(Case(1, "none", None, 4, 4, 7, masked=True, protection=4), "split"):

@@ -90,7 +90,7 @@ def test_a_silent_liar_costs_no_chunk_beside_a_member_with_long_stages(slow, pat
 
 
 def linger(pump, gone_for=None):
-    """Let the liar sign no products, and stay in each member's round; to one member it claims to be in the next."""
+    """Let the liar sign no checksums, and stay in each member's round; to one member it claims to be in the next."""
 
     def is_withheld(sender, receiver, message):
         round = pump.round_of(receiver)
@@ -144,7 +144,7 @@ def test_a_silent_liar_costs_no_chunk_that_only_members_with_long_stages_compare
 @pytest.mark.long_except("4-2")
 @pytest.mark.parametrize(("members", "slow"), [(4, 0), (4, 2), (4, 3), (5, 2)])
 def test_a_comparison_that_is_signed_too_early_costs_a_slow_member_nothing(members, slow):
-    """The others end their check at once, without that member's products."""
+    """The others end their check at once, without that member's checksums."""
     pump, told_at = Group(members, masked=True, rounds=ROUNDS + 1), {}
 
     def is_delayed(sender, receiver, message):

@@ -79,7 +79,12 @@ def test_crashes_losses_and_cuts_change_no_answer_and_no_mask_serves_twice(seed)
 def test_a_member_that_crashes_after_it_has_ended_takes_its_own_answer_and_nobody_sums_again():
     class Director:
         def step(self, net, peer, input, effects):
-            if peer.place == 1 and peer.life == 0 and isinstance(input, m.Computed) and type(effects[0]) is m.Persist:
+            if (
+                peer.place == 1
+                and peer.incarnation == 0
+                and isinstance(input, m.Computed)
+                and type(effects[0]) is m.Persist
+            ):
                 # It hears nothing more, so only its disk has the answer.
                 cuts = [Cut(net.now, net.now + 1, other, 1, True) for other in (0, 2, 3)]
                 return [(1, fault) for fault in (*cuts, Crash(net.now + 0.5, 1, 2.0))]
@@ -88,7 +93,7 @@ def test_a_member_that_crashes_after_it_has_ended_takes_its_own_answer_and_nobod
     net, machines = network(study, director=Director(), log=True)
     net.run(60)
     assert answers(machines) == [RIGHT] * 4
-    assert net.peers[1].life
+    assert net.peers[1].incarnation
     assert len({effect.message.body[:16] for _, effect in sent(net)}) == 1
 
 

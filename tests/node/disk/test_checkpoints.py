@@ -21,16 +21,16 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.upload_log import Checkpoint, Resume, Stepped, Uploading, Voted
 from p2pfl.node.disk import checkpoints as checkpoint_file
 from p2pfl.node.disk import checkpoints as module
-from p2pfl.node.disk import upload_log as ledger
+from p2pfl.node.disk import upload_log
 from p2pfl.node.disk.checkpoints import Checkpoints, Opened, read_checkpoint
 from p2pfl.node.disk.state_file import Owner, Unusable
 from p2pfl.node.disk.upload_log import (
-    LEDGER_BYTES,
-    LEDGER_FILE,
-    LedgerContents,
-    parse_ledger,
+    UPLOAD_LOG_BYTES,
+    UPLOAD_LOG_FILE,
+    LogContents,
+    parse_upload_log,
     read_spent,
-    render_ledger,
+    render_upload_log,
 )
 
 CHARTER, PEER = bytes(range(32)), PeerId("12D3KooWone")
@@ -113,13 +113,13 @@ def names(folder: Path) -> list[str]:
 
 def test_an_empty_folder_is_a_fresh_start(tmp_path: Path) -> None:
     folder = tmp_path / "run" / "state"
-    for _ in range(2):  # the ledger alone says nothing yet
+    for _ in range(2):  # the upload log alone says nothing yet
         found = opened(folder)
         assert found[1:] == (None, None, [])
         assert found.checkpoints.records == ()
         found.checkpoints.close()
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
-    assert stat.S_IMODE((folder / LEDGER_FILE).stat().st_mode) == 0o600
+    assert stat.S_IMODE((folder / UPLOAD_LOG_FILE).stat().st_mode) == 0o600
 
 
 def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
@@ -181,7 +181,7 @@ def test_disk_use_is_bounded(tmp_path: Path) -> None:
         live(tmp_path, range(10 * (3 - keep), 10 * (3 - keep) + 10), keep=keep)
         last = 10 * (3 - keep) + 10
         kept = [f"round-{number}.checkpoint" for number in range(last - keep + 1, last + 1)]
-        assert names(tmp_path) == sorted([LEDGER_FILE, *kept])
+        assert names(tmp_path) == sorted([UPLOAD_LOG_FILE, *kept])
         _, found = reopened(tmp_path)
         assert {record.round for record in found.checkpoints.records} == {last - 1, *range(last - keep + 1, last)}
 
@@ -226,11 +226,11 @@ def test_the_last_upload_is_remembered_however_old(tmp_path: Path) -> None:
     assert store.records == (uploading(0),)
 
 
-def test_a_ledger_grows_no_larger_than_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger, "LEDGER_BYTES", 2000)
+def test_an_upload_log_grows_no_larger_than_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upload_log, "UPLOAD_LOG_BYTES", 2000)
     store = opened(tmp_path).checkpoints
     number = 0
-    with pytest.raises(OutOfTurn, match=r"the ledger is full: \d+ records since the last checkpoint"):
+    with pytest.raises(OutOfTurn, match=r"the upload log is full: \d+ records since the last checkpoint"):
         for number in range(100):
             store.persist(uploading(number))
     store.close()
@@ -332,7 +332,7 @@ def test_a_damaged_checkpoint_goes_when_a_newer_one_is_safe(tmp_path: Path) -> N
     found = opened(tmp_path)
     assert (tmp_path / "round-5.checkpoint").exists()
     found.checkpoints.persist(checkpoint(6))
-    assert names(tmp_path) == [LEDGER_FILE, *(f"round-{n}.checkpoint" for n in (3, 4, 6))]
+    assert names(tmp_path) == [UPLOAD_LOG_FILE, *(f"round-{n}.checkpoint" for n in (3, 4, 6))]
     found.checkpoints.close()
     (tmp_path / "round-6.checkpoint").write_bytes(b"damaged")
     found = opened(tmp_path)
@@ -390,12 +390,12 @@ def test_nobody_starts_over_where_no_checkpoint_is_good(tmp_path: Path) -> None:
 
 def test_a_failed_start_lets_go_of_the_folder(tmp_path: Path) -> None:
     live(tmp_path, range(5))
-    whole = (tmp_path / LEDGER_FILE).read_bytes()
-    (tmp_path / LEDGER_FILE).write_bytes(b"")
+    whole = (tmp_path / UPLOAD_LOG_FILE).read_bytes()
+    (tmp_path / UPLOAD_LOG_FILE).write_bytes(b"")
     for _ in range(2):
         with pytest.raises(InvalidConfig, match="cut short to 0 bytes"):
             opened(tmp_path)
-    (tmp_path / LEDGER_FILE).write_bytes(whole)
+    (tmp_path / UPLOAD_LOG_FILE).write_bytes(whole)
     opened(tmp_path)
 
 
@@ -440,9 +440,9 @@ def backup(tmp_path: Path) -> tuple[Path, Path]:
     return folder, old
 
 
-def test_old_checkpoints_under_a_newer_ledger_upload_nothing_twice(backup: tuple[Path, Path]) -> None:
+def test_old_checkpoints_under_a_newer_upload_log_upload_nothing_twice(backup: tuple[Path, Path]) -> None:
     folder, old = backup
-    restore_old(folder, old, lambda name: name != LEDGER_FILE)
+    restore_old(folder, old, lambda name: name != UPLOAD_LOG_FILE)
     resume, found = reopened(folder)
     assert resume.above == 19
     verify_same(resume.checkpoint, Checkpoint(Round(5), checkpoint(5).base, None))  # that update was spent long ago
@@ -462,9 +462,9 @@ def test_an_old_update_is_kept_where_nothing_was_uploaded_since(tmp_path: Path) 
     assert resume.above == 7  # rounds below 8 are over
 
 
-def test_an_old_ledger_under_newer_checkpoints_is_seen(backup: tuple[Path, Path]) -> None:
+def test_an_old_upload_log_under_newer_checkpoints_is_seen(backup: tuple[Path, Path]) -> None:
     folder, old = backup
-    restore_old(folder, old, lambda name: name == LEDGER_FILE)
+    restore_old(folder, old, lambda name: name == UPLOAD_LOG_FILE)
     with pytest.raises(
         InvalidConfig, match=r"has had 10 records, but 40 when round-20\.checkpoint was written: it was cut short, or"
     ):
@@ -479,9 +479,9 @@ def test_an_old_backup_of_everything_is_as_far_as_it_goes(backup: tuple[Path, Pa
     assert (resume.above, resume.checkpoint.round, found.notes) == (4, 5, [])
 
 
-def test_a_damaged_ledger_stops_the_start_and_is_left_as_it_is(tmp_path: Path) -> None:
+def test_a_damaged_upload_log_stops_the_start_and_is_left_as_it_is(tmp_path: Path) -> None:
     live(tmp_path, range(5))
-    path = tmp_path / LEDGER_FILE
+    path = tmp_path / UPLOAD_LOG_FILE
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 1
     path.write_bytes(content)
@@ -499,18 +499,18 @@ def test_a_damaged_ledger_stops_the_start_and_is_left_as_it_is(tmp_path: Path) -
         (lambda path: path.unlink(), "ledger: is missing, but there are checkpoints; restore"),
         (lambda path: path.write_bytes(b""), "ledger: was cut short to 0 bytes"),
         (lambda path: (path.unlink(), path.mkdir()), "ledger: cannot be read: Is a directory"),
-        (lambda path: path.write_bytes(b"x" * (LEDGER_BYTES + 1)), "is not a ledger: it has more than"),
-        (lambda path: path.write_bytes(render_ledger(Owner("00" * 32, PEER), LedgerContents())[0]),
+        (lambda path: path.write_bytes(b"x" * (UPLOAD_LOG_BYTES + 1)), "is not an upload log: it has more than"),
+        (lambda path: path.write_bytes(render_upload_log(Owner("00" * 32, PEER), LogContents())[0]),
          "ledger: belongs to charter 000000000000…, but this peer"),
-        (lambda path: path.write_bytes(render_ledger(Owner(CHARTER.hex(), "other"), LedgerContents())[0]),
+        (lambda path: path.write_bytes(render_upload_log(Owner(CHARTER.hex(), "other"), LogContents())[0]),
          "ledger: belongs to peer other, but this peer is 12D3KooWone"),
     ],
 )  # fmt: skip
-def test_a_ledger_that_cannot_be_used_stops_the_start(
+def test_an_upload_log_that_cannot_be_used_stops_the_start(
     tmp_path: Path, prepare: Callable[[Path], Any], told: str
 ) -> None:
     live(tmp_path, range(5))
-    prepare(tmp_path / LEDGER_FILE)
+    prepare(tmp_path / UPLOAD_LOG_FILE)
     with pytest.raises(InvalidConfig, match=told) as caught:
         opened(tmp_path)
     assert "\n" not in str(caught.value)
@@ -548,7 +548,7 @@ def test_a_checkpoint_with_results_comes_back_without_them(tmp_path: Path) -> No
 
 def test_another_format_is_not_guessed_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_file, "FORMAT", 3)
-    monkeypatch.setattr(ledger, "FORMAT", 3)
+    monkeypatch.setattr(upload_log, "FORMAT", 3)
     live(tmp_path, range(2))
     monkeypatch.undo()
     with pytest.raises(InvalidConfig, match="has format 3, but this version of p2pfl reads format 2; use"):
@@ -571,10 +571,10 @@ def test_a_torn_record_counts_as_the_next_upload(
     store = opened(tmp_path).checkpoints
     for record in last:
         store.persist(record)
-    whole = (tmp_path / LEDGER_FILE).stat().st_size
+    whole = (tmp_path / UPLOAD_LOG_FILE).stat().st_size
     store.persist(uploading(assumed) if not last else voted(assumed))
     store.close()
-    os.truncate(tmp_path / LEDGER_FILE, whole + 30)
+    os.truncate(tmp_path / UPLOAD_LOG_FILE, whole + 30)
     for notes in (1, 0):  # and is remembered
         resume, found = reopened(tmp_path)
         assert resume.above == assumed
@@ -584,12 +584,12 @@ def test_a_torn_record_counts_as_the_next_upload(
             assert f"a crash cut its last record short; round {assumed} counts as uploaded" in found.notes[0]
 
 
-def test_a_ledger_cut_between_records_is_seen_by_the_checkpoint(tmp_path: Path) -> None:
+def test_an_upload_log_cut_between_records_is_seen_by_the_checkpoint(tmp_path: Path) -> None:
     live(tmp_path, range(5))
-    told = parse_ledger((tmp_path / LEDGER_FILE).read_bytes(), OWNER)
-    shorter = render_ledger(OWNER, LedgerContents(told.records[:-1], told.before, told.newest))[0]
-    assert (tmp_path / LEDGER_FILE).read_bytes().startswith(shorter)
-    (tmp_path / LEDGER_FILE).write_bytes(shorter)
+    told = parse_upload_log((tmp_path / UPLOAD_LOG_FILE).read_bytes(), OWNER)
+    shorter = render_upload_log(OWNER, LogContents(told.records[:-1], told.before, told.newest))[0]
+    assert (tmp_path / UPLOAD_LOG_FILE).read_bytes().startswith(shorter)
+    (tmp_path / UPLOAD_LOG_FILE).write_bytes(shorter)
     with pytest.raises(InvalidConfig, match=r"has had 9 records, but 10 when round-5\.checkpoint was written"):
         opened(tmp_path)
 
@@ -601,7 +601,7 @@ def test_what_lies_beside_is_left_alone_and_what_a_dead_process_left_is_cleared(
     _, found = reopened(tmp_path)
     assert found.notes == []
     assert names(tmp_path) == sorted(
-        [LEDGER_FILE, "notes.txt", "round-1.checkpoint", "round-2.checkpoint", "round-x.checkpoint"]
+        [UPLOAD_LOG_FILE, "notes.txt", "round-1.checkpoint", "round-2.checkpoint", "round-x.checkpoint"]
     )
 
 
@@ -658,14 +658,14 @@ def test_a_torn_record_counts_as_an_upload_that_was_paid_for(tmp_path: Path) -> 
     folder = tmp_path / "state"
     store = opened(folder, rho=0.1).checkpoints
     store.persist(paid(0))
-    whole = (folder / LEDGER_FILE).stat().st_size
+    whole = (folder / UPLOAD_LOG_FILE).stat().st_size
     store.persist(paid(1))
     store.close()
     for length in (whole + 1, whole + 40):
-        content = (folder / LEDGER_FILE).read_bytes()
+        content = (folder / UPLOAD_LOG_FILE).read_bytes()
         torn = tmp_path / f"torn-{length}"
         torn.mkdir(mode=0o700)
-        (torn / LEDGER_FILE).write_bytes(content[:length])
+        (torn / UPLOAD_LOG_FILE).write_bytes(content[:length])
         assert opened(torn, rho=0.1).checkpoints.rho == pytest.approx(0.2)
 
 
@@ -690,24 +690,24 @@ def test_a_torn_record_counts_as_steps_too(tmp_path: Path) -> None:
     folder = tmp_path / "state"
     store = opened(folder, rho=0.1, steps=2).checkpoints
     store.persist(Stepped(Round(0), 2))
-    whole = (folder / LEDGER_FILE).stat().st_size
+    whole = (folder / UPLOAD_LOG_FILE).stat().st_size
     store.persist(paid(0))
     store.close()
-    content = (folder / LEDGER_FILE).read_bytes()
+    content = (folder / UPLOAD_LOG_FILE).read_bytes()
     torn = tmp_path / "torn"
     torn.mkdir(mode=0o700)
-    (torn / LEDGER_FILE).write_bytes(content[: whole + 20])
+    (torn / UPLOAD_LOG_FILE).write_bytes(content[: whole + 20])
     found = opened(torn, rho=0.1, steps=2).checkpoints
     assert (found.rho, found.steps) == (pytest.approx(0.1), 4), "it may have been of either"
 
 
-def test_a_ledger_without_noise_is_as_it_was(tmp_path: Path) -> None:
+def test_an_upload_log_without_noise_is_as_it_was(tmp_path: Path) -> None:
     live(tmp_path / "plain", range(5), keep=1)
-    assert b"rho" not in (tmp_path / "plain" / LEDGER_FILE).read_bytes()
+    assert b"rho" not in (tmp_path / "plain" / UPLOAD_LOG_FILE).read_bytes()
     assert reopened(tmp_path / "plain")[1].checkpoints.rho == 0.0
 
 
-def test_who_asks_what_is_spent_is_told_what_is_wrong_with_a_ledger(tmp_path: Path) -> None:
+def test_who_asks_what_is_spent_is_told_what_is_wrong_with_an_upload_log(tmp_path: Path) -> None:
     live(tmp_path / "state", range(2))
     with pytest.raises(InvalidConfig, match="belongs to charter"):
         read_spent(tmp_path / "state", bytes(32), PEER)

@@ -246,12 +246,12 @@ def test_a_disk_that_is_full_at_any_call_leaves_what_was_there(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("call", ["write", "fsync"])
-def test_a_full_disk_is_one_line_and_a_ledger_that_failed_takes_no_more(
+def test_a_full_disk_is_one_line_and_an_upload_log_that_failed_takes_no_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     live(tmp_path, 0, 2)
     store = opened(tmp_path).checkpoints
-    ledger = (tmp_path / "ledger").read_bytes()
+    log = (tmp_path / "ledger").read_bytes()
 
     def full(descriptor: int, *arguments: Any) -> None:
         if call == "write":
@@ -265,7 +265,7 @@ def test_a_full_disk_is_one_line_and_a_ledger_that_failed_takes_no_more(
             persist(store, Uploading(Round(2), bytes(32)))
     line = f"{tmp_path / 'ledger'}: cannot be written: No space left on device; make room, and start again"
     assert str(caught.value) == line
-    assert (tmp_path / "ledger").read_bytes() == ledger
+    assert (tmp_path / "ledger").read_bytes() == log
     # There is room again, but what the kernel dropped from its cache is not known.
     for record in (Uploading(Round(2), bytes(32)), checkpoint(3)):
         with pytest.raises(StoreFailed, match="cannot be written: No space left"):
@@ -273,7 +273,7 @@ def test_a_full_disk_is_one_line_and_a_ledger_that_failed_takes_no_more(
     store.close()
     found = opened(tmp_path)
     assert found.notes == []
-    # The checkpoint was safe before the ledger was to be told of it.
+    # The checkpoint was safe before the upload log was to be told of it.
     verify(found, [*records(0, 2)], [checkpoint(3)])
     found.checkpoints.close()
 
@@ -381,7 +381,7 @@ for number, record in enumerate(records(first, first + 10**6, {CHILD_SIZE})):
 """Tells after each record how many are acknowledged."""
 
 
-def one_life(folder: Path, lines: int) -> tuple[int, int]:
+def one_incarnation(folder: Path, lines: int) -> tuple[int, int]:
     """Start a peer that persists in a loop, and kill it when it has told so much.
 
     Returns:
@@ -404,7 +404,7 @@ def test_kill_9_thirty_times(tmp_path: Path) -> None:
     at: list[Record] = []
     stages = set()
     for _ in range(30):
-        first, done = one_life(tmp_path, draw.randint(1, 12))
+        first, done = one_incarnation(tmp_path, draw.randint(1, 12))
         lived = list(records(first, first + done // 3 + 2, CHILD_SIZE))
         at = [*at, *lived[:done]]
         found = opened(tmp_path, CHILD_SIZE)
@@ -432,7 +432,7 @@ def test_crashes_before_old_checkpoints_are_deleted_do_not_fill_the_disk(tmp_pat
 
 
 def test_resuming_after_a_kill_takes_part_in_no_round_twice(tmp_path: Path) -> None:
-    """The floor rises with every life, though none of them comes to a checkpoint."""
+    """The floor rises with every incarnation, though none of them comes to a checkpoint."""
     seen: list[Resume | None] = []
     for _ in range(3):
         found = opened(tmp_path)

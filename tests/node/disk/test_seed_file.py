@@ -2,7 +2,7 @@
 
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.seed_file import keep_seed, seed_for
-from p2pfl.node.disk.upload_log import LEDGER_FILE
+from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE
 
 
 def test_the_default_is_a_new_seed_that_a_training_keeps(tmp_path):
@@ -20,5 +20,5 @@ def test_another_seed_is_honored_with_a_warning(tmp_path):
 
 def test_a_training_that_release_0_1_began_keeps_the_seed_0(tmp_path):
     (tmp_path / STATE_FOLDER).mkdir()
-    (tmp_path / STATE_FOLDER / LEDGER_FILE).touch()
+    (tmp_path / STATE_FOLDER / UPLOAD_LOG_FILE).touch()
     assert seed_for(tmp_path, 0) == 0

@@ -70,7 +70,7 @@ def test_steps_have_as_many_threads_as_the_peer_is_given_in_whatever_thread_they
 
 
 class Private(Counting):
-    """Notes how many steps are in the ledger whenever it makes some."""
+    """Notes how many steps are in the upload log whenever it makes some."""
 
     def __init__(self, store: Checkpoints) -> None:
         self.store = store

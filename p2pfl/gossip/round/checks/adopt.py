@@ -1,6 +1,6 @@
 """Adopt: sign what this peer adopted, and let the signatures of enough others settle what it could not.
 
-A dishonest member can tell one member other products than the rest. That member then refutes a result which all others
+A dishonest member can tell one member other checksums than the rest. That member then refutes a result which all others
 adopt. So each member signs what it adopted (`Adopted`). If more members than may collude have checked or computed the
 same result, one of them is honest, and the result counts for everybody. The same signatures prove the average to
 members that catch up. Charters of the first release do without this stage.

@@ -27,7 +27,7 @@ from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.audit import (
     CHALLENGES,
-    PRODUCTS,
+    CHECKSUMS,
     RECOUNTS,
     Own,
     Refuted,
@@ -71,20 +71,20 @@ class Check:
         """The chunks that this run checks; None before all their results are here."""
         self._signers: dict[int, int] = {}
         """By chunk of this run, whose result counts as signed; there from when the chunk is multiplied."""
-        self._products: dict[int, tuple[bytes, bytes, bytes]] = {}
+        self._checksums: dict[int, tuple[bytes, bytes, bytes]] = {}
         """By chunk of this run, what `multiply` returned."""
         self._of_second_run: set[int] = set()
         """Chunks that the others check in their second run and this peer, which came later, in its first."""
         self._rivals: dict[int, Statement] = {}
         """By chunk, a signed result that contradicts the one that is held."""
         self.doubts: dict[int, tuple[int, int]] = {}
-        """By chunk whose result products did not settle, its signer and the run; `recount` decides on these."""
+        """By chunk whose result checksums did not settle, its signer and the run; `recount` decides on these."""
         self.contradicted: set[int] = set()
-        """The chunks among them whose result products or witnesses contradict: somebody has lied."""
+        """The chunks among them whose result checksums or witnesses contradict: somebody has lied."""
         self.withheld: set[int] = set()
         """The chunks among them whose check lacks only the signer's own part."""
         self._of_results: dict[tuple[int, int], bytes] = {}
-        """By run and chunk, the product of the result, in case the survivors' products come late."""
+        """By run and chunk, the checksum of the result, in case the survivors' checksums come late."""
         self._evidence: dict[int, list[Statement]] = {}
         """By chunk, the results that were refuted or contradicted, for members that hold another one."""
 
@@ -206,9 +206,9 @@ class Check:
             self._pending = due & holdings.unchecked.keys()
             # Others may get the results as much later as these took to arrive here.
             others = deadlines.now - self._began_at
-            context.set_for_transfer(Wait.PRODUCTS, self.enrolled, others + 6 * deadlines.stage, 0.5, self._run)
+            context.set_for_transfer(Wait.CHECKSUMS, self.enrolled, others + 6 * deadlines.stage, 0.5, self._run)
             context.set_for_transfer(Wait.VERDICTS, self.enrolled, others + 9 * deadlines.stage, 0.5, self._run)
-        effects += [*self._challenge(), *self._multiply(), *self._tell_products(), *self._judge()]
+        effects += [*self._challenge(), *self._multiply(), *self._tell_checksums(), *self._judge()]
         if not self.pending:
             self._end_run()
         return effects + decode()
@@ -233,7 +233,7 @@ class Check:
 
     def _end_run(self) -> None:
         if self._run + 1 < len(CHALLENGES):
-            self._run, self._pending, self._products, self._signers = self._run + 1, None, {}, {}
+            self._run, self._pending, self._checksums, self._signers = self._run + 1, None, {}, {}
             self._began_at = None
 
     @property
@@ -274,7 +274,7 @@ class Check:
         return effects
 
     def _work(self, chunk: int, key: bytes, signer: int) -> Callable[[], tuple[bytes, bytes, bytes]]:
-        """Return the computation of a chunk's products."""
+        """Return the computation of a chunk's checksums."""
         context, holdings, result = self.context, self.holdings, self.holdings.unchecked[chunk]
         if context.masks is not None and self._bits is not None:
             layout = Layout(context.terms.parameters, len(holdings.chunks), self._bits)
@@ -301,7 +301,7 @@ class Check:
         return challenge_key(suite, session, run, result, self._survivors, holders, statements)
 
     def _own_part(self, chunk: int, signer: int) -> Own | None:
-        """Return this peer's part in a chunk; None if it signed the result and the other holder tells its product."""
+        """Return this peer's part in a chunk; None if it signed the result and the other holder tells its checksum."""
         me, masked, secrets, survivors = self.context.terms.me, self._masked, self._secrets, self._survivors
         bound = is_bound(survivors, signer, self.holdings.other_holder(chunk, signer))
         if masked is None or secrets is None or (bound and me == signer):
@@ -310,7 +310,7 @@ class Check:
         return Own(masked, secrets.shared([signer] if bound else []), secrets.shared(others))
 
     def _vouched(self, chunk: int, signer: int) -> Vouched | None:
-        """Return the upload of a result's signer, if this peer is the other holder and tells its product."""
+        """Return the upload of a result's signer, if this peer is the other holder and tells its checksum."""
         secrets, certificate = self._secrets, self.holdings.certificate
         is_mine = self.holdings.other_holder(chunk, signer) == self.context.terms.me and signer in self._survivors
         if not is_mine or not self._is_in_sum or secrets is None or certificate is None:
@@ -320,21 +320,21 @@ class Check:
         masks = secrets.leftover(*self.context.revealed(certificate), of=signer)
         return None if masks is None else Vouched(np.asarray(self.holdings.uploads[chunk, signer][0], np.uint8), masks)
 
-    def multiplied(self, step: str, chunk: int, products: tuple[bytes, bytes, bytes]) -> None:
-        """Take the products of a chunk, unless the run that needed them is over."""
+    def multiplied(self, step: str, chunk: int, checksums: tuple[bytes, bytes, bytes]) -> None:
+        """Take the checksums of a chunk, unless the run that needed them is over."""
         if step == MULTIPLY[self._run] and chunk in self.pending:
-            self._products[chunk], self._of_results[self._run, chunk] = products, products[2]
+            self._checksums[chunk], self._of_results[self._run, chunk] = checksums, checksums[2]
 
-    def _tell_products(self) -> list[Effect]:
-        """Sign the products once all are computed, or those that are when the time is over."""
-        kind, deadlines, chunks = PRODUCTS[self._run], self.context.deadlines, self.holdings.chunks
+    def _tell_checksums(self) -> list[Effect]:
+        """Sign the checksums once all are computed, or those that are when the time is over."""
+        kind, deadlines, chunks = CHECKSUMS[self._run], self.context.deadlines, self.holdings.chunks
         if not self._is_in_sum or self._has_signed(kind):
             return []
-        is_over = deadlines.is_over(Wait.PRODUCTS, self._run)
+        is_over = deadlines.is_over(Wait.CHECKSUMS, self._run)
         is_late = is_over or self._are_silent_gone(Wait.CHALLENGERS_GONE, CHALLENGES[self._run])
-        if not self._products.keys() >= self.pending and not is_late:
+        if not self._checksums.keys() >= self.pending and not is_late:
             return []
-        made = [self._products.get(chunk, (b"", b"", b"")) for chunk in chunks]
+        made = [self._checksums.get(chunk, (b"", b"", b"")) for chunk in chunks]
         own, vouched = tuple(each[0] for each in made), tuple(each[1] for each in made)
         return self.context.state(kind(self.context.terms.round, self.enrolled.id, own, vouched))
 
@@ -368,8 +368,8 @@ class Check:
     # Verdicts
 
     def _judge(self) -> list[Effect]:
-        """Compare the products, and decide on each chunk as far as possible; on all once the time is over."""
-        context, session, kind, effects = self.context, self.enrolled.id, PRODUCTS[self._run], list[Effect]()
+        """Compare the checksums, and decide on each chunk as far as possible; on all once the time is over."""
+        context, session, kind, effects = self.context, self.enrolled.id, CHECKSUMS[self._run], list[Effect]()
         has_spoken = not self._is_in_sum or self._has_signed(kind)
         is_over = context.deadlines.is_over(Wait.VERDICTS, self._run) or (
             has_spoken
@@ -383,11 +383,11 @@ class Check:
         for chunk in sorted(self.pending):
             signer = self._signers.get(chunk, results[chunk].signer)
             said: Mapping[int, Products] = context.statements.of(
-                PRODUCTS[-1] if chunk in self._of_second_run else kind, session
+                CHECKSUMS[-1] if chunk in self._of_second_run else kind, session
             )
-            product = self._products[chunk][2] if chunk in self._products else None
+            checksum = self._checksums[chunk][2] if chunk in self._checksums else None
             other = self.holdings.other_holder(chunk, signer)
-            judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, product)
+            judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, checksum)
             is_open = judged == (Verdict.INCOMPLETE, True)
             if is_open and other in self._survivors and other not in said and not is_over:
                 continue  # it may say that it does not have the signer's upload
@@ -406,10 +406,10 @@ class Check:
         return effects
 
     def passes_late(self, chunk: int) -> bool:
-        """Return whether products that came after the deadline show that a result in doubt is the sum."""
+        """Return whether checksums that came after the deadline show that a result in doubt is the sum."""
         signer, run = self.doubts[chunk]
         said, other = (
-            self.context.statements.of(PRODUCTS[run], self.enrolled.id),
+            self.context.statements.of(CHECKSUMS[run], self.enrolled.id),
             self.holdings.other_holder(chunk, signer),
         )
         judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, self._of_results.get((run, chunk)))
@@ -423,9 +423,10 @@ class Check:
         return []
 
     def _is_excused(self, signer: int, other: int | None) -> bool:
-        """Return whether a signer may be honest, although only its own product is missing.
+        """Return whether a signer may be honest, although only its own checksum is missing.
 
-        A signer whose product nobody else tells may have died. If the other holder lacks its upload, its death explains
+        A signer whose checksum nobody else tells may have died. If the other holder lacks its upload, its death
+        explains
         nothing: a liar could leave just after it signed. But a holder that lacks the uploads of more members than may
         collude has a problem of its own.
         """
@@ -443,7 +444,7 @@ class Check:
 
         The result does not count if its signer may have prevented the check; then the chunk's deputy sums it again.
         Neither does a result that replaces a refuted one: somebody may have refuted the first one by a lie, to get this
-        one adopted. Where another survivor's products are missing, it died, or it is itself the one that lies. With
+        one adopted. Where another survivor's checksums are missing, it died, or it is itself the one that lies. With
         `averaging.protection`, members compare all such results with the uploads instead; see `recount`.
         """
         refuted = self.holdings.refuted.get(chunk)
@@ -457,7 +458,7 @@ class Check:
             self.doubts[chunk] = self.enrolled.aggregators[chunk], self._run
             self.withheld.add(chunk)
         elif is_signers_fault or is_replacement:
-            # Escape by silence: the signer of a false sum withholds its product, or slanders a sum to replace it.
+            # Escape by silence: the signer of a false sum withholds its checksum, or slanders a sum to replace it.
             return self._refute(chunk, is_unchecked=is_signers_fault)
         else:
             self.close(chunk, Verdict.INCOMPLETE)
@@ -468,7 +469,7 @@ class Check:
         holdings, (signer, _) = self.holdings, self.doubts.pop(chunk, (-1, 0))
         if holdings.is_lost(chunk) and verdict is not Verdict.SETTLED:
             return  # The sum may be right, but an update in it is too long.
-        if signer >= 0 and chunk in self.contradicted:  # Somebody signed wrong products, which the record says.
+        if signer >= 0 and chunk in self.contradicted:  # Somebody signed wrong checksums, which the record says.
             signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
             holdings.refuted.setdefault(chunk, Refuted(signer, b"" if signed is None else signed.digest))
         holdings.verdicts[chunk] = verdict
@@ -491,7 +492,7 @@ class Check:
 
         Args:
             chunk: the chunk's number.
-            rival: who signed another result, which contradicts it; None if products do.
+            rival: who signed another result, which contradicts it; None if checksums do.
             is_unchecked: whether nothing contradicts it, and it could not be checked.
             is_first: whether it was checked in the first run, although that is over.
         """

@@ -26,9 +26,9 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Bytes, Compute, Effect, Vector
 from p2pfl.core.statements import Adopted, Mismatch, Projection
+from p2pfl.crypto.masking.checksums import Source, words_of
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.crypto.masking.products import Source, words_of
 from p2pfl.crypto.masking.projections import Words, add_up, length, project
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.audit import Verdict

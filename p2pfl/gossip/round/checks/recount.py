@@ -1,6 +1,6 @@
-"""Recount: compare a result with the uploads, if products did not show that it is the sum.
+"""Recount: compare a result with the uploads, if checksums did not show that it is the sum.
 
-Products are missing if a survivor dies, and the signer's own product proves little if nobody else has its upload. An
+Products are missing if a survivor dies, and the signer's own checksum proves little if nobody else has its upload. An
 aggregator that lies could wait for that. So the next members after the signer request all uploads of the chunk. They
 must add up to the result. If one upload is gone with its sender, the result less the others must be what that sender
 had committed to. A result counts once more members than may collude, its signer among them, stand for it.
@@ -20,7 +20,7 @@ from p2pfl.core.statements import DIGEST_BYTES, Adopted, Commitments, FalseSum, 
 from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.gossip.round.audit import CHALLENGES, PRODUCTS, RECOUNTS, Verdict, is_named
+from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, Verdict, is_named
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.conviction import witnesses_needed
@@ -70,7 +70,7 @@ class Recount:
             if self._check.contradicted and self.context.traffic.may_answer(
                 (self.context.terms.me, "products"), self.context.deadlines.now, stage
             ):
-                effects += self.context.show((*CHALLENGES, *PRODUCTS), self.enrolled.id, self.survivors)
+                effects += self.context.show((*CHALLENGES, *CHECKSUMS), self.enrolled.id, self.survivors)
             if masks is not None:
                 mine = [chunk for chunk in signers if self.context.terms.me in self._recounters(chunk, run)]
                 for chunk in signers:
@@ -96,7 +96,7 @@ class Recount:
     def _silent(self, chunk: int, run: int) -> set[int]:
         """Return the survivors but for the signer that took no part in the check of a result."""
         statements, session, (signer, _) = self.context.statements, self.enrolled.id, self._check.doubts[chunk]
-        result, said = statements.of(Result, session)[chunk], statements.of(PRODUCTS[run], session)
+        result, said = statements.of(Result, session)[chunk], statements.of(CHECKSUMS[run], session)
         challenges = statements.of(CHALLENGES[run], session).items()
         told = {who for who, each in challenges if who in said and is_named(each.digests, result)}
         return set(self.survivors) - told - {signer}
@@ -105,21 +105,21 @@ class Recount:
         """Return who compares a result: the next survivors after its signer that are there.
 
         They are twice as many as may collude, so that liars among them cannot keep a right result from counting. If
-        somebody has signed no products, which is usually a death, one less is enough. Not with `protection = 4`: a
+        somebody has signed no checksums, which is usually a death, one less is enough. Not with `protection = 4`: a
         silent liar could leave the comparison to a single member whose stages it has made too long for the others.
         """
         signer, silent = self._signed(chunk).signer, self._silent(chunk, run)
         members, place = self.enrolled.members, self.enrolled.members.index(signer)
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
-        told = self.context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        told = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
         is_one_lost = not self.context.terms.guards.keeps_step and not silent <= told
         return tuple(following[: 2 * self._needed - is_one_lost])
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:
-        """Return whether two other survivors died before their products, or are excluded; a later round is no death."""
+        """Return whether two other survivors died before their checksums, or are excluded. Being ahead is no death."""
         context = self.context
-        silent = self._silent(chunk, run) - context.statements.of(PRODUCTS[run], self.enrolled.id).keys()
+        silent = self._silent(chunk, run) - context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
         dead = {who for who in silent if not context.is_here(who) and context.heard_at(who) > -np.inf}
         excluded = context.convictions.keys() & self.survivors
         return self._signed(chunk).signer not in excluded and len(dead | excluded) > 1

@@ -1,4 +1,4 @@
-"""The recount of a star: if products did not show that the center's result is the sum, the center shows the uploads.
+"""The recount of a star: if checksums did not show that the center's result is the sum, the center shows the uploads.
 
 Leaves may lack links with each other, so each requests the other survivors' masked uploads from the center, one at a
 time. It learns what the center knows anyway. If they are what their senders had committed to, it signs whether they add
@@ -47,7 +47,7 @@ class StarRecount:
         context, statements, session = self.context, self.context.statements, self.enrolled.id
         is_center, digests = context.terms.me == self._center, self.holdings.result_digests()
         effects = [] if masks is None or is_center or self._has_compared else self._compare(masks)
-        effects += self._tell() + self._show_products()
+        effects += self._tell() + self._show_checksums()
         agree = {who for who, each in statements.of(Recount, session).items() if each.digests == digests}
         agree |= {each.signer for each in adopters(statements, session, results_digest(digests))}
         false = statements.signed(FalseSum, session).items()
@@ -64,7 +64,7 @@ class StarRecount:
             self._check.close(CHUNK, Verdict.AGREED if CHUNK in self._check.contradicted else Verdict.COMPARED)
             return effects
         elif CHUNK not in self._check.contradicted and self._check.passes_late(CHUNK):
-            self._check.close(CHUNK, Verdict.PASSED)  # A center that had all products in time shows nothing any more.
+            self._check.close(CHUNK, Verdict.PASSED)  # A center that had all checksums in time shows nothing any more.
             return effects
         elif self._awaits_leaves(agree) if is_center else self._awaits_center():
             return effects
@@ -93,7 +93,7 @@ class StarRecount:
     def _awaits_leaves(self, agree: set[int]) -> bool:
         context, deadlines = self.context, self.context.deadlines
         shown = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)
-        # Only the center sees that a leaf is gone. The others first wait 9 stages for its products.
+        # Only the center sees that a leaf is gone. The others first wait 9 stages for its checksums.
         deadlines.set(Wait.RECOUNTED, (9 + 4) * deadlines.stage + usual_seconds(shown))
         busy = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
         is_over = deadlines.is_due(Wait.RECOUNTED) or context.are_gone(busy - agree, Wait.RECOUNTERS_GONE)
@@ -133,7 +133,7 @@ class StarRecount:
         self.holdings.asked.add((number, center))
         return [Send(terms.roster[center], Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, number))]
 
-    def _show_products(self) -> list[Effect]:
+    def _show_checksums(self) -> list[Effect]:
         """Show the center what the check was made of: a leaf may have told it something else than other leaves."""
         context, deadlines = self.context, self.context.deadlines
         if not context.traffic.may_answer((self._center, "products"), deadlines.now, deadlines.stage):

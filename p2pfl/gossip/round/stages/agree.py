@@ -62,7 +62,7 @@ class Agree:
         if context.terms.me not in self.enrolled.aggregators:
             return []
         uploaders = set(members) - missing
-        for who in context.suspended.paused:
+        for who in context.suspended.for_losses:
             if len(self._alike.hidden(uploaders - {who})) >= self.enrolled.min_survivors:
                 uploaders.discard(who)
         return [

@@ -118,7 +118,7 @@ class Enroll:
         # The others stay in the attempt before for up to five stages, as they measure them.
         again = 4 * deadlines.stage + (5 * deadlines.longest_stage if terms.guards.keeps_step else 0.0)
         deadlines.set(Wait.ALONE, longest if self.attempt == 0 else again)
-        if (context.suspended.aside is not None or context.suspended.follows_failure) and self.attempt == 0:
+        if (context.suspended.for_standstill is not None or context.suspended.follows_failure) and self.attempt == 0:
             deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
         return effects
 
@@ -185,16 +185,16 @@ class Enroll:
         else:
             deadlines.set(Wait.CLOSE, 2 * deadlines.stage)
         # In a star only the center knows whom to wait for.
-        are_all_here = expected - self._set_aside() <= set(adverts) and terms.center in (None, terms.me)
+        are_all_here = expected - self._suspended() <= set(adverts) and terms.center in (None, terms.me)
         if not (are_all_here or self._is_closed) or not self._are_enough or self._awaits_more:
             return []
         if self._gathered_at is None:
             self._gathered_at, self._gathered = deadlines.now, frozenset(adverts)
             self._has_gathered_first |= self.attempt == 0
-        aside = self._set_aside()
+        aside = self._suspended()
         self._await_leaders(len(adverts))
         if terms.me in aside:
-            return self._stand_aside()
+            return self._wait_while_suspended()
         place = sorted(adverts.keys() - aside, key=lambda who: context.rank(self.attempt, who)).index(terms.me)
         deadlines.set(Wait.LEAD, place * deadlines.stage)
         if deadlines.is_due(Wait.ENROLLMENT):
@@ -220,7 +220,7 @@ class Enroll:
         self._leaders = leaders
         deadlines.set(Wait.ENROLLMENT, seconds)
 
-    def _stand_aside(self) -> list[Effect]:
+    def _wait_while_suspended(self) -> list[Effect]:
         """Give up the attempt if the others find no session: some of them may think that they stand aside, too."""
         deadlines, proposed = self.context.deadlines, self.context.statements.of(Enrollment, self.attempt).values()
         is_joined = any(len(self._joined(each)) > self._few for each in proposed)
@@ -465,10 +465,10 @@ class Enroll:
         A liar could hold one of them in the round before, and so be needed whenever it is its turn.
         """
         context, may_begin = self.context, self.context.terms.may_begin
-        if context.suspended.aside is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
+        if context.suspended.for_standstill is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
             return False
         here = set(context.statements.signed(Advert, 0))
-        out = context.suspects | self._unfit(context.suspended.resting) | {context.suspended.aside}
+        out = context.suspects | self._unfit(context.suspended.for_mismatch) | {context.suspended.for_standstill}
         return not may_begin(here - out) and may_begin((here | context.linked) - out)
 
     def _leaves_many_behind(self, members: Collection[int]) -> bool:
@@ -487,7 +487,7 @@ class Enroll:
             there = set(self._expected)
         else:
             return False
-        aside = self._set_aside()
+        aside = self._suspended()
         taken = set(members) - aside
         behind = there.difference(taken, aside, context.suspects, self._outvoted, self._silent)
         return len(behind) > self._few and len(taken) < threshold(len(taken | behind))
@@ -504,14 +504,14 @@ class Enroll:
 
     # Who has no part
 
-    def _set_aside(self) -> frozenset[int]:
+    def _suspended(self) -> frozenset[int]:
         """Return who has no part in the session, and does not lead."""
-        context, unfit = self.context, self._unfit(self.context.suspended.resting)
-        if context.suspended.aside is None:
+        context, unfit = self.context, self._unfit(self.context.suspended.for_mismatch)
+        if context.suspended.for_standstill is None:
             return unfit
         # Members that are about to advert count, or a liar could propose a session with itself before they do.
         here = {*context.statements.signed(Advert, self.attempt), *(() if self._is_closed else self._expected)}
-        aside = unfit | {context.suspended.aside}
+        aside = unfit | {context.suspended.for_standstill}
         return aside if self._awaits_held_back or context.terms.may_begin(here - context.suspects - aside) else unfit
 
     def _unfit(self, resting: frozenset[int]) -> frozenset[int]:
@@ -542,7 +542,7 @@ class Enroll:
 
     def _to_propose(self, came: Collection[int]) -> set[int]:
         """Return whom to propose of these members: at first not one that failed earlier rounds, if T are left."""
-        context, aside = self.context, self._set_aside()
+        context, aside = self.context, self._suspended()
         members = {who for who in came if not self._is_left_out(who)} - context.suspects - aside - self._outvoted
         rest, here = members - {context.suspended.unready}, self._expected.union(members) - aside
         are_enough = context.terms.may_begin(rest) and len(rest) >= threshold(len(here))
@@ -609,7 +609,7 @@ class Enroll:
         if enrollment.base != self._common_base(enrollment.members):
             return False  # Its leader is no suspect for that: the others may never see it, and go on without this peer.
         # Members can differ about who rests: not all have seen the same mismatches.
-        aside = self._unfit(frozenset()) if is_backed else self._set_aside()
+        aside = self._unfit(frozenset()) if is_backed else self._suspended()
         # Evading a suspension: a leader brings in a member that has to stand aside.
         if not aside.isdisjoint(enrollment.members) or self._may_yet_be_measured(enrollment.members):
             return False
@@ -651,9 +651,9 @@ class Enroll:
         context, deadlines = self.context, self.context.deadlines
         adverts = {who for kind, who in self._came_at if kind == Advert.kind}
         left_out = (self._expected | adverts).difference(
-            enrollment.members, context.suspects, self._outvoted, self._silent, self._set_aside()
+            enrollment.members, context.suspects, self._outvoted, self._silent, self._suspended()
         )
-        here = self._expected.union(enrollment.members) - self._set_aside()
+        here = self._expected.union(enrollment.members) - self._suspended()
         if len(here - left_out) < threshold(len(here)):
             since = max(since, self._closes_at(leader))
         # A leader asks for adverts only once it has signed its own.
@@ -683,7 +683,7 @@ class Enroll:
         came = self._came_at.get((Enrollment.kind, leader), deadlines.now)
         able = {who for (kind, who), at in self._came_at.items() if kind == Advert.kind and at <= came}
         able.update(enrollment.members, self._expected if self._gathered_at is None else self._gathered)
-        able -= context.suspects | self._set_aside()
+        able -= context.suspects | self._suspended()
         before = sum(context.rank(self.attempt, who) < context.rank(self.attempt, leader) for who in able)
         if self._gathered_at is None or not before:
             return not before

@@ -91,12 +91,12 @@ class LocalTraining:
 
 
 def pay_for_steps(budget: ExampleBudget, checkpoints: Checkpoints, round: Round) -> bool:
-    """Record a round's local steps in the ledger, if the privacy budget allows them; return whether it does.
+    """Record a round's local steps in the upload log, if the privacy budget allows them; return whether it does.
 
     Called before the steps are made, so that a crash cannot leave steps that were not counted.
 
     Raises:
-        StoreFailed: the ledger cannot be written.
+        StoreFailed: the upload log cannot be written.
     """
     if not budget.allows(checkpoints.steps + budget.steps):
         return False

@@ -153,7 +153,7 @@ class _Run:
         initial = mapped(peer.initial.take(), run_path)
         charter = peer.federation.charter
         budget, examples = charter.budget, charter.example_budget
-        found = keep_seed(run_path, peer.seed, config.seed)  # before there is a ledger; see `seed_for`
+        found = keep_seed(run_path, peer.seed, config.seed)  # before there is an upload log; see `seed_for`
         opened = Checkpoints.open(
             run_path / STATE_FOLDER,
             peer.plan.charter,

@@ -104,7 +104,7 @@ class VerticalKind(Kind[VerticalCharter]):
     def run(self, job: Own, runtime: Runtime) -> Result:
         """Run the member's script. Each attempt draws all its secrets from the operating system."""
         from p2pfl.crypto.suite import suite
-        from p2pfl.gossip.vertical.machine import LIFE_BYTES, ScriptMachine
+        from p2pfl.gossip.vertical.machine import INCARNATION_BYTES, ScriptMachine
         from p2pfl.gossip.vertical.script import Script, computed
         from p2pfl.node.jobs.machine_job import run_machine
         from p2pfl.node.jobs.vertical import files
@@ -128,7 +128,7 @@ class VerticalKind(Kind[VerticalCharter]):
 
         others = {PeerId(each.peer_id): each.name for each in charter.members if each.name != job.member}
         machine = ScriptMachine(
-            charter.hash(), others, os.urandom(LIFE_BYTES), attempt, terms.patience, runtime.progress
+            charter.hash(), others, os.urandom(INCARNATION_BYTES), attempt, terms.patience, runtime.progress
         )
         try:
             run_machine(job, runtime, machine, threads=os.cpu_count() or 1)

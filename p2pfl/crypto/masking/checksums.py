@@ -6,7 +6,7 @@ They are multiplied by two random matrices, modulo 2^b:
     Y = A X            A: PRODUCTS x rows, entries of 8 bits
     P = B vec(Y)       B: PRODUCTS x (PRODUCTS W), entries of 32 bits
 
-P is linear in x. So the sum of the members' products must equal the product of the sum.
+P is linear in x. So the sum of the members' checksums must equal the checksum of the sum.
 
 **Probability of missing an error.** Let E be the difference between the claimed and the correct sum, and 2^k the
 highest power of two that divides all its entries. Then E_ij / 2^k is odd for some i, j. If (row E)_j = 0 modulo 2^b for
@@ -40,10 +40,10 @@ from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD
 from p2pfl.crypto.suite import Suite
 
-PRODUCTS = 16
+CHECKSUMS = 16
 """With 16 rows, each wrong sum goes unnoticed with a probability of at most 2^-15."""
-PRODUCT_BYTES = HEADER_BYTES + 4 * PRODUCTS
-"""The length of what `products` returns for a chunk."""
+CHECKSUM_BYTES = HEADER_BYTES + 4 * CHECKSUMS
+"""The length of what `checksums` returns for a chunk."""
 _MIN_WIDTH, _USUAL_WIDTH = 16, 512
 """The words in a row. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
 much larger than the chunk."""
@@ -58,8 +58,8 @@ Source = Callable[[int, memoryview], None]
 """A function that writes a chunk's bytes from an offset on, a multiple of 16, into a buffer."""
 
 
-def products(suite: Suite, layout: Layout, index: int, challenge: bytes, sources: Sequence[Source]) -> list[bytes]:
-    """Return the headers and products of several versions of one chunk, with the same random matrices.
+def checksums(suite: Suite, layout: Layout, index: int, challenge: bytes, sources: Sequence[Source]) -> list[bytes]:
+    """Return the headers and checksums of several versions of one chunk, with the same random matrices.
 
     Args:
         suite: the charter's suite.
@@ -69,15 +69,15 @@ def products(suite: Suite, layout: Layout, index: int, challenge: bytes, sources
         sources: the versions of the chunk, for example one for each member.
 
     Returns:
-        `PRODUCT_BYTES` for each source: the header, then the products as little-endian 32-bit words.
+        `CHECKSUM_BYTES` for each source: the header, then the checksums as little-endian 32-bit words.
     """
     place, size = layout.chunk(index), layout.bits // 8
     count = (place.size - HEADER_BYTES) // size
     width = _width(count)
-    right_bytes = PRODUCTS * PRODUCTS * width * 4
-    random = np.empty(right_bytes + -(-count // width) * PRODUCTS, np.uint8)
+    right_bytes = CHECKSUMS * CHECKSUMS * width * 4
+    random = np.empty(right_bytes + -(-count // width) * CHECKSUMS, np.uint8)
     suite.keystream(challenge).expand_into(0, random.data)
-    right, left = random[:right_bytes].view("<u4").reshape(PRODUCTS, -1), random[right_bytes:].reshape(-1, PRODUCTS)
+    right, left = random[:right_bytes].view("<u4").reshape(CHECKSUMS, -1), random[right_bytes:].reshape(-1, CHECKSUMS)
     mixed = [_mixed(source, left, count, size).astype(np.uint32).reshape(-1) for source in sources]
     results = np.array([np.einsum("ij,j->i", right, each) for each in mixed], "<u4") & _mask(layout.bits)
     return [_header(source) + each.tobytes() for source, each in zip(sources, results, strict=True)]
@@ -88,7 +88,7 @@ def _mixed(source: Source, left: Bytes, count: int, size: int) -> NDArray[Any]:
     loops, width = compiled(), _width(count)
     wide = 4 if loops is None else max(2, size)
     # Rows that are a power of two apart would compete for the same places in the cache.
-    total = aligned(PRODUCTS, width + LINE_BYTES // wide, np.dtype(f"u{wide}"))
+    total = aligned(CHECKSUMS, width + LINE_BYTES // wide, np.dtype(f"u{wide}"))
     total.fill(0)
     if loops is not None and isinstance(source, _Stored) and wide == size:
         loops.multiply(size, total, left, source.chunk[HEADER_BYTES:], width)
@@ -169,27 +169,27 @@ def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequ
 
 
 def pads(suite: Suite, challenge: bytes, masks: Sequence[Mask]) -> bytes:
-    """Return what a member adds to its products to hide them: a short mask for each pair of members.
+    """Return what a member adds to its checksums to hide them: a short mask for each pair of members.
 
     Args:
         suite: the charter's suite.
-        challenge: the key that `products` used; it must never be used again.
+        challenge: the key that `checksums` used; it must never be used again.
         masks: the member's pair masks, with its signs.
 
     Returns:
-        `PRODUCT_BYTES`. In the sum over all members the pads cancel.
+        `CHECKSUM_BYTES`. In the sum over all members the pads cancel.
     """
-    total: NDArray[Any] = np.zeros(PRODUCT_BYTES // 4, "<u4")
+    total: NDArray[Any] = np.zeros(CHECKSUM_BYTES // 4, "<u4")
     info = canonical(["p2pfl/audit-pad/1", suite.name])
     for mask in masks:
-        pad = np.frombuffer(suite.hkdf(mask.key, challenge, info, PRODUCT_BYTES), "<u4")
+        pad = np.frombuffer(suite.hkdf(mask.key, challenge, info, CHECKSUM_BYTES), "<u4")
         (np.add if mask.sign > 0 else np.subtract)(total, pad, out=total)
     return total.tobytes()
 
 
 def add_up(bits: int, parts: Sequence[bytes]) -> bytes:
-    """Return the sum of members' products or pads, for a ring of `bits` bits."""
-    total: NDArray[Any] = np.zeros(PRODUCT_BYTES // 4, "<u4")
+    """Return the sum of members' checksums or pads, for a ring of `bits` bits."""
+    total: NDArray[Any] = np.zeros(CHECKSUM_BYTES // 4, "<u4")
     for each in parts:
         total += np.frombuffer(each, "<u4")
     total[HEADER_BYTES // 4 :] &= _mask(bits)

@@ -26,7 +26,7 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     terms, enrolled = context.terms, holdings.enrolled
     survivors = set(() if holdings.certificate is None else holdings.certificate.survivors)
     lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
-    if not terms.guards.pauses or not lost or not holdings.is_member:
+    if not terms.guards.suspends_for_losses or not lost or not holdings.is_member:
         return set()
     if terms.center is not None:
         return _causes_in_star(context, holdings, survivors - {terms.me}) if terms.center == terms.me else set()
@@ -52,13 +52,13 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
 
 
 def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> set[int]:
-    """Return the leaves that were silent, or may have signed false products. The center knows that its sum is right."""
+    """Return the leaves that were silent, or may have signed false checksums. The center knows its sum is right."""
     if not context.terms.checks_all:
         return leaves if any(not each.is_unchecked for each in holdings.refuted.values()) else set()
     for kind in (Reveal, Challenge, Products):
         if silent := leaves.difference(context.statements.signed(kind, holdings.enrolled.id)):
             return silent
-    return set()  # `p2pfl.gossip.group.suspension` finds whose products are wrong.
+    return set()  # `p2pfl.gossip.group.suspension` finds whose checksums are wrong.
 
 
 @dataclass
@@ -68,7 +68,7 @@ class _Record:
     """How many sums the pause still lasts; below zero, how many there were since."""
 
 
-class Pauses:
+class Losses:
     """Whom one peer leaves out, and for how long."""
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class Pauses:
         self._splits = 0
 
     @property
-    def paused(self) -> tuple[int, ...]:
+    def suspended(self) -> tuple[int, ...]:
         """The members that pause now, the latest first."""
         return tuple(who for who, record in reversed(self._records.items()) if record.left > 0)
 

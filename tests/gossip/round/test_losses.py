@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl.core.trace import MemberConvicted, Note
-from p2pfl.gossip.round.pauses import FORGIVEN, Pauses
+from p2pfl.gossip.round.losses import FORGIVEN, Losses
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.standard import Case, standard_network
 from tests.gossip.round.test_blame import ProtectedStar
@@ -35,7 +35,7 @@ def test_a_member_that_hinders_the_others_costs_no_chunk(lie: str) -> None:
     assert all(outcomes(network, place) == ["full"] * 6 for place in (0, 2, 3))
 
 
-def test_the_center_of_a_star_gets_around_a_leaf_with_false_products(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_center_of_a_star_gets_around_a_leaf_with_false_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.gossip.group.plan.stars", lambda *_: ((0, (0, 1, 2, 3)),))
     pump = ProtectedStar(4, rounds=8)
     pump.slanders = frozenset({2})
@@ -45,16 +45,16 @@ def test_the_center_of_a_star_gets_around_a_leaf_with_false_products(monkeypatch
 
 
 def test_a_member_that_always_withholds_costs_few_rounds() -> None:
-    pauses, lost = Pauses(), []
+    pauses, lost = Losses(), []
     for round in range(200):
-        causes = {1} - set(pauses.paused)
+        causes = {1} - set(pauses.suspended)
         lost += [round] if causes else []
         pauses.note(range(4), causes)
     assert lost == [0, 1, 6, 23, 88, 153]
 
 
 def test_rare_accidents_cost_nothing() -> None:
-    pauses = Pauses()
+    pauses = Losses()
     for round in range(5 * FORGIVEN):
         pauses.note(range(4), {1} if round % FORGIVEN == 0 else ())
-        assert not pauses.paused
+        assert not pauses.suspended
