@@ -1,16 +1,15 @@
 """The ledger in memory: a set of entries that only grows, sorted by job. `rules` says what follows from it."""
 
+from bisect import insort
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.ledger import Content, Entry, Propose
 
 C = TypeVar("C", bound=Content)
-MAX_ABOUT_A_JOB = 16
-"""How many entries of one author about one job count. An honest member writes at most six."""
 
 
 @dataclass(frozen=True)
@@ -23,28 +22,46 @@ class Version:
 
 @dataclass
 class JobEntries:
-    """All entries about one job under one version, in the order of their arrival. The proposal may be missing yet."""
+    """All entries about one job under one version. The proposal may be missing yet.
+
+    Every entry counts. If some were dropped, their order of arrival would decide which; or, with any other choice, a
+    dishonest member could push its own signature out after the job has begun.
+
+    Attributes:
+        entries: in the order of their arrival. Rules read them through `of`, whose order is the same at all members.
+    """
 
     id: str
     version: str
     entries: list[Entry] = field(default_factory=list)
     proposal: Propose | None = None
     proposer: str = ""
+    _by_type: dict[type, dict[str, list[Entry]]] = field(default_factory=dict, repr=False)
+
+    def add(self, entry: Entry) -> None:
+        """Add an entry about this job that is not here yet."""
+        content = entry.body.content
+        self.entries.append(entry)
+        by_author = self._by_type.setdefault(type(content), {})
+        insort(by_author.setdefault(entry.author, []), entry, key=lambda each: (each.body.at, each.id))
+        if isinstance(content, Propose):
+            self.proposal, self.proposer = content, entry.author
 
     def of(self, kind: type[C], author: str | None = None) -> Iterator[tuple[Entry, C]]:
-        """Yield the entries of one type with their contents: those of one author, or of all."""
-        for entry in self.entries:
-            content = entry.body.content
-            if type(content) is kind and author in (None, entry.body.author):
-                yield entry, content
+        """Yield the entries of one type with their contents, of one author or of all: by author, its time, and id."""
+        by_author = self._by_type.get(kind, {})
+        for name in sorted(by_author) if author is None else (author,):
+            for entry in by_author.get(name, ()):
+                yield entry, cast("C", entry.body.content)
 
     def first(self, kind: type[C], author: str) -> C | None:
-        """Return the content of an author's first entry of a type. An honest member writes only one."""
+        """Return the content of an author's earliest entry of a type. An honest member writes only one."""
         return next((content for _, content in self.of(kind, author)), None)
 
-
-def _has_room(job: JobEntries, author: str) -> bool:
-    return sum(entry.body.author == author for entry in job.entries) < MAX_ABOUT_A_JOB
+    def firsts(self, kind: type[C]) -> dict[str, C]:
+        """Return the content of each author's earliest entry of a type, by author."""
+        by_author = self._by_type.get(kind, {})
+        return {name: cast("C", by_author[name][0].body.content) for name in sorted(by_author)}
 
 
 class Ledger:
@@ -84,14 +101,9 @@ class Ledger:
         self.entries.append(entry)
         self.counts[body.version, body.author] += 1
         self.last[body.version, body.author] = entry.id
-        found = self.jobs.get((body.version, job))
-        if found is None:
-            found = self.jobs[body.version, job] = JobEntries(job, body.version)
-        # A liar's thousand starts and signatures of one job would make every look at that job take long.
-        if isinstance(body.content, Propose) or len(found.entries) < MAX_ABOUT_A_JOB or _has_room(found, body.author):
-            found.entries.append(entry)
-        if isinstance(body.content, Propose):
-            found.proposal, found.proposer = body.content, body.author
+        if (body.version, job) not in self.jobs:
+            self.jobs[body.version, job] = JobEntries(job, body.version)
+        self.jobs[body.version, job].add(entry)
 
     def place(self, entry: str) -> int | None:
         """Return the place of the entry with this id in `entries`; None if it is not here."""

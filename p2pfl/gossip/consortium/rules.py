@@ -1,15 +1,16 @@
 """What follows from a ledger, as pure functions: who takes part in a job, whether it is in force, what is left to do.
 
-Whether a job is in force does not depend on the order in which entries arrived. The only times that count are a
-member's own. docs/design/consortium.md gives the reason for each rule.
+Members with the same entries see the same state, in whatever order these arrived. Another member's time only orders
+that member's own entries. docs/design/consortium.md gives the reason for each rule.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
+from itertools import islice
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import Approve, End, Propose, Refuse, Sign, Start, Withdraw
+from p2pfl.core.ledger import Approve, End, Entry, Propose, Refuse, Sign, Start, Withdraw
 from p2pfl.core.text import size_text
 from p2pfl.crypto.charter import commitment_to
 from p2pfl.gossip.consortium.entries import charter_name
@@ -102,37 +103,44 @@ def proposal_of(job: JobEntries) -> Propose:
 
 def lineups(ledger: Ledger, job: JobEntries) -> list[Participants]:
     """Return the valid starts of a job. Only a proposer that lies, or whose backup was restored, writes two."""
-    proposal, found = proposal_of(job), []
+    proposal, valid = proposal_of(job), []
+    invited = set(proposal.invited)
     approvals = {entry.id: (entry.author, content) for entry, content in job.of(Approve)}
+    # Grouped once, so that a dishonest member's many starts and signatures cost their sum, and not their product.
+    signs_of: dict[str, list[tuple[str, Sign]]] = {}
+    for entry, sign in job.of(Sign):
+        signs_of.setdefault(sign.start, []).append((entry.author, sign))
     for entry, start in job.of(Start, job.proposer):
         members = dict(approvals[each] for each in start.approvals if each in approvals)
         is_whole = len(members) == len(start.approvals) >= proposal.min_members
-        if is_whole and job.proposer in members and members.keys() <= {*proposal.invited}:
-            found.append(Participants(entry.id, members, _signs(ledger, job, entry.id, members)))
-    return sorted(found, key=lambda each: each.start)
+        if is_whole and job.proposer in members and members.keys() <= invited:
+            valid.append(Participants(entry.id, members, _signs(ledger, job, signs_of.get(entry.id, ()), members)))
+    return sorted(valid, key=lambda each: each.start)
 
 
-def _signs(ledger: Ledger, job: JobEntries, start: str, members: Mapping[str, Approve]) -> dict[str, Sign]:
+def _signs(
+    ledger: Ledger, job: JobEntries, signs: Iterable[tuple[str, Sign]], members: Mapping[str, Approve]
+) -> dict[str, Sign]:
     """Return the signatures of the charter that most members have signed. An honest member signs only the right one."""
     version, name = ledger.versions[job.version].charter, charter_name(job.id)
     by_charter: dict[str, dict[str, Sign]] = {}
-    for entry, sign in job.of(Sign):
-        member = version.member(entry.author)
-        if sign.start != start or member is None or entry.author not in members:
+    for author, sign in signs:
+        member = version.member(author)
+        if member is None or author not in members:
             continue
         # A salt that is not the committed one would let its member choose the groups.
-        if commitment_to(bytes.fromhex(sign.salt), name, 1, member.peer_id) == members[entry.author].commitment:
-            by_charter.setdefault(sign.charter, {})[entry.author] = sign
+        if commitment_to(bytes.fromhex(sign.salt), name, 1, member.peer_id) == members[author].commitment:
+            by_charter.setdefault(sign.charter, {}).setdefault(author, sign)
     return max(by_charter.items(), key=lambda item: (len(item[1]), item[0]), default=("", {}))[1]
 
 
 def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     """Return how far a job is for the member `me`; for an auditor, `me` is empty."""
     proposal, own_sign = proposal_of(job), job.first(Sign, me)
-    ends = {entry.author: content for entry, content in job.of(End)}
-    refused = {entry.author for entry, _ in job.of(Refuse)}
+    ends = job.firsts(End)
+    refused = set(job.firsts(Refuse))
     gone = refused | ends.keys()
-    approvers = {entry.author for entry, _ in job.of(Approve)}
+    approvers = set(job.firsts(Approve))
     approved = tuple(name for name in proposal.invited if name in approvers and name not in gone)
     starts = [each for each in lineups(ledger, job) if own_sign is None or each.start == own_sign.start]
     lineup = max(starts, key=lambda each: (me in each.members, each.is_in_force), default=None)
@@ -143,12 +151,12 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
         state, waits_for = State.WITHDRAWN, ()
     elif lineup is not None:
         out = gone & lineup.members.keys()
-        state = State.REFUSED if out & refused else State.LAPSED if out else State.SIGNING
+        state = _dead_state(out, refused) if out else State.SIGNING
         waits_for = lineup.members.keys() - lineup.signs.keys()
     else:
         out = gone & {*proposal.invited}
         is_dead = job.proposer in out or len(proposal.invited) - len(out) < proposal.min_members
-        state = State.WAITING if not is_dead else State.REFUSED if out & refused else State.LAPSED
+        state = _dead_state(out, refused) if is_dead else State.WAITING
         waits_for = ({*proposal.invited} - approvers - gone) or {job.proposer}
     # Nobody signs under an earlier version, but a signature from before the change may still be on its way.
     if job.version != ledger.present and state in (State.WAITING, State.SIGNING) and own_sign is None:
@@ -158,6 +166,24 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     if state.is_open and has_other_key(ledger, job.version, me):
         state = State.LAPSED
     return JobStatus(state, lineup, approved, tuple(sorted(waits_for)) if state.is_open else ())
+
+
+def _dead_state(out: set[str], refused: set[str]) -> State:
+    """Return the state of a job that cannot come into force without the members `out`."""
+    return State.REFUSED if out & refused else State.LAPSED
+
+
+def proof_of(job: JobEntries, participants: Participants) -> list[Entry]:
+    """Return the entries that show how a job ran, in the order of their arrival: at most one of a type by an author."""
+    start = next(content for entry, content in job.of(Start, job.proposer) if entry.id == participants.start)
+    ids = {job.id, participants.start, *start.approvals}
+    for name, counted in participants.signs.items():
+        ids.add(next(entry.id for entry, sign in job.of(Sign, name) if sign == counted))
+    statements: list[tuple[type[End | Refuse | Withdraw], str]] = [(End, name) for name in participants.members]
+    statements += [(kind, name) for kind in (Refuse, Withdraw) for name in job.firsts(kind)]
+    for kind, name in statements:
+        ids.update(entry.id for entry, _ in islice(job.of(kind, name), 1))
+    return [entry for entry in job.entries if entry.id in ids]
 
 
 def has_other_key(ledger: Ledger, version: str, me: str) -> bool:
@@ -207,10 +233,10 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
         # Others that have signed wait for this member, unless it tells them that it never will. And an approval that
         # the start has left out must end, or a second start could run a job that the member takes to be over.
         return Duty.LAPSE if has_signed or seen.lineup is not None else None
-    if lineup is not None:
-        return Duty.LAPSE if is_old else None if has_signed else Duty.SIGN
     if is_old:
         return Duty.LAPSE
+    if lineup is not None:
+        return None if has_signed else Duty.SIGN
     have_all_answered = me == job.proposer and seen.waits_for == (me,)
     return Duty.START if have_all_answered and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
 
@@ -237,13 +263,13 @@ def start_of(ledger: Ledger, job: JobEntries) -> Start:
 
 def open_jobs(ledger: Ledger, me: str) -> list[str]:
     """Return the ids of the jobs that take one of a member's places. Its own proposals do so from their start."""
-    found = []
+    ids = []
     for job in ledger.proposals():
         if job.first(End, me) is None and job.first(Approve, me) is not None:
             seen = standing(ledger, job, me)
             if seen.state.is_open and (job.proposer != me if seen.lineup is None else me in seen.lineup.members):
-                found.append(job.id)
-    return found
+                ids.append(job.id)
+    return ids
 
 
 def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
@@ -323,10 +349,10 @@ def agreed_result(job: JobEntries, lineup: Participants, me: str, colluders: int
     """Return the result that more than `colluders` other members name, or all of them, and who names it."""
     others = lineup.members.keys() - {me}
     named: dict[str, dict[str, End]] = {}
-    for entry, end in job.of(End):
-        if entry.author in others and end.outcome == "done" and end.result is not None:
-            named.setdefault(end.result, {})[entry.author] = end
+    for name, end in job.firsts(End).items():
+        if name in others and end.outcome == "done" and end.result is not None:
+            named.setdefault(end.result, {})[name] = end
     best = max(named.values(), key=len, default={})
     if len(best) <= min(colluders, len(others) - 1):
         return None
-    return next(iter(best.values())), tuple(sorted(best))
+    return next(iter(best.values())), tuple(best)

@@ -279,7 +279,7 @@ def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
         if job.id == but or lineup is None or not lineup.signs or not (lineup.is_in_force or seen.state.is_open):
             continue
         datasets = {name: approval.dataset for name, approval in lineup.members.items()}
-        results = Counter(end.result for entry, end in job.of(End) if entry.author in datasets and end.result)
+        results = Counter(end.result for name, end in job.firsts(End).items() if name in datasets and end.result)
         own = job.first(End, file.me)
         result = own.result if own is not None and own.result else max(results, key=results.__getitem__, default=None)
         is_own, folder = job.first(Sign, file.me) is not None, JobFolder.of(file.home, job.id).path

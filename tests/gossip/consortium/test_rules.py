@@ -277,3 +277,27 @@ def test_an_entry_beyond_the_limit_is_neither_written_nor_read(table):
     large = Approve(job="0" * 64, commitment="0" * 64, dataset="loans", conditions={"x": "y" * MAX_ENTRY_BYTES})
     with pytest.raises(InvalidConfig, match="may have 16384"):
         table.a.entry(large)
+
+
+def test_a_flood_and_contradicting_ends_give_the_same_state_in_any_order(table):
+    job = table.propose("abc", min_members=3)
+    for number in range(20):
+        table.c.write(table.c.approval(job).model_copy(update={"dataset": f"other-{number}"}))
+    table.start(job, "abc")
+    table.sign(job, "abc")
+    table.b.end(job, "failed")
+    table.c.end(job, "failed")
+    table.c.now = 1
+    table.c.end(job)
+
+    def seen(entries):
+        ledger = ledger_under()
+        for entry in entries:
+            ledger.add(entry)
+        return [standing(ledger, ledger.job(job.id), name) for name in NAMES]
+
+    entries = table.ledger.entries
+    assert [each.state for each in seen(entries)] == [State.RUNNING, State.FAILED, State.FAILED, State.FAILED]
+    for seed in range(10):
+        assert seen(random.Random(seed).sample(entries, len(entries))) == seen(entries)
+    assert len(rules.proof_of(job, standing(table.ledger, job, "a").lineup)) == 1 + 3 + 1 + 3 + 2
