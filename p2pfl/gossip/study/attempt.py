@@ -55,12 +55,12 @@ class Attempt:
         me: PeerId,
         secrets: Mapping[PeerId, bytes],
         suite: Suite,
-        seat: StudyMember,
+        member: StudyMember,
         study: Sums[bytes],
     ) -> None:
         self.id = chain[:ID_BYTES]
         self._chain, self._me, self._secrets = chain, me, dict(secrets)
-        self._suite, self._seat, self._study = suite, seat, study
+        self._suite, self._member, self._study = suite, member, study
         self._asked = np.zeros(0)
 
     def advance(self, total: Array | None) -> Masked | Ended:
@@ -70,15 +70,15 @@ class Attempt:
             if total is None:
                 ask = next(self._study)
             else:
-                ask = self._study.send(from_words(total, self._asked, self._seat.members))
+                ask = self._study.send(from_words(total, self._asked, self._member.members))
             while not ask.values.size:  # A message cannot have an empty payload, and an empty sum needs none.
                 ask = self._study.send(ask.values)
         except StopIteration as end:
             return Ended(self._suite.hash(canonical([self._chain, last])), end.value)
-        self._asked, words = ask.values, to_words(ask.values, self._seat.entropy)
+        self._asked, words = ask.values, to_words(ask.values, self._member.entropy)
         self._chain = self._suite.hash(canonical([self._chain, last, ask.label, *words.shape]))
-        is_direct = words.nbytes * len(self._secrets) <= DIRECT_BYTES or len(words) < self._seat.members
-        pieces = [words] if is_direct else np.array_split(words, self._seat.members)
+        is_direct = words.nbytes * len(self._secrets) <= DIRECT_BYTES or len(words) < self._member.members
+        pieces = [words] if is_direct else np.array_split(words, self._member.members)
         streams = {
             peer: self._suite.keystream(pair_mask_key(self._suite, secret, self._chain, self._me, peer))
             for peer, secret in self._secrets.items()

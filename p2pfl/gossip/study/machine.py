@@ -16,7 +16,7 @@ from p2pfl.core import machine as m
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import Malformed, P2pflError, RoundFailed, WrongCharter
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.study import MAX_SUM_BYTES, Array, StudyMember, Sums
+from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.core.text import elapsed_text
 from p2pfl.core.trace import Note, Waiting
 from p2pfl.core.upload_log import Answered
@@ -31,6 +31,8 @@ MAX_STARTS = 4
 TICK, QUIET, LONGEST_PAUSE, LINGER = 1.0, 5.0, 30.0, 10.0
 """Seconds: between signs of life; after which a member counts as silent; at most between two requests for a part; and
 for which a member that has the answer stays for those that do not."""
+EARLY_BYTES = 32 << 20
+"""The bytes, of all other members together, that are taken of a sum whose size this member does not know yet."""
 
 
 class Topic(IntEnum):
@@ -103,7 +105,7 @@ class StudyMachine:
         self._roster, me = tuple(party.names), party.me
         self._others = tuple(peer for peer in self._roster if peer != me)
         place, members = self._roster.index(me), len(self._roster)
-        self._seat = StudyMember(
+        self._member = StudyMember(
             party.names[me], place, members, party.min_rows, entropy, partial(_expand, suite), tell
         )
         self._pair = key_pair(suite.agreement, entropy(32))
@@ -115,6 +117,8 @@ class StudyMachine:
         """None while this member computes or writes."""
         self._pieces: list[Array] = []
         self._inbox: dict[tuple[PeerId, int, int], tuple[bytes, m.Block]] = {}
+        self._postponed: set[PeerId] = set()
+        """Whose part of the next sum was refused, because it came early and was large."""
         self._sent: dict[tuple[PeerId, int, int], m.SendBulk] = {}
         self._answers = {each.chain: each for each in earlier}
         self._ends: dict[PeerId, bytes] = {}
@@ -129,8 +133,8 @@ class StudyMachine:
                 return [m.RefuseBulk("the study has ended")] if isinstance(input, m.BulkOffered) else []
             case m.Received(peer, message) | m.BulkOffered(peer, message) if message.charter != self._party.charter:
                 return [m.Disconnect(peer, WrongCharter("takes part in another job", peer))]
-            case m.BulkOffered(_, message):
-                return [m.AcceptBulk() if self._is_wanted(message) else m.RefuseBulk("not needed")]
+            case m.BulkOffered(peer, message):
+                return self._answer_offer(peer, message)
             case m.BulkReceived(peer, JobMessage() as message, payload) if self._is_wanted(message):
                 self._heard[peer], key = now, (peer, message.round, message.topic)
                 if message.body[:ID_BYTES] == self._id or self._inbox.get(key, (b"?",))[0][:ID_BYTES] != self._id:
@@ -209,7 +213,8 @@ class StudyMachine:
         if self._attempt is not None:
             effects.append(m.Emit(Note(f"{self._party.names[peer]} has started again, so the study begins anew")))
         chain = self._suite.hash(canonical(["p2pfl/study/1", self._party.charter, *map(self._keys.get, self._roster)]))
-        self._attempt = Attempt(chain, self._party.me, self._secrets, self._suite, self._seat, self._study(self._seat))
+        study = self._study(self._member)
+        self._attempt = Attempt(chain, self._party.me, self._secrets, self._suite, self._member, study)
         self._id, self._step, self._sent, self._ends = self._attempt.id, 0, {}, {}
         self._inbox = {key: held for key, held in self._inbox.items() if held[0][:ID_BYTES] == self._id}
         return [*effects, *self._compute(None, now)]
@@ -224,12 +229,41 @@ class StudyMachine:
         size = self._party.table_bytes + (0 if total is None else total.nbytes)
         return [m.Compute(self._id.hex(), partial(self._attempt.advance, total), size)] if self._attempt else []
 
-    def _is_wanted(self, message: Message) -> bool:
-        if not isinstance(message, JobMessage) or self.agreed is not None or message.length > MAX_SUM_BYTES:
+    def _is_wanted(self, message: JobMessage) -> bool:
+        """Return whether an honest member can send this part now, and this one has not added it up yet."""
+        if self.agreed is not None:
             return False
-        # The sender may have got the last key before this member, and be at the first sum of the next attempt.
-        steps = (self._step, self._step + 1) if message.body[:ID_BYTES] == self._id else (0,)
-        return message.round in steps and message.topic in (Topic.UPLOAD, Topic.RESULT)
+        if message.body[:ID_BYTES] != self._id:
+            # The sender may have got the last key before this member, and be at the first sum of the next attempt.
+            return message.topic == Topic.UPLOAD and message.round == 0
+        if message.topic == Topic.RESULT:
+            return self._is_under_way(message)
+        is_added = message.round == self._step and self._awaited is Topic.RESULT
+        return message.topic == Topic.UPLOAD and message.round in (self._step, self._step + 1) and not is_added
+
+    def _is_under_way(self, message: JobMessage) -> bool:
+        """Return whether a part is of the sum for which this member has sent its own, so that it knows the size."""
+        is_present = message.body[:ID_BYTES] == self._id and message.round == self._step
+        return is_present and self._awaited in (Topic.UPLOAD, Topic.RESULT)
+
+    def _answer_offer(self, peer: PeerId, message: Message) -> list[m.Effect]:
+        """Check a part's size before memory is allocated for it."""
+        if not isinstance(message, JobMessage) or not self._is_wanted(message):
+            return [m.RefuseBulk("not needed")]
+        if self._is_under_way(message):
+            if message.length != self._part_of(peer, message.topic).nbytes:
+                return [m.RefuseBulk("it has another size"), *self._differ(peer)]
+            return [m.AcceptBulk()]
+        # Faster members are always early, and a refused part travels twice. So one like the last is taken, too.
+        last_bytes = self._piece(self._party.me).nbytes if self._pieces else 0
+        if message.length > max(EARLY_BYTES // len(self._others), 2 * last_bytes):
+            self._postponed.add(peer)
+            return [m.RefuseBulk("its size is not known yet")]
+        return [m.AcceptBulk()]
+
+    def _part_of(self, peer: PeerId, topic: int) -> Array:
+        """Return the own piece that has the shape of what `peer` sends in this sum."""
+        return self._piece(self._party.me if topic == Topic.UPLOAD else peer)
 
     def _piece(self, peer: PeerId) -> Array:
         return self._pieces[self._roster.index(peer) % len(self._pieces)]
@@ -237,7 +271,13 @@ class StudyMachine:
     def _upload(self, masked: Masked, now: float) -> list[m.Effect]:
         self._tag, self._pieces = self._id + masked.chain, masked.pieces
         self._wait_for(Topic.UPLOAD, now)
-        return [*(self._send(peer, Topic.UPLOAD, self._piece(peer)) for peer in self._others), *self._add_up(now)]
+        uploads = [self._send(peer, Topic.UPLOAD, self._piece(peer)) for peer in self._others]
+        requests = [self._request(peer, Topic.UPLOAD) for peer in self._others if peer in self._postponed]
+        self._postponed = set()
+        return [*uploads, *requests, *self._add_up(now)]
+
+    def _request(self, peer: PeerId, topic: Topic) -> m.Effect:
+        return m.Send(peer, self._message(Topic.WANT, bytes([topic])))
 
     def _send(self, peer: PeerId, topic: Topic, words: Array) -> m.Effect:
         header = self._message(topic, self._tag, length=words.nbytes)
@@ -259,7 +299,7 @@ class StudyMachine:
         parts = {}
         for peer in self._others:
             tag, payload = self._inbox.pop((peer, self._step, topic))
-            like = self._piece(me if topic is Topic.UPLOAD else peer)
+            like = self._part_of(peer, topic)
             if tag != self._tag or len(payload) != like.nbytes:
                 return self._differ(peer)
             parts[peer] = np.frombuffer(payload, "<u8").reshape(like.shape)
@@ -268,7 +308,7 @@ class StudyMachine:
         else:
             total = add_words(self._piece(me), parts.values())
             if len(self._pieces) > 1:
-                self._pieces[self._seat.place] = total
+                self._pieces[self._member.place] = total
                 self._wait_for(Topic.RESULT, now)
                 return [*(self._send(peer, Topic.RESULT, total) for peer in self._others), *self._add_up(now)]
         self._step += 1
@@ -323,7 +363,7 @@ class StudyMachine:
         # Longer and longer pauses, because a large part may still be on its way.
         if missing and self._awaited and waited >= self._asked_after:
             self._asked_after = waited + min(waited, LONGEST_PAUSE)
-            effects += [m.Send(peer, self._message(Topic.WANT, bytes([self._awaited]))) for peer in missing]
+            effects += [self._request(peer, self._awaited) for peer in missing]
         if missing and waited >= QUIET:
             effects.append(m.Emit(Waiting(self._step, names, len(self._roster), self._party.patience - waited)))
         return effects

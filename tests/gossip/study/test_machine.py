@@ -163,12 +163,39 @@ def test_a_member_that_cannot_go_on_keeps_its_reason_and_the_others_name_it():
     assert all("has ended the study" in str(peer.error) and "finite" not in str(peer.error) for peer in net.peers[:3])
 
 
-def test_payloads_are_bounded_before_they_are_received():
+def test_a_part_is_taken_only_if_it_has_the_size_of_its_sum_or_is_small():
     net, machines = network(study)
     net.peers[0].spec.build(net.peers[0].disk)
-    for number, length, wanted in [(0, 8, True), (0, MAX_SUM_BYTES + 1, False), (5, 8, False)]:
-        offer = m.BulkOffered("peer1", JobMessage(bytes(32), number, Topic.UPLOAD, bytes(48), length))
-        assert (machines[0].handle(offer, 0.0) == [m.AcceptBulk()]) == wanted
+    machine = machines[0]
+
+    def answer(number, length, topic=Topic.UPLOAD, attempt=bytes(48)):
+        return machine.handle(m.BulkOffered("peer1", JobMessage(bytes(32), number, topic, attempt, length)), 0.0)
+
+    assert answer(0, 8) == [m.AcceptBulk()]
+    for refused in (answer(0, MAX_SUM_BYTES), answer(5, 8), answer(0, 8, Topic.RESULT)):
+        assert list(map(type, refused)) == [m.RefuseBulk]
+
+    for place in (1, 2, 3):
+        key = JobMessage(bytes(32), 0, Topic.KEY, bytes([place + 8]) + bytes(31))
+        compute = machine.handle(m.Received(f"peer{place}", key), 0.0)[-1]
+    attempt = machine.handle(m.Computed(compute.key, compute.work()), 0.0)[0].message.body
+    assert answer(0, 8, attempt=attempt) == [m.AcceptBulk()]
+    assert list(map(type, answer(1, MAX_SUM_BYTES, attempt=attempt))) == [m.RefuseBulk]
+    refusal, *_, end = answer(0, MAX_SUM_BYTES, attempt=attempt)
+    assert isinstance(refusal, m.RefuseBulk)
+    assert "differ at sum 0" in str(end.error)
+
+
+def test_a_large_part_that_came_early_is_requested_as_soon_as_its_size_is_known():
+    net, machines = network(study)
+    net.peers[0].spec.build(net.peers[0].disk)
+    machine = machines[0]
+    machine.handle(m.BulkOffered("peer2", JobMessage(bytes(32), 0, Topic.UPLOAD, bytes(48), MAX_SUM_BYTES)), 0.0)
+    for place in (1, 2, 3):
+        key = JobMessage(bytes(32), 0, Topic.KEY, bytes([place + 8]) + bytes(31))
+        compute = machine.handle(m.Received(f"peer{place}", key), 0.0)[-1]
+    effects = machine.handle(m.Computed(compute.key, compute.work()), 0.0)
+    assert effects[-1] == m.Send("peer2", JobMessage(bytes(32), 0, Topic.WANT, bytes([Topic.UPLOAD])))
 
 
 def test_reals_of_any_size_add_up_within_their_last_places_which_are_filled():
