@@ -1,3 +1,4 @@
+import functools
 import os
 
 import numpy as np
@@ -38,7 +39,7 @@ def times(polynomial, secret):
 def test_products_are_right(rows, name, is_sparse):
     rng = np.random.default_rng(1)
     matrix, vectors = rng.integers(-100, 100, (17 if rows < 2 * N else 2, rows)), rng.integers(-999, 999, (2, rows))
-    for limbs, most in ((3, 2), (1, 100)):
+    for limbs, most in ((3, 65), (1, 130)):
         partner, hint, holder = sides(scipy.sparse.csc_array(matrix) if is_sparse else matrix, limbs, name)
         secrets, queries = map(np.array, zip(*(holder.encrypt(each.astype(float)) for each in vectors), strict=True))
         wrong = holder.decrypt(hint, secrets, partner.answer(queries)) - matrix @ vectors.T
@@ -58,11 +59,25 @@ def test_the_product_agrees_with_pythons_integers_and_has_the_stated_noise():
     rounded = centered((query[KEY_WORDS:].astype(object) << 64) - pad).astype(float) / 2**64  # v + d
     assert np.abs(rounded - vector).max() <= 0.5 + 1e-6
     result = holder.decrypt_for_partner(hint, secret[None], partner.answer(query[None]))[:, 0]
-    assert np.abs(result - matrix @ rounded).max() < 2
+    assert np.abs(result - matrix @ rounded).max() < 65
 
     exact = partner._r.astype(object) @ times(a[:, 0], secret) + matrix.astype(object) @ pad
     noise = centered(exact - number(hint) @ secret.astype(object)).astype(float)  # The hint's error times s.
     assert 50 < noise.std() < 400
+
+
+def test_the_floods_are_centered_and_hide_the_stated_noise_to_40_bits():
+    random = ring_lwe._Random(suite("aes"), np.random.default_rng(3).bytes)
+    floods = random.flooded(np.zeros((3, 100_000), np.int64)).view(np.int32)
+    assert abs(floods.mean()) < 0.1
+    assert floods.std() == pytest.approx(ring_lwe.FLOOD_UNITS * np.sqrt(ring_lwe.FLOOD_TERMS / 12), rel=0.01)
+
+    # The same distribution on a coarser grid: the Hellinger distance of a shift by one point.
+    points = 1000
+    chances = functools.reduce(np.convolve, [np.full(points, 1 / points)] * ring_lwe.FLOOD_TERMS)
+    per_width = points * np.linalg.norm(np.diff(np.sqrt(np.pad(chances, 1))))
+    for deviation, results in ((2**8, 2**40), (2**18, 2**17)):
+        assert per_width * deviation * np.sqrt(results) / (ring_lwe.FLOOD_UNITS * 2.0**64) < 2**-40
 
 
 def test_each_query_answer_and_decryption_draws_anew():

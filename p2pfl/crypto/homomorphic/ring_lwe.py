@@ -24,6 +24,8 @@ PIECE = 16
 """Outputs in one piece of a hint."""
 LONGEST_ROW = 2**16
 """The largest Euclidean length of a row of M. It bounds the noise that the floods must drown."""
+FLOOD_TERMS, FLOOD_UNITS = 4, 16
+"""A flood adds so many uniform numbers, each below so many units of a result: below 2^68."""
 _TWIST = np.exp(1j * np.pi * np.arange(N // 2) / N)
 
 
@@ -42,8 +44,17 @@ class _Random:
         return np.asarray(np.bitwise_count(self.words(shape, "<u8") & (2**42 - 1)).view(np.int8) - 21)
 
     def flooded(self, limbs: Array) -> Array:
-        """Return the top limb after adding 64 random bits. They drown the noise, which depends on secrets."""
-        limbs[:2] += self.words(limbs[:2].shape, "<u4")
+        """Return the top limb of int64 [3, ...] after adding a flood, which drowns the noise that depends on secrets.
+
+        A flood is the sum of four uniform numbers. Its density has no edges, so what many results show grows with the
+        root of their number; under one uniform number it would grow with their number.
+        """
+        uniforms = self.words((FLOOD_TERMS, *limbs.shape), "<u4").astype(np.int64)
+        uniforms[:, 2] &= FLOOD_UNITS - 1
+        limbs += uniforms.sum(0)
+        # The flood's mean becomes half a unit of the top limb, so that cutting off the lower limbs rounds.
+        limbs[2] -= FLOOD_TERMS * FLOOD_UNITS // 2
+        limbs[1] += WORD // 2
         return np.asarray(_carried(limbs)[2])
 
 
