@@ -96,3 +96,22 @@ def test_false_checksums_cost_no_sum_that_replaces_a_refuted_one() -> None:
     chain(pump, lambda s, r, m: s == LIAR and says(m, Adopted))
     pump.finish_round()
     assert all(pump.holds(node, 0, 1, 2, 3) for node in pump.honest(LIAR))
+
+
+def two_deaths(**more):
+    """Return a federation in which two survivors die before the check, so that nobody can compare a sum."""
+    pump = type("Sums", (Federation,), {"protection": 4})(8, rounds=2, **more)
+    die_at(pump, 3, Challenge)
+    die_at(pump, 6, Challenge)
+    return pump
+
+
+def test_beside_two_deaths_no_unchecked_sum_counts_and_the_next_round_is_full() -> None:
+    pump = two_deaths(lies={LIAR: added(4, 2**24)})
+    pump.start()
+    pump.run(until=lambda: all(len(node.rounds) >= 2 for node in pump.honest(LIAR)), limit=1000)
+    for node in pump.honest(LIAR):
+        assert (node.rounds[0].outcome, node.rounds[0].audit) == (Outcome.PARTIAL, "lost")
+        assert np.array_equal(node.adopted[Round(0)][2:4], pump.initial[2:4])
+        assert node.rounds[1].outcome == Outcome.FULL
+    assert pump.now < 10, "nobody waits for comparisons that cannot come"

@@ -233,8 +233,8 @@ class Recount:
     def _decide(self, chunk: int, run: int) -> list[Effect]:
         """Adopt a result that enough others have found to be right, or give it up.
 
-        If the uploads of two other survivors are gone, nobody can compare it. No single liar brings that about beside a
-        death. So the result counts, unless something contradicts it, or it replaces a refuted one.
+        If the uploads of two other survivors are gone, nobody can compare it, and a signer that has noticed could make
+        it anything. So it is given up, and at once: members of release 0.2.0 adopt it then, and begin the next round.
         """
         context, session = self.context, self.enrolled.id
         said, digest = context.statements.of(RECOUNTS[run], session), self.holdings.result_digests()[chunk]
@@ -244,7 +244,7 @@ class Recount:
         agree = {who for who, each in others.items() if each.digests[chunk : chunk + 1] == (digest,)}
         unsure = {who for who, each in others.items() if each.unchecked >> chunk & 1}
         witnesses, is_over = self._witnesses(chunk), context.deadlines.is_over(Wait.RECOUNTED, run)
-        is_unknown = is_over or len(agree | unsure) >= self._needed
+        is_unknown = len(agree | unsure) >= self._needed
         is_suspect = run > 0 or chunk in self._check.contradicted | self._check.withheld
         # Framing: colluders alone are too few witnesses to convict a signer.
         if len(witnesses) >= witnesses_needed(context.terms):
@@ -262,8 +262,6 @@ class Recount:
             return context.pass_on([signed[who] for who in sorted(agree - {context.terms.me})], self.survivors)
         if chunk not in self._check.contradicted and self._check.passes_late(chunk):
             self._check.close(chunk, Verdict.PASSED)
-        elif is_unknown and not (is_suspect or witnesses) and self._are_two_dead(chunk, run):
-            self._check.close(chunk, Verdict.INCOMPLETE)
-        elif is_over:
+        elif is_over or (is_unknown and not (is_suspect or witnesses) and self._are_two_dead(chunk, run)):
             return self._check.give_up(chunk)
         return []

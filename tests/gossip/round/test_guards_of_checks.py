@@ -1,0 +1,97 @@
+"""What the check of the sums refuses, each guard on its own."""
+
+import math
+from dataclasses import replace
+
+import pytest
+
+from p2pfl.core.statements import Challenge, Products, Result
+from p2pfl.crypto.masking.products import PRODUCT_BYTES
+from p2pfl.gossip.round.audit import Verdict, is_own_part_missing
+from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.checks.recount import Recount
+from tests.gossip.round.dealt import MEMBERS, OTHER, ROUND, Dealt, changed, signed
+
+CHUNK, AGGREGATOR, DEPUTY = 1, 1, 2
+FALSE = b"f" * 32
+
+
+def holding_result(signer=AGGREGATOR, **terms):
+    """Return a session whose member 0 holds a result of the chunk, its check, and that result."""
+    dealt = Dealt(**terms)
+    result = signed(signer, Result(ROUND, dealt.id, CHUNK, OTHER))
+    dealt.hold(result)
+    return dealt, Check(dealt.context, dealt.holdings, dealt.secrets[0]), result
+
+
+def recounting():
+    dealt, check, _ = holding_result()
+    check.doubts[CHUNK] = AGGREGATOR, 0
+    return dealt, Recount(dealt.context, dealt.holdings, dealt.certificate(), check)
+
+
+def challenge(dealt, who, digest=OTHER):
+    return signed(who, Challenge(ROUND, dealt.id, (digest,) * 4, bytes(32), 0))
+
+
+def products(dealt, who):
+    return signed(who, Products(ROUND, dealt.id, (), ()))
+
+
+def test_only_members_that_checked_this_very_result_are_asked_to_compare_it():
+    dealt, recount = recounting()
+    dealt.hold(challenge(dealt, 0), products(dealt, 0))
+    dealt.hold(challenge(dealt, 2, FALSE), products(dealt, 2))
+    dealt.hold(challenge(dealt, 3))
+    assert recount._recounters(CHUNK, 0) == (0,)
+
+
+@pytest.mark.parametrize(
+    ("linked", "heard_at", "are_dead"),
+    [((), 0.0, True), ((3,), 0.0, False), ((), -math.inf, False)],
+    ids=["gone", "silent but here", "in a later round"],
+)
+def test_a_silent_member_does_not_make_others_give_a_result_up_early(linked, heard_at, are_dead):
+    dealt, recount = recounting()
+    dealt.hold(challenge(dealt, 0), products(dealt, 0))
+    dealt.context.linked = set(linked)
+    dealt.context.heard_at = {2: 0.0, 3: heard_at}.__getitem__
+    assert recount._are_two_dead(CHUNK, 0) == are_dead
+
+
+def test_a_second_result_casts_doubt_only_on_one_that_is_held_differs_and_is_still_in_its_first_check():
+    dealt, check, result = holding_result()
+    rival = replace(result.content, digest=FALSE)
+    assert check.contradicts(rival, AGGREGATOR)
+    assert not check.contradicts(result.content, AGGREGATOR)
+    assert not check.contradicts(replace(rival, chunk=2), 2)
+
+    dealt.holdings.verdicts[CHUNK] = Verdict.PASSED
+    assert not check.contradicts(rival, AGGREGATOR)
+
+    dealt.holdings.verdicts.clear()
+    check._end_run()
+    assert not check.contradicts(rival, AGGREGATOR)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "stays"),
+    [(DEPUTY, AGGREGATOR, True), (AGGREGATOR, AGGREGATOR, False), (DEPUTY, DEPUTY, False), (AGGREGATOR, DEPUTY, False)],
+)
+def test_an_aggregator_cannot_push_out_its_deputys_result_with_a_late_one(first, second, stays):
+    dealt, check, result = holding_result(first, protection=None)
+    check.add_rival(changed(signed(second, result.content), digest=FALSE))
+    check._take_rivals()
+    assert (dealt.context.statements.of(Result, dealt.id).get(CHUNK) == result.content) == stays
+    assert dealt.holdings.refuted[CHUNK].digest == (FALSE if stays else OTHER)
+
+
+def test_a_signer_is_blamed_for_its_missing_part_only_by_a_holder_that_told_its_own_product():
+    def is_blamed(said):
+        return is_own_part_missing(CHUNK, AGGREGATOR, DEPUTY, MEMBERS, said)
+
+    whole = (bytes(PRODUCT_BYTES),) * 4
+    assert is_blamed({DEPUTY: Products(ROUND, OTHER, whole, ())})
+    assert not is_blamed({})
+    assert not is_blamed({DEPUTY: Products(ROUND, OTHER, (), ())})
+    assert not is_blamed({DEPUTY: Products(ROUND, OTHER, whole, whole)})
