@@ -16,9 +16,11 @@ from p2pfl.crypto.masking.ring import MAX_CLIPPED
 from p2pfl.crypto.masking.scales import within
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.model_state import Carried
+from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.limits.measured_limit import OwnSteps
-from p2pfl.gossip.limits.step_limit import STEPS, StepLimit, clipped, step_toward
+from p2pfl.gossip.limits.statistic_limit import Jumps
+from p2pfl.gossip.limits.step_limit import FAR, STEPS, StepLimit, clipped, step_toward
 from p2pfl.gossip.limits.total_limit import Reach
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -51,6 +53,7 @@ class Bounds:
         self._statistics = None if plan.step_limit is None else plan.step_limit.statistics
         self._own = None if self._statistics is None else self._statistics.of(initial)
         """The statistics after this peer's last steps."""
+        self._jumps = Jumps(0 if self._own is None else len(self._own))
         if self._own is not None and self._own.any():  # A later version begins with them, and needs no long first step.
             self._unscaled = None
         self._moved_in = NO_ROUND
@@ -86,7 +89,7 @@ class Bounds:
             if at_most < 0.99 * radius / STEPS:
                 distance = at_most / radius
             elif not self._lacks_statistics(before):
-                average, distance = step_toward(average, base, radius, values)
+                average, distance = _step_of_weights(average, before.base, part, limit, radius)
                 self.steps.note_average(distance)
                 average = limit.without_tracker(average) if distance > 1 else average
             average = self._with_near_statistics(average, round, before, limit, age)
@@ -105,7 +108,13 @@ class Bounds:
         part = self._plan.part(round)
         floor = max(limit.radius(age), float(self._lacks_statistics(before)))
         whole = part.put(before.base, average)
-        limited = self._statistics.limited(whole, before.base, self._own, age, floor, clips=not limit.has_statistics)
+        allowed = self._statistics.allowed(before.base, self._own, age, floor)
+        distances = self._statistics.distances(whole, before.base)
+        if limit.has_statistics:  # No training mends a table's moments, so they never follow.
+            allowed = np.where(distances > allowed, 0.0, allowed)
+        else:
+            allowed = self._jumps.allowed(distances, allowed)
+        limited = self._statistics.limited(whole, before.base, allowed)
         return average if limited is whole else part.of(limited)
 
     def _age(self, round: Round, before: Carried) -> int:
@@ -145,6 +154,22 @@ class Bounds:
         beyond = _beyond(vector, clip)
         most = np.float32(clip * _INSIDE)
         return (np.clip(vector, -most, most), beyond) if beyond else (vector, 0)
+
+
+def _step_of_weights(
+    average: Vector, base: Vector, part: ModelPart, limit: StepLimit, radius: float
+) -> tuple[Vector, float]:
+    """Return `step_toward` for the average of a part of `base`. Running statistics have a limit of their own."""
+    running, values = limit.running, part.count_below(limit.values)
+    if running is None:
+        return step_toward(average, part.of(base), radius, values)
+    whole = part.put(base, average)
+    adopted, distance = step_toward(part.of(running.replaced(whole, base)), part.of(base), radius, values)
+    if distance <= 1:
+        return average, distance
+    if distance > FAR:  # Almost certainly false, so the statistics stay as they were.
+        return adopted, distance
+    return part.of(running.replaced(part.put(base, adopted), whole)), distance
 
 
 def _beyond(vector: Vector, clip: float) -> int:

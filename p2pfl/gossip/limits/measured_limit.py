@@ -58,7 +58,7 @@ class OwnSteps:
         as many updates. It counts up to the estimate, until the next steps.
         """
         if (planned := self._planned) is not None and planned.local_steps and checkpoint.round:
-            way = rough_distance(checkpoint.base[: planned.values], initial[: planned.values])
+            way = planned.length(checkpoint.base, initial)
             self._longest = max(way / math.sqrt(checkpoint.round), self._least) if way else 0.0
             self._estimate, self._is_provisional, self._is_wary = self._longest, True, True
 
@@ -74,7 +74,7 @@ class OwnSteps:
         """
         if (planned := self._planned) is None or not planned.local_steps:
             return math.inf
-        length = norm = rough_distance(trained.vector[: planned.values], base[: planned.values])
+        length = norm = planned.length(trained.vector, base)
         length *= max(1.0, planned.local_steps / trained.steps) if trained.steps else 1.0  # The others may be faster.
         length = max(length, self._least) if length or trained.steps else 0.0
         self._way_back = 0.0 if trained.steps or has_statistics else max(self._way_back, min(length, self._estimate))

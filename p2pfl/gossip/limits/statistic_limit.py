@@ -13,7 +13,10 @@ from p2pfl.core.machine import Vector
 
 SIZES = 4.0
 """By how many times its size a statistic may move in a round. Members whose variances differ by a factor of a thousand
-agree within four rounds, and the momentum of batch norm undoes a false step in a few."""
+agree within five rounds."""
+FADING = 0.5
+"""A distance fades if it falls below this share of itself in a round. A false value that one member goes on from does:
+in each average it counts only with that member's weight."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -32,41 +35,66 @@ class Statistics:
         """Return the statistics in a vector, float64 [statistics]."""
         return np.asarray((self.factors[:, None] * vector[self.positions]).sum(0))
 
-    def limited(
-        self,
-        average: Vector,
-        last: Vector,
-        own: NDArray[np.float64],
-        rounds: float,
-        floor: float,
-        *,
-        clips: bool = True,
-    ) -> Vector:
-        """Return an average whose statistics are near the last ones; the same object if they were.
+    def replaced(self, vector: Vector, source: Vector) -> Vector:
+        """Return a copy of a vector with the statistics of `source`; both float32 [parameters]."""
+        copy = vector.copy()
+        copy[self.positions] = source[self.positions]
+        return copy
+
+    def allowed(self, last: Vector, own: NDArray[np.float64], rounds: float, floor: float) -> NDArray[np.float64]:
+        """Return how far each statistic may move, float64 [statistics].
 
         Args:
-            average: float32 [parameters].
             last: what this peer had before, float32 [parameters].
             own: the statistics after this peer's own steps, float64 [statistics]. Only their power of two counts, so
                 the result tells little about them.
             rounds: for how many rounds the limit counts.
             floor: a distance that is allowed in any case.
-            clips: whether a statistic beyond the limit moves up to it; else it stays as it was.
         """
-        before = self.of(last)
-        size = np.ldexp(1.0, np.frexp(np.maximum(np.maximum(np.abs(before), np.abs(own)), 2.0**-60))[1])
-        allowed, moved = floor + rounds * SIZES * size, np.abs(self.of(average) - before)
-        beyond = np.flatnonzero(moved > allowed)
+        larger = np.maximum(np.maximum(np.abs(self.of(last)), np.abs(own)), 2.0**-60)
+        return np.asarray(floor + rounds * SIZES * np.ldexp(1.0, np.frexp(larger)[1]))
+
+    def distances(self, average: Vector, last: Vector) -> NDArray[np.float64]:
+        """Return how far each statistic of one vector is from that of the other, float64 [statistics]."""
+        return np.abs(self.of(average) - self.of(last))
+
+    def limited(self, average: Vector, last: Vector, allowed: NDArray[np.float64]) -> Vector:
+        """Return an average whose statistics are within `allowed` of the last ones; the same object if they were."""
+        distances = self.distances(average, last)
+        beyond = np.flatnonzero(distances > allowed)
         if not len(beyond):
             return average
         limited, places = average.copy(), self.positions[:, beyond]
-        limited[places] = last[places] + clips * allowed[beyond] / moved[beyond] * (average[places] - last[places])
+        limited[places] = last[places] + allowed[beyond] / distances[beyond] * (average[places] - last[places])
         return limited
 
     def first(self, average: Vector, initial: Vector) -> Vector:
         """Return the initial model with the moments of a table that an average brings, if they can be such moments."""
         if (np.abs(self.of(average) - self.of(initial)) > 1.001).any():
             return initial
-        taken = initial.copy()
-        taken[self.positions] = average[self.positions]
-        return taken
+        return self.replaced(initial, average)
+
+
+class Jumps:
+    """Tells a statistic that has jumped once from one that stays far away, as with a member whose data differ.
+
+    The limit grows with the statistic. So a peer that followed a false value for a few rounds would be thousands of
+    times its size away, and the momentum of batch norm would need fifty rounds to undo that.
+    """
+
+    def __init__(self, statistics: int) -> None:
+        self._distances = np.zeros(statistics)
+        """How far the last average was, for each statistic that this peer has not taken whole; else 0."""
+
+    def allowed(self, distances: NDArray[np.float64], limits: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Note an average, and return `limits` with 0 for each statistic that has just jumped, or whose jump fades.
+
+        Args:
+            distances: of the average from what this peer had, float64 [statistics].
+            limits: see `Statistics.allowed`.
+        """
+        is_beyond = distances > limits
+        stays = np.where(self._distances > 0, distances < FADING * self._distances, is_beyond)
+        is_averaged = distances > 0  # A round may average only a part of the vector.
+        self._distances[is_averaged] = np.where(stays | is_beyond, distances, 0.0)[is_averaged]
+        return np.where(stays, 0.0, limits)

@@ -81,6 +81,19 @@ class StepLimit:
         """Return k L for so many rounds."""
         return rounds * STEPS * self.step
 
+    @property
+    def running(self) -> Statistics | None:
+        """The statistics that local steps change, such as those of batch norm. They are no part of a step's length."""
+        return None if self.has_statistics else self.statistics
+
+    def length(self, vector: Vector, base: Vector) -> float:
+        """Return the L2 norm of the step between two vectors, float32 [parameters], to three digits.
+
+        Running statistics do not count: undoing false ones is a long step, with which a liar would widen the limit.
+        """
+        weights = vector if self.running is None else self.running.replaced(vector, base)
+        return rough_distance(weights[: self.values], base[: self.values])
+
     def without_tracker(self, limited: Vector) -> Vector:
         """Return an average that was beyond the limit with zeros for its tracker, which the trainer looks for."""
         half = len(limited) // 2

@@ -54,7 +54,8 @@ class Bounds:
             vector = limited(limit, vector, own, {peer: others[peer] for peer in result.heard}, weights)
             if limit.statistics is not None:  # Only under masks, so after training, with one limit for all rounds.
                 last, rounds = own if self._trained is None else self._trained, self._mixing + self.missed
-                vector = limit.statistics.limited(vector, last, limit.statistics.of(last), rounds, limit.radius(rounds))
+                allowed = limit.statistics.allowed(last, limit.statistics.of(last), rounds, limit.radius(rounds))
+                vector = limit.statistics.limited(vector, last, allowed)
         return replace(result, vector=vector if self._reach is None else self._reach.limit(vector, round))
 
     def _in_training(

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.core.statements import Challenge, Products, Result
-from p2pfl.crypto.masking.products import PRODUCT_BYTES
+from p2pfl.crypto.masking.checksums import PRODUCT_BYTES
 from p2pfl.gossip.round.audit import Verdict, is_own_part_missing
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.recount import Recount

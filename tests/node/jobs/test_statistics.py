@@ -24,14 +24,33 @@ class Normed(Digits):
 LIAR = 3
 
 
-def test_a_little_at_the_coarsest_place_moves_a_statistic_by_a_few_times_its_size(tmp_path):
+@pytest.mark.parametrize(("places", "added"), [(slice(-32, None), 0.001), (slice(-96, -64), -1.0)])
+def test_a_jump_of_statistics_is_not_followed_although_its_author_goes_on_from_it(tmp_path, places, added):
     def lie(place, round, vector):
-        vector[-32:] += 0.001 * ((place, round) == (2, 2))
+        vector[places] += added * ((place, round) == (2, 1))
 
-    (tmp_path / "normed.py").write_text(NORMED)
-    pump = Peers(found(tmp_path, 3, "normed.py:Normed", {"training": {"rounds": 3, "local_steps": 2}}), lie).finish()
-    assert np.abs(pump.model(0)).max() < 50
-    assert [note[:7] for note in pump.notes(0) if "moved back" in note] == ["round 2"]
+    pump = normed(tmp_path, lie, rounds=4).finish()
+    assert max(np.abs(pump.prepared[0].trainer.model_after(pump.nodes[0].adopted[r], True)).max() for r in range(4)) < 2
+    assert [note[:7] for note in pump.notes(0) if "moved back" in note] == ["round 1", "round 2", "round 3"]
+
+
+def test_statistics_that_stay_far_are_followed_and_do_not_widen_the_limit_of_the_weights(tmp_path):
+    radii = []
+
+    def lie(place, round, vector):
+        vector[-32:] += 0.001 * (place == 2)
+        if place == 0 and round > 0:
+            radii.append(pump.nodes[0].machine.step_limit.radius(1))
+
+    pump = normed(tmp_path, lie, rounds=5)
+    pump.finish()
+    assert np.abs(pump.prepared[0].trainer.model_after(pump.nodes[0].adopted[3], True)).max() > 100
+    assert max(radii) <= 2 * radii[0]
+
+
+def normed(folder, lie, rounds):
+    (folder / "normed.py").write_text(NORMED)
+    return Peers(found(folder, 3, "normed.py:Normed", {"training": {"rounds": rounds, "local_steps": 2}}), lie)
 
 
 class Watched(Peers):
