@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.core.statements import Challenge, Products, Result
-from p2pfl.crypto.masking.checksums import PRODUCT_BYTES
+from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES
 from p2pfl.gossip.round.audit import Verdict, is_own_part_missing
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.recount import Recount
@@ -90,7 +90,7 @@ def test_a_signer_is_blamed_for_its_missing_part_only_by_a_holder_that_told_its_
     def is_blamed(said):
         return is_own_part_missing(CHUNK, AGGREGATOR, DEPUTY, MEMBERS, said)
 
-    whole = (bytes(PRODUCT_BYTES),) * 4
+    whole = (bytes(CHECKSUM_BYTES),) * 4
     assert is_blamed({DEPUTY: Products(ROUND, OTHER, whole, ())})
     assert not is_blamed({})
     assert not is_blamed({DEPUTY: Products(ROUND, OTHER, (), ())})
