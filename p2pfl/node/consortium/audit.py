@@ -34,7 +34,7 @@ from p2pfl.crypto.charter import charter_faults, comparison_code, is_code
 from p2pfl.crypto.keyring import Signer, verify_statement
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
-from p2pfl.gossip.consortium.rules import Participants, lineups, proposal_of, standing
+from p2pfl.gossip.consortium.rules import Participants, lineups, proof_of, proposal_of, standing
 from p2pfl.node.consortium.decisions import finished_job
 from p2pfl.node.consortium.job_folder import job_charter, terms_in
 from p2pfl.node.consortium.ledger_file import LedgerFile, read_version
@@ -103,21 +103,10 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
     return _sealed(file, signer, versions, passport, _proof(file, job))
 
 
-def _proof(file: LedgerFile, job: JobEntries) -> Iterator[Entry]:
-    """Yield the entries that show how a job ran. Else any member could void its passport by breaking a rule later."""
-    lineup = standing(file.ledger, job, file.me).lineup
-    if lineup is None:
-        return
-    for entry in job.entries:
-        content = entry.body.content
-        if isinstance(content, Start | Sign):
-            counts = entry.id == lineup.start or content == lineup.signs.get(entry.author)
-        elif isinstance(content, Approve | End):
-            counts = entry.author in lineup.members
-        else:
-            counts = True
-        if counts:
-            yield entry
+def _proof(file: LedgerFile, job: JobEntries) -> list[Entry]:
+    """Return the entries of a passport. With all of them, any member could void it by breaking a rule later."""
+    participants = standing(file.ledger, job, file.me).lineup
+    return [] if participants is None else proof_of(job, participants)
 
 
 def sha256_in(path: Path) -> str:

@@ -112,7 +112,7 @@ class Runner:
     @property
     def _is_deserted(self) -> bool:
         """Whether nobody is left to work with. Without a shared result, those who are done may have done their part."""
-        ends = {entry.author: end.outcome for entry, end in self._entries.of(End) if entry.author in self._others}
+        ends = {name: end.outcome for name, end in self._entries.firsts(End).items() if name in self._others}
         return ends.keys() == self._others and (self._kind.shared_result is not None or "done" not in ends.values())
 
     async def _fetch(self, end: End, holders: tuple[str, ...]) -> None:
