@@ -19,7 +19,8 @@ def page(
 ) -> None:
     """Print a link to this member's page, on which people approve and propose jobs, and read their results.
 
-    The link lets one browser in, within a day. That browser can sign for this member for 30 days.
+    The link lets one browser in, within a day. That browser can sign for this member for 30 days, or until the peer
+    stops.
     """
     from p2pfl.node.disk.home import open_home
     from p2pfl.web.access import ADDRESS, Access

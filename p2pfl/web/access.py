@@ -4,8 +4,9 @@
     page/link-HASH      a link that nobody has opened
     page/session-HASH   a browser that has opened one
 
-So a session outlives a restart of the peer, and the folder has no secret. Browsers send a cookie to all ports of a
-host. Each session therefore has a random path, which other programs on the machine do not know.
+So a session outlives the page's process, and the folder has no secret. Browsers send a cookie to all ports of a host.
+Each session therefore has a random path, which other programs on the machine do not know. While the peer is down, any
+of them can take the port and hear both. So links and sessions last only as long as the peer holds the port.
 """
 
 import hashlib
@@ -20,7 +21,7 @@ from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, write_atomic
 
 PAGE_FOLDER, PORT_FILE, ADDRESS = "page", "port", "127.0.0.1"
 SECONDS = {"link": 24 * 3600, "session": 30 * 24 * 3600}
-"""How long each lasts. Guesses: a link may be passed to a colleague, and proposals come every few weeks."""
+"""How long each lasts at most. Guesses: a link may be passed to a colleague, and proposals come every few weeks."""
 
 
 class Access:
@@ -36,10 +37,11 @@ class Access:
             return int((self.folder / PORT_FILE).read_text()) % 65536
         return 0
 
-    def keep_port(self, port: int) -> None:
-        """Write where the page listens."""
+    def begin(self, port: int) -> int:
+        """Write where the page listens from now on, and end all earlier links and sessions; return their number."""
         make_folder(self.folder)
         write_atomic(self.folder / PORT_FILE, b"%d" % port, KEY_MODE)
+        return self.revoke()
 
     def new_link(self) -> str:
         """Return a link that lets one browser in.

@@ -43,7 +43,8 @@ async def keep_page(port: int | None, tell: Callable[[str], None], home: Home, s
     """
     access, pause = Access(home.path), 0.5
     with _listen(port, access.port) as listener:
-        access.keep_port(listener.getsockname()[1])
+        if access.begin(listener.getsockname()[1]):
+            tell("the page's links and sessions from before this start have ended; each browser needs a new link")
         with exclusive(access.folder, "its page is up already"):
             tell(f"the page listens at {ADDRESS}:{access.port}; for a link to it, run: p2pfl page {quoted(home.path)}")
             # With -P, no file of a charter in the working directory can pass for a module.
@@ -60,7 +61,8 @@ async def keep_page(port: int | None, tell: Callable[[str], None], home: Home, s
                         process.kill()
                         await process.wait()
                         await process.stdin.aclose()  # type: ignore[union-attr]
-                await trio.sleep(pause := min(2 * pause, LONGEST_PAUSE))
+                pause = min(2 * pause, LONGEST_PAUSE)
+                await trio.sleep(pause)
 
 
 def _listen(port: int | None, last: int) -> socket.socket:

@@ -71,7 +71,7 @@ def test_from_a_proposal_to_its_result(browser, tmp_path):
 
 
 @pytest.mark.long
-def test_the_peer_and_the_session_outlive_the_pages_process(browser, tmp_path):
+def test_a_session_outlives_the_pages_process_but_not_the_peer(browser, tmp_path):
     folders = make_consortium(tmp_path, BANKS[:2])
     with Living(folders) as banks:
         with serving(folders["bank-a"], "--page") as banks.processes["bank-a"]:
@@ -82,7 +82,7 @@ def test_the_peer_and_the_session_outlive_the_pages_process(browser, tmp_path):
             assert browser.reload().ok
         with serving(folders["bank-a"], "--page") as banks.processes["bank-a"]:
             banks.until(lambda: is_held(folders["bank-a"] / "page"))
-            assert browser.reload().ok
+            assert browser.reload().status == 401, "any program may have had the port"
 
 
 @pytest.mark.long

@@ -22,6 +22,7 @@ from p2pfl.web import charts, forms, guard
 from p2pfl.web.access import SECONDS, Access
 from p2pfl.web.app import application
 from p2pfl.web.language import chinese, reword
+from p2pfl.web.process import keep_page
 from tests.living import BANKS, make_consortium
 
 HOST = "127.0.0.1:8000"
@@ -114,6 +115,25 @@ def test_a_session_ends(page, how):
         page.ask("en/leave", {})
     assert page.ask("en/").status == 401
     assert page.ask(link).status == (303 if how == "sign out" else 401)
+
+
+def test_what_a_browser_sent_while_the_peer_was_down_signs_nothing(page, monkeypatch):
+    job, unopened, told = page.gets(DESCRIBE), page.link(), []
+
+    async def start_peer():
+        async def instead_of_process(*_, **__):
+            scope.cancel()
+            await trio.sleep_forever()
+
+        monkeypatch.setattr(trio.lowlevel, "open_process", instead_of_process)
+        with trio.CancelScope() as scope:
+            await keep_page(None, told.append, page.bank.file.home, page.bank.signer)
+
+    trio.run(start_peer)
+    assert page.ask(f"en/jobs/{job.id}", {"do": "approve"}).status == 401
+    assert page.ask(unopened, cookie="").status == 401
+    assert "needs a new link" in told[0]
+    assert page.enter().ask("en/").status == 200
 
 
 def test_there_is_no_link_while_the_page_is_down(page):
