@@ -235,9 +235,14 @@ def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mappin
         InvalidConfig: there is no such data set, or an option does not fit the kind of job.
     """
     chosen = validate(kind_named(job.kind).options, dict(options), f"the options of a job of the kind {job.kind}")
-    earlier, ask = partial(_earlier, file, job.id), partial(_ask, file.home, job.charter)
     return OwnJob(
-        **vars(job), home=file.home, dataset=file.home.dataset(dataset), options=chosen, earlier=earlier, ask=ask
+        **vars(job),
+        home=file.home,
+        dataset=file.home.dataset(dataset),
+        options=chosen,
+        earlier=partial(_earlier, file, job.id),
+        is_open=partial(_is_open, file),
+        ask=partial(_ask, file.home, job.charter),
     )
 
 
@@ -265,8 +270,8 @@ def job_in_force(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     """
     own = own_job(file, job)
     faults = charter_faults(own.charter) if file.me in own.charter.names() else [f"{file.me} takes no part in it"]
-    for fault in faults:
-        raise InvalidConfig(f"job {job.id[:8]} is not in force: {fault}")
+    if faults:
+        raise InvalidConfig(f"job {job.id[:8]} is not in force: {faults[0]}")
     return own
 
 
@@ -285,6 +290,11 @@ def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
         is_own, folder = job.first(Sign, file.me) is not None, JobFolder.of(file.home, job.id).path
         found.append(EarlierJob(job.id, proposal_of(job).kind, datasets, is_own, folder, result))
     return tuple(found)
+
+
+def _is_open(file: LedgerFile, job_id: str) -> bool:
+    job = file.ledger.job(job_id)
+    return job is not None and job.proposal is not None and standing(file.ledger, job, file.me).state.is_open
 
 
 def _ask(home: Home, charter: BaseCharter, member: str) -> AbstractAsyncContextManager[DuplexStream]:

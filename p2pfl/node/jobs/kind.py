@@ -169,6 +169,7 @@ class OwnJob(Job[AnyCharter]):
         dataset: the data set that the approver chose.
         options: what else the approver gave, as an instance of `Kind.options`. It stays with this member.
         earlier: returns the other jobs that somebody has signed, in the order in which this member learned of them.
+        is_open: returns whether the job with an id may still run or runs, for this member.
         ask: `async with job.ask("shop") as stream` reaches that member's `Kind.answerer` after the job has ended. Both
             members' peers must be up; else it raises `Unreachable`.
     """
@@ -177,6 +178,7 @@ class OwnJob(Job[AnyCharter]):
     dataset: Dataset
     options: Any
     earlier: Callable[[], tuple[EarlierJob, ...]]
+    is_open: Callable[[str], bool]
     ask: Callable[[str], AbstractAsyncContextManager[DuplexStream]]
 
     @property

@@ -1,10 +1,8 @@
 """What a member remembers of its studies, so that two of them together do not reveal what each one hides."""
 
 import json
-import time
 import zlib
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,14 +11,15 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
-from p2pfl.node.disk.store import read_bytes, write_atomic
+from p2pfl.core.text import quoted
+from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
 from p2pfl.node.jobs.kind import EarlierJob, OwnJob
 from p2pfl.studies.catalog import STUDIES, StudyCharter
 from p2pfl.studies.overlap import Sketch, closest
 
 JOBS_FOLDER, ROWS_FILE, SKETCH_FILE = "jobs", "rows.json", "rows.sketch"
-APPROVAL_SECONDS = 14 * 24 * 3600
-"""So long an approval can still lead to a job."""
+LOST_FILE = "rows.lost"
+"""With this file in a job's folder, the operator accepts that the record of its rows is gone."""
 
 
 class OwnRows(Settings):
@@ -54,25 +53,60 @@ def keep_own_rows(folder: Path, rows: OwnRows, sketch: Sketch | None = None) -> 
     folder.mkdir(parents=True, exist_ok=True)
     if sketch is not None:
         plain = {name: counts.tolist() for name, counts in sketch.items()}
-        write_atomic(folder / SKETCH_FILE, zlib.compress(json.dumps(plain).encode()), 0o600)
-    write_atomic(folder / ROWS_FILE, rows.model_dump_json().encode(), 0o600)
+        write_atomic(folder / SKETCH_FILE, zlib.compress(json.dumps(plain).encode()), KEY_MODE)
+    write_atomic(folder / ROWS_FILE, rows.model_dump_json().encode(), KEY_MODE)
+
+
+def _record(folder: Path) -> tuple[OwnRows, Sketch] | None:
+    """Return what `keep_own_rows` has written; None if any of it is missing or damaged."""
+    try:
+        rows = read_own_rows(folder)
+        plain = json.loads(zlib.decompress((folder / SKETCH_FILE).read_bytes()))
+        sketch = {name: np.array(counts, np.int64) for name, counts in plain.items()}
+    except (InvalidConfig, OSError, ValueError, TypeError, AttributeError, zlib.error):
+        return None
+    return None if rows is None else (rows, sketch)
+
+
+def _lost_studies(job: OwnJob[Any]) -> list[EarlierJob]:
+    """Return the studies that this member has signed, and of whose rows it has no record although it should."""
+    lost = []
+    for earlier in job.earlier():
+        folder = earlier.folder
+        if earlier.kind not in STUDIES or not earlier.is_own or (folder / LOST_FILE).exists():
+            continue
+        # A study that a policy has approved gets its record when it starts.
+        is_due = earlier.result is not None or not folder.exists() or (folder / ROWS_FILE).exists()
+        if is_due and _record(folder) is None:
+            lost.append(earlier)
+    return lost
+
+
+def missing_records(job: OwnJob[Any]) -> list[str]:
+    """Return a warning for each study in the ledger with whose rows this one cannot be compared. Reads no table."""
+    return [
+        f"the record of the rows of job {each.id[:8]} is missing or damaged, so nobody can tell whether both answers "
+        f"together show single rows; restore {quoted(each.folder)} from a backup, or accept that risk for all later "
+        f"studies with an empty file {LOST_FILE} in that folder"
+        for each in _lost_studies(job)
+    ]
 
 
 def near_jobs(job: OwnJob[StudyCharter], sketch: Sketch, min_rows: int) -> dict[str, int]:
-    """Return the studies whose rows differ from these by few, with that number. Those that may still start count."""
-    found = {}
+    """Return the studies whose rows differ from these by few, with that number; 1 if the record of one is lost.
+
+    Those count that have started or still may, and no proposal that has ended before its start.
+    """
+    distances = dict.fromkeys((each.id for each in _lost_studies(job)), 1)
+    signed = {each.id for each in job.earlier() if each.is_own}
     for path in sorted(job.home.path.glob(f"{JOBS_FOLDER}/*/{SKETCH_FILE}")):
-        distance = 1  # If the record is damaged, nobody can tell.
-        with suppress(InvalidConfig, ValueError, zlib.error):
-            rows = read_own_rows(path.parent)
-            is_lapsed = rows is None or (not rows.starts and time.time() - path.stat().st_mtime > APPROVAL_SECONDS)
-            if path.parent.name == job.folder.name or rows is None or is_lapsed:
-                continue
-            other = {name: np.array(counts) for name, counts in json.loads(zlib.decompress(path.read_bytes())).items()}
-            distance = closest(sketch, other, min_rows, is_same_table=rows.dataset == job.dataset.name)
-        if distance:
-            found[path.parent.name] = distance
-    return found
+        other, record = path.parent.name, _record(path.parent)
+        if other == job.folder.name or record is None:
+            continue
+        rows, other_sketch = record
+        if rows.starts or other in signed or job.is_open(other):
+            distances[other] = closest(sketch, other_sketch, min_rows, is_same_table=rows.dataset == job.dataset.name)
+    return {other: distance for other, distance in distances.items() if distance}
 
 
 def exposed_members(
@@ -99,7 +133,7 @@ def _victims(groups: list[Collection[str]], colluders: int) -> Iterator[str]:
     names = sorted({name for group in groups for name in group})
     while names:
         places = [own for group in groups if (own := [at for at, name in enumerate(names) if name in group])]
-        found = isolating_set(group_sums(places, released=True))
-        if found is None or found.at_least > colluders:
+        isolation = isolating_set(group_sums(places, released=True))
+        if isolation is None or isolation.at_least > colluders:
             return
-        yield names.pop(found.victim)  # Its sums are known from here on, which may expose the next.
+        yield names.pop(isolation.victim)  # Its sums are known from here on, which may expose the next.
