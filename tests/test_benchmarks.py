@@ -22,6 +22,7 @@ TINY = {
     "moshpit": "--restarts 2",
     "papers": "--restarts 1",
     "paths": "--megabytes 4 --repeats 1 --round-trip 0.02 --rate 5 --only relay",
+    "private_step": "--repeats 1 --only linear",
     "real_tables": "--seeds 1 --only progression",
     "round": "--repeats 1",
     "secure_round": "--parameters 0.01 --rounds 2 --only 4_peers_aes_masked.*dropouts$",

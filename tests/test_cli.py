@@ -632,21 +632,14 @@ def test_noise_of_both_kinds_is_told_to_programs_too(p2pfl: Commands, own: Folde
     assert f"privacy   epsilon {budget.spent(2):.4g} of 6 spent for one example" in p2pfl.well("status", home.path)
 
 
-def test_a_model_that_noise_cannot_train_is_refused_by_check_and_peer(
-    p2pfl: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_model_that_noise_cannot_train_is_refused_by_check_and_peer(p2pfl: Commands, tmp_path: Path) -> None:
     (tmp_path / "normed.py").write_text(NORMED)
     terms = {"privacy": {"examples": {"noise": 3.0, "clip": 1.0, "epsilon": 60.0, "samples_min": 8}}}
-    pytest.importorskip("opacus", reason="noise for examples needs it: pip install 'p2pfl-mesh[opacus]'")
     made = create_federation(tmp_path, "normed.py:Normed", terms, [{}, {}, {}, {}], seed=0)
-    told = "privacy.examples cannot train 0: BatchNorm cannot support training with differential privacy"
+    told = "privacy.examples cannot train 0: batch norm mixes the examples of a batch"
     assert told in p2pfl("charter", "check", made.path / "charter.toml").out
     assert told in p2pfl.fault("peer", "--config", made.homes[0].path)
     assert told in p2pfl("doctor", made.homes[0].path).out
-    monkeypatch.setitem(sys.modules, "opacus.validators", None)
-    told = "privacy.examples needs Opacus, which is not installed; pip install 'p2pfl-mesh[opacus]'"
-    assert told in p2pfl("charter", "check", made.path / "charter.toml").out
-    assert told in p2pfl.fault("peer", "--config", made.homes[0].path)
 
 
 NORMED = """

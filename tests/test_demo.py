@@ -196,7 +196,6 @@ def test_no_kill_makes_a_ledger_show_less_than_what_left(
     tmp_path: Path, start: Callable[..., Demo], moment: str
 ) -> None:
     """Both kinds of noise. What left is what the others averaged: they tell in their traces."""
-    pytest.importorskip("opacus", reason="noise for examples needs it: pip install 'p2pfl-mesh[opacus]'")
     run, name = tmp_path / "run", "peer-1"
     demo = start(run, "--peers", "4", "--rounds", "250", "--noise", "1", "--example-noise", "1")
     demo.wait_for(" of 250, accuracy")
@@ -232,7 +231,6 @@ def test_no_kill_makes_a_ledger_show_less_than_what_left(
 @pytest.mark.long
 @with_peers
 def test_noise_in_gradients_is_paid_for_and_nobody_is_told_the_loss(tmp_path: Path, start: Callable[..., Demo]) -> None:
-    pytest.importorskip("opacus", reason="noise for examples needs it: pip install 'p2pfl-mesh[opacus]'")
     run = tmp_path / "run"
     assert start(run, "--peers", "4", "--rounds", "6", "--example-noise", "2", "--no-masks").end() == 0
     charter = load_charter(run / "charter.toml")

@@ -302,6 +302,12 @@ class Charter(BaseCharter):
         return ExampleBudget.of(terms, self.training, self.model.parameters)
 
     @property
+    def hides_examples(self) -> bool:
+        """Whether the noise hides that an example is there at all, so that no example may change what others see."""
+        examples = None if self.privacy is None else self.privacy.examples
+        return examples is not None and examples.rate is not None
+
+    @property
     def rounds(self) -> int:
         """How many rounds have local steps: `training.rounds`, or fewer if a privacy budget allows fewer.
 

@@ -216,7 +216,7 @@ def test_other_accountants_find_the_same_for_sampled_steps(rate: float, noise: f
     event = accounting.dp_event.PoissonSampledDpEvent(rate, accounting.dp_event.GaussianDpEvent(noise))
     second = rdp.RdpAccountant(list(ORDERS)).compose(event, steps)
     assert ours == pytest.approx(second.get_epsilon(delta), rel=1e-4)
-    opacus = pytest.importorskip("opacus", reason="no third accountant: pip install 'p2pfl-mesh[opacus]'")
+    opacus = pytest.importorskip("opacus", reason="no third accountant: pip install opacus")
     third = opacus.accountants.RDPAccountant()
     third.history = [(noise, rate, steps)]
     assert ours == pytest.approx(third.get_epsilon(delta, alphas=list(ORDERS)), rel=1e-4)

@@ -2,9 +2,10 @@
 
 import math
 import os
-import sys
 import time
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
@@ -12,13 +13,14 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.terms import AveragingTerms, ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
+from p2pfl.learning.examples import DatasetExamples, joined
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers import private_trainer
+from p2pfl.learning.trainers import example_gradients
+from p2pfl.learning.trainers.example_gradients import ExampleGradients
 from p2pfl.learning.trainers.make_trainer import make_trainer
+from p2pfl.learning.trainers.noisy_sum import CLIP_UNITS, DEVIATION, with_noise
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
 from p2pfl.learning.vector import Vector, flatten
-
-pytest.importorskip("opacus", reason="noise for examples needs it: pip install 'p2pfl-mesh[opacus]'")
 
 LITTLE = 0.01
 """The least noise that charters allow; it hides nothing."""
@@ -101,10 +103,10 @@ def test_gradients_reach_their_own_parameters_in_whatever_order_the_optimizer_ha
 
 
 def test_a_minibatch_in_parts_is_the_same_minibatch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(example_gradients, "MAX_VALUES", 150)
     one = trainer()
     start = flatten(one.model)
     expected = clipped_mean(one, EXAMPLES, 1.0)
-    monkeypatch.setattr(private_trainer, "MAX_VALUES", 7 * one.size)
     assert float((step_of(one, start) - expected).abs().max()) < 6 * LITTLE / len(EXAMPLES) + 1e-5
 
 
@@ -155,23 +157,17 @@ def test_noise_and_minibatches_are_never_the_same_again() -> None:
 
 def test_minibatches_are_drawn_by_a_coin_for_each_example(monkeypatch: pytest.MonkeyPatch) -> None:
     drawn: list[Tensor] = []
-    exact = PrivateTrainer._gradients
-
-    def noted(self: PrivateTrainer, number: int, chosen: Tensor) -> tuple[dict[Tensor, Tensor], Tensor]:
-        drawn.append(chosen)
-        return exact(self, number, chosen)
-
-    monkeypatch.setattr(PrivateTrainer, "_gradients", noted)
-    steps, batch = 300, 4
+    monkeypatch.setattr(ExampleGradients, "sum", lambda _, chosen: drawn.append(chosen) or np.zeros(21, np.int64))
+    steps, batch = 1000, 4
     one = trainer(batch_size=batch, local_steps=steps)
     assert one.train(flatten(one.model), 0).steps == steps
-    sizes = torch.tensor([float(len(each)) for each in drawn] + [0.0] * (steps - len(drawn)))
-    assert len(drawn) < steps, "some are empty: 300 (1 - 1/10)^40 = 4.4 in the mean"
+    sizes = torch.tensor([float(len(each)) for each in drawn])
+    assert sizes.min() == 0, "some are empty: 1000 (1 - 1/10)^40 = 15 in the mean"
     assert float(sizes.mean()) == pytest.approx(batch, abs=6 * math.sqrt(batch / steps))
     assert float(sizes.var()) == pytest.approx(batch * 0.9, rel=0.5)
     counts = torch.cat(drawn).bincount(minlength=len(EXAMPLES)).double()
-    assert counts.min() > 5
-    assert counts.max() < 70
+    assert counts.min() > 50
+    assert counts.max() < 160
 
 
 def test_private_steps_learn_something() -> None:
@@ -195,6 +191,117 @@ def test_what_is_frozen_stays_and_dropout_is_drawn_for_each_example() -> None:
     assert torch.equal(one.model[0].weight, before)
 
 
+# The noisy count
+
+
+def counting(count=None, epsilon=3.0, noise=4.0):
+    return ExampleNoise(ExampleTerms(noise=noise, clip=1.0, epsilon=epsilon, rate=0.25), SUITE, os.urandom, count)
+
+
+def counting_trainer(task, train, test=EXAMPLES, count=40):
+    training = TrainingTerms(local_steps=2, batch_size=1024)
+    averaging = AveragingTerms(weights="samples", samples_max=100)
+    return make_trainer(task, Data(train, test), training, averaging, 0, counting(count))
+
+
+def test_a_count_has_the_noise_that_the_budget_pays_for_and_is_at_least_one():
+    counts = np.array([counting().draw_count(1000) for _ in range(2000)])
+    assert counts.mean() == pytest.approx(1000, abs=3)
+    assert counts.std() == pytest.approx(20, rel=0.1)
+    assert min(counting().draw_count(0) for _ in range(50)) == 1
+    assert counting(epsilon=128.0).draw_count(1000) == pytest.approx(1000, abs=8)
+
+
+@pytest.mark.parametrize(
+    ("count", "batch_size", "rate", "divisor"),
+    [(1, 1024, 0.25, 128), (2000, 1024, 0.25, 500), (2**20, 1024, 2**-10, 1024), (25, 32, 0.25, 32)],
+)
+def test_rate_and_divisor_follow_from_the_noisy_count_alone(count, batch_size, rate, divisor):
+    assert {counting(count).sampling(examples, batch_size) for examples in (0, 25, 10**6)} == {(rate, divisor)}
+
+
+@pytest.mark.parametrize("noise", [0.01, 4.29, 1000.0])
+def test_the_noise_is_at_least_its_multiple_of_what_one_example_can_move_the_rounded_sum(noise):
+    size, terms = 400, ExampleTerms(noise=noise, clip=2.0, epsilon=3.0, rate=0.25)
+
+    def released(total, noise_value):
+        return with_noise(total, terms, SimpleNamespace(take=lambda count: np.full(count, noise_value)))
+
+    before = np.full(size, -1)  # just below a step of the rounding, so that each value gains by it
+    moved = np.linalg.norm(released(before + CLIP_UNITS // 20, 0) - released(before, 0))
+    deviation = released(np.zeros(size, np.int64), DEVIATION)[0]
+    assert deviation >= noise * moved
+    assert deviation == pytest.approx(noise * terms.clip, rel=0.03)
+
+
+# No example ends a training
+
+
+class Unreadable(torch.utils.data.Dataset):
+    def __len__(self):
+        return len(EXAMPLES) + 1
+
+    def __getitem__(self, index):
+        if not index:
+            raise OSError("a damaged picture")
+        return EXAMPLES.inputs[index - 1], EXAMPLES.targets[index - 1]
+
+
+def with_first(value=0.5, target=0):
+    return joined([Examples(torch.full((1, 6), value), torch.tensor([target])), EXAMPLES])
+
+
+FAULTY = {
+    "nan": with_first(math.nan),
+    "inf": with_first(math.inf),
+    "no such class": with_first(target=7),
+    "unreadable": DatasetExamples(Unreadable(), Linear().collate),
+}
+
+
+def sum_of(examples, model, count=None):
+    gradients = ExampleGradients(Linear(), model, list(model.parameters()), examples, 1.0, 64)
+    # Places are random. Here each example keeps its own, counted from the end.
+    gradients._draw_places = lambda chosen: ((len(examples) - chosen) % 16).tolist()
+    return gradients.sum(torch.arange(count or len(examples))).tolist()
+
+
+@pytest.mark.parametrize("examples", FAULTY.values(), ids=FAULTY)
+def test_an_example_that_fails_counts_as_zero_and_the_operator_is_told(examples):
+    model = Linear().model()
+    assert sum_of(examples, model) == sum_of(EXAMPLES, model)
+    one = trainer(examples=examples)
+    first, second = (one.train(one.start(), number) for number in range(2))
+    assert np.isfinite(first.vector).all()
+    assert first.note.startswith("some training examples add nothing to the model: ")
+    assert not second.note
+
+
+def test_one_example_more_adds_exactly_its_own_integers():
+    model, more = nn.Sequential(nn.Linear(6, 19), nn.Tanh(), nn.Linear(19, 3)), with_first(1e4)
+    alone = sum_of(more, model, count=1)
+    assert sum_of(more, model) == np.add(sum_of(EXAMPLES, model), alone).tolist()
+    assert sum(value * value for value in alone) <= CLIP_UNITS**2
+
+
+def test_a_member_without_examples_sends_noise():
+    nothing = EXAMPLES.subset(torch.arange(0))
+    one = counting_trainer(Linear(), nothing, nothing)
+    start = one.start()
+    assert one.evaluate(start) == {}
+    trained = one.train(start, 0)
+    assert (trained.vector != start).all()
+    assert math.isnan(trained.loss)
+    assert "sends only noise" in trained.note
+    assert "is not evaluated" in trained.note
+
+
+def test_an_evaluation_that_fails_is_a_note():
+    one = counting_trainer(Linear(), EXAMPLES, FAULTY["no such class"])
+    assert one.evaluate(one.start()) == {}
+    assert "Linear.loss raised IndexError" in one.train(one.start(), 0).note
+
+
 # What is refused
 
 
@@ -212,8 +319,21 @@ def test_layers_that_mix_examples_are_refused_by_name() -> None:
             return nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))
 
     told = refused(InvalidConfig, task=Normed())
-    assert told.startswith("Normed.model: privacy.examples cannot train 1: BatchNorm cannot support training with")
-    assert told.endswith("replace it, for example batch norm by nn.GroupNorm")
+    assert told.startswith("Normed.model: privacy.examples cannot train 1: batch norm mixes the examples")
+    assert told.endswith("replace it, for example by nn.GroupNorm")
+
+
+@pytest.mark.parametrize(
+    ("layer", "reason"),
+    [
+        (nn.BatchNorm2d(4, affine=False), "batch norm mixes"),
+        (nn.InstanceNorm1d(4, track_running_stats=True), "running statistics have no noise"),
+        (nn.LSTM(4, 4), "no gradients of single examples"),
+    ],
+)
+def test_other_layers_without_gradients_of_single_examples_are_refused(layer, reason):
+    with pytest.raises(InvalidConfig, match=reason):
+        example_gradients.verify_layers(nn.Sequential(layer), "Own")
 
 
 def test_a_peer_with_too_few_examples_does_not_start() -> None:
@@ -236,14 +356,6 @@ def test_more_noise_than_rounding_bears_is_refused() -> None:
     assert "rounding would take 6% of the clip; lower noise" in refused(InvalidConfig, task=Vast(), noise=1000.0)
 
 
-@pytest.mark.parametrize("value", [math.inf, math.nan])
-def test_a_gradient_that_is_not_finite_ends_the_round(value: float) -> None:
-    broken = EXAMPLES.inputs.clone()
-    broken[3, 0] = value
-    told = refused(RoundFailed, examples=Examples(broken, EXAMPLES.targets))
-    assert told.startswith("training diverged in round 0: the loss of an example is not finite")
-
-
 def test_a_model_that_keeps_something_of_its_inputs_is_refused() -> None:
     class Keeping(nn.Module):
         def __init__(self) -> None:
@@ -260,14 +372,6 @@ def test_a_model_that_keeps_something_of_its_inputs_is_refused() -> None:
             return Keeping()
 
     assert "in-place" in refused(RoundFailed, task=Task())
-
-
-def test_without_the_extra_one_is_told_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "opacus.validators", None)
-    assert (
-        refused(InvalidConfig)
-        == "privacy.examples needs Opacus, which is not installed; pip install 'p2pfl-mesh[opacus]'"
-    )
 
 
 def test_other_algorithms_are_refused() -> None:

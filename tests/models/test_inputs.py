@@ -173,7 +173,6 @@ def test_a_peer_can_choose_among_several_gpus():
 
 
 def private_round(task):
-    pytest.importorskip("opacus")
     terms = ExampleTerms(noise=1.0, clip=1.0, epsilon=8.0, samples_min=24)
     trainer = trainer_of(task, PrivateTrainer, example_noise=ExampleNoise(terms, suite("aes"), os.urandom))
     return trainer.train(initial(task, 0), 0)

@@ -5,6 +5,8 @@ long as it computes the same: `tests/released` checks that. A change that member
 with a class of its own and any new value of 64 hexadecimal digits. Version 1 has the hash that its file had in 0.1.0.
 """
 
+from p2pfl.core.terms import TABULAR_3
+
 BUILT_IN: dict[str, dict[str, str]] = {
     "digits": {"6a2dafe21f0690e2fd4b3968be15e17458be218fe5dca750d7fdf619b281a6ef": "digits:Digits"},
     "breast-cancer": {"7789ce9cbcbf44828e67df94a640eed39c377a79f6ba0861e72051c88468442f": "breast_cancer:BreastCancer"},
@@ -13,6 +15,7 @@ BUILT_IN: dict[str, dict[str, str]] = {
     "tabular": {
         "e749ae592f50dddae71f34fbfaf97806bda84b4d1328dfcff18b23b49ea71ef8": "tabular:Tabular",
         "95d2943209894d1dd2bc9dcb2f020449fffb1fecfe5470cbeef4ebffafd40241": "tabular_2:Tabular2",
+        TABULAR_3: "tabular_3:Tabular3",
     },
     "credit": {"42d77c52d00bac87e96c06a9e3f58a06fab8a64a5553ed5053ff612ab7d36d5a": "credit:Credit"},
     "cifar10": {"b2f6d6d64f2dc40bc2ffaea9127e34894292ba159f44cfc5e5ce2720832d97a3": "images:Cifar10"},

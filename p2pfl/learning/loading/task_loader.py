@@ -41,6 +41,8 @@ MAX_COPIED = 1 << 20
 """Larger attributes of a task, in bytes, are taken for data that nobody changes. A guess."""
 EVALUATION_BATCH = "_p2pfl_evaluation_batch"
 """The attribute of a model with the `evaluation_batch` of its task."""
+_TAKES_ANY_EXAMPLES = "_p2pfl_takes_any_examples"
+"""The attribute of a task that is true if its data may be empty, or not finite."""
 
 
 @dataclass(frozen=True)
@@ -89,6 +91,8 @@ def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
     loaded = load_task(charter.task.source, base, charter.task.sha256, charter.task.table)
     start_from(loaded.task, base / charter.model.file)
     evaluate_in_batches(loaded.task, charter.training.batch_size)
+    if charter.hides_examples:  # To refuse the data would tell the others something about it.
+        vars(loaded.task)[_TAKES_ANY_EXAMPLES] = True
     return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
 
 
@@ -142,7 +146,8 @@ def read_data(task: Task, settings: Mapping[str, object]) -> Data:
     """Let the task read this peer's data, and check it. `reading` in the settings is for the reader of tables.
 
     Raises:
-        InvalidConfig: the task fails, or its data is empty or not finite.
+        InvalidConfig: the task fails, or its data is empty or not finite. `load_agreed_task` allows both under
+            `privacy.examples.rate`.
     """
     if isinstance(task, LoopTask):
         opened, count = open_loop(task, settings)
@@ -175,6 +180,8 @@ def _examples(task: Task, part: str, given: Any) -> Examples:
                 f"{said} a {type(given).__name__} as {part} examples; give Examples, or a Dataset with a length and an "
                 "item for each index; a p2pfl.LoopTask can use any loader"
             )
+        if vars(task).get(_TAKES_ANY_EXAMPLES):
+            return examples
         if len(examples) == 0:
             raise InvalidConfig(f"{said} no {part} examples; check the paths and the shares in [data]")
         is_lazy = isinstance(examples, DatasetExamples)

@@ -13,6 +13,8 @@ from p2pfl.learning.devices import CPU
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.task import Data, Task, blame, make_model, with_learning_rate
+from p2pfl.learning.tasks.tabular_3 import Tabular3
+from p2pfl.learning.tasks.tabular_guards import with_guards
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
 from p2pfl.learning.trainers.loop_steps import refusal
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
@@ -83,7 +85,7 @@ def make_trainer(
     verify_terms(task, training, averaging, example_noise is not None)
     if algorithm is not None and algorithm.plain:
         task = with_plain_steps(task)
-    if averaging.weights == "samples" and not len(data.train):
+    if averaging.weights == "samples" and example_noise is None and not len(data.train):
         raise refusal(
             task, 'averaging.weights = "samples" needs its number of examples',
             "return it from `data`, or give it to p2pfl.join as `examples`",
@@ -96,6 +98,8 @@ def make_trainer(
         if algorithm is not None:
             raise InvalidConfig(f"privacy.examples supports only d-psgd, not {algorithm.name}")
         return PrivateTrainer(task, data, example_noise=example_noise, **terms)
+    if type(task) is Tabular3:  # Only here, without noise: the guards mix rows.
+        task, data = with_guards(task, data, training.batch_size * training.local_steps)
     if training.patience is not None:
         stopping = Stopping(training.patience, training.rounds, averaging.clip)
         return StoppingTrainer(task, data, stopping=stopping, **terms)

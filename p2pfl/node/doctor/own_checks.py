@@ -5,6 +5,7 @@ They change nothing, and need no other member.
 
 import errno
 import ipaddress
+import math
 import os
 import platform
 from collections.abc import Iterator
@@ -24,10 +25,9 @@ from p2pfl.crypto.charter import charter_faults, member_faults
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import SUITES, suite
-from p2pfl.gossip.contribution import weight_for
 from p2pfl.learning.devices import accelerators, device_of
 from p2pfl.learning.loading.members import task_of_member
-from p2pfl.learning.task import Data, LoopTask, Task, load_agreed_task, read_data
+from p2pfl.learning.task import Data, LoopTask, Task, load_agreed_task
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
 from p2pfl.learning.trainers.trainer import Trainer
@@ -42,12 +42,14 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.start_checks import folder_fault, trainer_findings
+from p2pfl.node.jobs.training.setup import data_of, member_weight
 from p2pfl.node.libp2p import guard
 from p2pfl.node.libp2p.tcp import bind, is_family_missing
 from p2pfl.node.monitoring.status import invitation_again, lost_key, shortest, what_others_see
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 from p2pfl.node.network.addresses import Address, parse
 from p2pfl.tables.check import check_table
+from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import reading_of
 
 SPARE_BYTES = 64 << 20
@@ -79,8 +81,6 @@ def extras_findings(home: Home, charter: BaseCharter | None, environment: Enviro
     if charter is not None and SUITES[charter.security.suite].sm2_signatures:
         how = "pip install 'p2pfl-mesh[gm]'"
         needed |= dict.fromkeys(("fastecdsa", "gmssl_pyx"), (f"the suite {charter.security.suite}", how))
-    if isinstance(charter, Charter) and charter.privacy is not None and charter.privacy.examples is not None:
-        needed["opacus"] = ("privacy.examples", "pip install 'p2pfl-mesh[opacus]'")
     files = [str(home.data[key]) for key in ("path", "test_path") if key in home.data]
     if any(Path(name).suffix.lower() == ".parquet" for name in files):
         needed["pyarrow"] = ("reading Parquet files", "pip install pyarrow")
@@ -281,19 +281,21 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield Finding("training", Level.OK, "a script of this member trains, with p2pfl.join; it was not tried")
         return
     table = charter.task.table
-    found = [] if table is None else list(_table_findings(home, table))
+    # Version 3 of `tabular` refuses no cell. What it has to translate is among the notes of its data.
+    found = [] if table is None or charter.task.is_tabular_3 else list(_table_findings(home, table))
     yield from found
     if any(finding.level is Level.FAIL for finding in found):
         return
     try:
         task = task_of_member(task, charter, home.data)
-        data = read_data(task, home.data)
-        weight = weight_for(charter.averaging, len(data.train)) / WEIGHT_ONE
+        data = data_of(home, charter, task)
+        weight = member_weight(charter, len(data.train)) / WEIGHT_ONE
     except InvalidConfig as error:
         yield failed("data", error)
         return
     for note in data.notes:
-        yield Finding("data", Level.OK, f"read: {note}")
+        is_warning = isinstance(note, Note) and note.is_warning
+        yield Finding("data", Level.WARN if is_warning else Level.OK, f"read: {note}")
     columns = "; the columns match the charter" if table is not None else ""
     what = f"{len(data.train)} training examples, {len(data.test)} held out{columns}"
     if isinstance(task, LoopTask):
@@ -341,7 +343,8 @@ def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environm
     for name in dict.fromkeys(("cpu", *accelerators(), chosen)):
         steps[name], times[name], loss = _time_steps(home, charter, task, data, environment, torch.device(name))
     seconds, terms = times[chosen], charter.training
-    what = f"a local step works: loss {loss:.4g}; the {terms.local_steps} of a round take about {times['cpu']:.2g} s"
+    what = "a local step works" if math.isnan(loss) else f"a local step works: loss {loss:.4g}"  # none under noise
+    what += f"; the {terms.local_steps} of a round take about {times['cpu']:.2g} s"
     what += f" on {threads} of {environment.cores()} cores"
     what += "".join(f", and {other:.2g} s on {name}" for name, other in times.items() if name != "cpu")
     what += "; a step takes " + ", ".join(f"{1e3 * step:,.1f} ms on {name}" for name, step in steps.items())

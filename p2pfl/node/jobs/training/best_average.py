@@ -6,7 +6,8 @@ This needs no message, so it holds under every charter. It finds no backdoor.
 
 import math
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from safetensors import SafetensorError, safe_open
@@ -14,6 +15,7 @@ from safetensors.numpy import save
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.machine import Vector
+from p2pfl.core.text import printable
 from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
@@ -40,6 +42,7 @@ WORSE_THAN_ALONE = (
     "on this member's held-out data, the model is clearly worse than one trained on its own data alone; a member may "
     "have cheated, or the members' data differ widely: compare them with p2pfl alone and p2pfl evaluate"
 )
+NOT_JUDGED = "this member's held-out data has not checked the model: {reason}"
 
 
 class Chosen(NamedTuple):
@@ -58,6 +61,7 @@ class OwnBest:
         self._best: Losses | None = None
         self._rounds = self._next = 0
         self._is_carried = self._is_stale = False
+        self._failures: tuple[str, ...] = ()
         self.last_round = peer.plan.rounds - 1
         with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
             about = file.metadata() or {}
@@ -71,11 +75,32 @@ class OwnBest:
         """Judge the model after so many rounds, given its mean held-out loss, if that is due.
 
         Raises:
-            StoreFailed: it is the best, and cannot be written.
+            StoreFailed: it is the best, and cannot be written; see `_noting_failure` for when nothing is raised.
         """
         if rounds < min(self._next, self.last_round):
             return
         self._next = math.floor(SPACING * rounds) + 1
+        with self._noting_failure():
+            self._keep_if_best(rounds, model, loss)
+
+    def choose(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
+        """Return what this member ends with, given the last model and its mean held-out loss."""
+        chosen = Chosen(last, None, ())
+        with self._noting_failure():
+            chosen = self._judged(last, loss, is_done=is_done)
+        return chosen._replace(warnings=(*chosen.warnings, *self._failures))
+
+    @contextmanager
+    def _noting_failure(self) -> Iterator[None]:
+        """Make a failure a warning, under terms by which no example may end a training."""
+        try:
+            yield
+        except Exception as error:
+            if not self._peer.federation.charter.hides_examples:
+                raise
+            self._failures = (NOT_JUDGED.format(reason=printable(str(error))),)
+
+    def _keep_if_best(self, rounds: int, model: Vector, loss: float | None) -> None:
         self._judge_again()
         losses = self._losses(model, loss)
         if losses is None or self._rejects(losses) or (self._best is not None and not losses.are_as_low_as(self._best)):
@@ -84,8 +109,7 @@ class OwnBest:
         tensors = {"model": model, "own": losses.own.numpy(), "blank": losses.blank.numpy()}
         replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
 
-    def choose(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
-        """Return what this member ends with, given the last model and its mean held-out loss."""
+    def _judged(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
         self._judge_again()
         chosen, losses = Chosen(last, None, ()), self._losses(last, loss)
         if losses is not None and self._rejects(losses):
@@ -150,7 +174,7 @@ def judge_fetched(home: Home) -> str:
         fetched = flatten(peer.trainer.model)
         chosen = OwnBest(peer).choose(fetched, peer.trainer.evaluate(fetched).get("loss"), is_done=True)
     except P2pflError as error:
-        return f"this member's held-out data has not checked the model: {error}"
+        return NOT_JUDGED.format(reason=error)
     if warning := "; ".join(chosen.warnings):
         about = {"warning": warning} | ({} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)})
         assign(peer.trainer.model, chosen.model)

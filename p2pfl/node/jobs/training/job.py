@@ -21,12 +21,14 @@ from p2pfl.core.verdict import Judgment
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import render_charter
 from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
+from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
@@ -181,12 +183,13 @@ class Training(Kind[Charter]):
         return model.eval()
 
     def describe(self, job: OwnJob[Charter]) -> list[str]:
-        """Return the model's metrics on this member's held-out data, and where it is."""
+        """Return the model's metrics on this member's held-out data, warnings about its data, and where it is."""
         run = job.folder / RUN_FOLDER
         progress = read_progress(run / STATUS_FILE)
         metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
         figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
         measured = [f"on this member's held-out data: {figures}"] if figures else []
+        measured += [f"WARNING: {warning}" for warning in read_warnings(run)]
         if job.charter.contributions is not None:
             measured.append(f"each member's share: p2pfl contributions {quoted(job.home.path)} {job.id[:8]}")
         return [*measured, f"next: p2pfl evaluate {quoted(job.home.path)} --job {job.id[:8]}"]
@@ -200,10 +203,11 @@ def home_of(job: OwnJob[Charter]) -> Home:
     path, config = job.folder / CONFIG_FILE, job.home.config
     seed = 0  # a secret one for each job, whatever the member has set; see `p2pfl.node.disk.seed_file`
     log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
+    data = with_kept_answers(job.home.path, job.dataset.data) if job.charter.task.is_tabular_3 else job.dataset.data
     values = {
         "charter": f"files/{RESERVED_FILE}", "next": "", "run": RUN_FOLDER, "seed": seed, "logging": log,
         "identity": os.path.relpath(job.home.identity_path, job.folder), "announce": (), "mdns": False,
-        "datasets": {}, "approve": (), "data": job.dataset.data,
+        "datasets": {}, "approve": (), "data": data,
     }  # fmt: skip
     own = config.model_copy(update=values)
     for target, text in ((job.files / RESERVED_FILE, render_charter(job.charter)), (path, render_config(own))):

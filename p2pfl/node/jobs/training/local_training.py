@@ -34,6 +34,7 @@ class LocalTraining:
         threads: the number of torch's threads. Set in each call, because torch and its libraries keep the number per
             calling thread.
         best: is shown the models that are evaluated, and the one before the last round.
+        warn: is given the trainer's notes, which the operator should also see beside the result.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class LocalTraining:
         pay: Callable[[Round], bool] | None = None,
         threads: int = 1,
         best: OwnBest | None = None,
+        warn: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._threads, self._best = threads, best
         self._states: tuple[tuple[int, Callable[[], bytes | None]], ...] = ((-1, lambda: state),)
@@ -51,6 +53,7 @@ class LocalTraining:
         self._trainer = trainer
         self._evaluate_every = evaluate_every
         self._pay = pay
+        self._warn = warn
         self._reported_spent = False
 
     def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
@@ -68,16 +71,20 @@ class LocalTraining:
         if is_due or (self._best is not None and round == self._best.last_round):
             model = self._trainer.model_after(vector, mixed)
             metrics = self._trainer.evaluate(model)
-            events += [Evaluated(round, metrics)] if is_due else []
+            if is_due:
+                events.append(Evaluated(round, metrics))
             if self._best is not None:
                 self._best.see(round, model, metrics.get("loss"))
             del model  # before the steps, which need the most memory
         if self._pay is not None and not self._pay(round):
-            events += [] if self._reported_spent else [Note(SPENT)]
+            if not self._reported_spent:
+                events.append(Note(SPENT))
             self._reported_spent = True
             return Trained(round, vector.copy(), None, 0), events
         trained = self._trainer.train(vector, round, seconds, mixed)
-        events += [Note(trained.note)] if trained.note else []
+        if trained.note:
+            events.append(Note(trained.note))
+            self._warn(trained.note)
         self._states[-1][1]()  # so that only one state is in pinned memory
         # One assignment, because `state_before` runs in another thread.
         self._states = (*self._states[-1:], (round, self._trainer.begin_state()))

@@ -23,11 +23,13 @@ from p2pfl.learning.task import make_model
 from p2pfl.learning.vector import assign, notes, save_model, share_the_rest
 from p2pfl.node.attendant import Attendant
 from p2pfl.node.disk.checkpoints import Checkpoints, MappedCheckpoint
+from p2pfl.node.disk.count_file import keep_count
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_files import CONTRIBUTORS_FILE, FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
 from p2pfl.node.disk.seed_file import keep_seed
 from p2pfl.node.disk.store import FOLDER_MODE, exclusive, privately, read_text, write_atomic, write_quickly
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
+from p2pfl.node.disk.warnings_file import add_warning
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
@@ -43,6 +45,7 @@ from p2pfl.node.monitoring.metrics import Metrics, Sources, pages
 from p2pfl.node.monitoring.status import bytes_in, free_bytes
 from p2pfl.node.monitoring.status_file import METRICS_FILE, STATUS_FILE, StatusWriter
 from p2pfl.node.network.discovery import address_signer
+from p2pfl.tables.notes import Note as TableNote
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 METRICS_SECONDS = 2.0
@@ -154,6 +157,8 @@ class _Run:
         charter = peer.federation.charter
         budget, examples = charter.budget, charter.example_budget
         found = keep_seed(run_path, peer.seed, config.seed)  # before there is an upload log; see `seed_for`
+        if peer.count is not None:
+            keep_count(run_path, peer.plan.charter, peer.count)
         opened = Checkpoints.open(
             run_path / STATE_FOLDER,
             peer.plan.charter,
@@ -195,6 +200,9 @@ class _Run:
         self.record(replace(peer.started, resumed_at=self.resumed_at))
         for text in (*(f"read: {line}" for line in peer.notes), *notes(peer.trainer.model), *self.notes):
             self.record(Note(text))
+        for note in peer.notes:
+            if isinstance(note, TableNote) and note.is_warning:
+                add_warning(peer.home.run_path, note)
         is_training = await self._take_part()
         if (finished := self.finished) is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
@@ -245,7 +253,10 @@ class _Run:
 
         budget = charter.example_budget
         pay = None if budget is None else partial(pay_for_steps, budget, self.checkpoints)
-        worker = LocalTraining(peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best)
+        warn = partial(add_warning, peer.home.run_path)
+        worker = LocalTraining(
+            peer.trainer, config.evaluate_every, self.trainer_state, pay, config.threads, self.best, warn
+        )
 
         def persist(record: Record) -> MappedCheckpoint | None:
             state = worker.state_before(record.round) if isinstance(record, Checkpoint) else None

@@ -37,8 +37,10 @@ from p2pfl.learning.trainers.trial import verify_copies
 from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.disk.count_file import kept_count
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.jobs.training.script_task import with_script
@@ -95,6 +97,7 @@ class Peer:
         weight: the weight of this member's updates, in units of 1 / WEIGHT_ONE.
         data: this member's examples.
         seed: of this training; see `seed_for`.
+        count: under `privacy.examples.rate`, the noisy number of its training examples; else None.
         notes: how this member's files were read, where that is not plain, one line each.
         is_served: whether it runs in a process of `p2pfl serve`, which does all that is not training.
     """
@@ -112,6 +115,7 @@ class Peer:
     seed: int = field(repr=False)
     notes: tuple[str, ...] = ()
     is_served: bool = False
+    count: int | None = None
 
     @classmethod
     def prepare(
@@ -133,10 +137,11 @@ class Peer:
         member = own_membership(home, charter, identity)
         task = with_script(federation.of_member(home.data).task.task, charter, home.run_path, trains=trains)
         federation = federation.with_task(task)
-        data = read_data(task, home.data)
+        data = data_of(home, charter, task)
         seed = seed_for(home.run_path, home.config.seed)
-        trainer = trainer_of(home, charter, task, data, seed)
-        weight = weight_for(charter.averaging, len(data.train))
+        count = _noisy_count(home, charter, data)
+        trainer = trainer_of(home, charter, task, data, seed, count)
+        weight = member_weight(charter, len(data.train) if count is None else count)
         start = home.run_path / START_FILE  # exists only if the charter continues an earlier one
         load_model(start if start.exists() else federation.model_path, trainer.model)
         initial = InitialVector(trainer.begin(flatten(trainer.model)))
@@ -161,7 +166,7 @@ class Peer:
         transport = transport or _own_transport(home, charter, signer, 4 * initial.size)
         return cls(
             home, federation, transport, signer, trainer, initial, started, plan, weight, data, seed, data.notes,
-            is_served,
+            is_served, count,
         )  # fmt: skip
 
     def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
@@ -204,14 +209,45 @@ def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: in
     return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
 
 
-def trainer_of(home: Home, charter: Charter, task: Task, data: Data, seed: int = 0) -> Trainer | MaskedTrainer:
-    """Return the trainer of a member's peer.
+def data_of(home: Home, charter: Charter, task: Task) -> Data:
+    """Return a member's examples, as its peer reads them.
+
+    Raises:
+        InvalidConfig: see `read_data`.
+    """
+    return read_data(task, with_kept_answers(home.path, home.data) if charter.task.is_tabular_3 else home.data)
+
+
+def member_weight(charter: Charter, count: int) -> int:
+    """Return the weight of a member with this count of examples, in units of 1 / WEIGHT_ONE.
+
+    Raises:
+        InvalidConfig: the count is above `averaging.samples_max`. If the charter hides examples, it is cut off there.
+    """
+    most = charter.averaging.samples_max
+    if charter.hides_examples and most is not None:
+        count = min(count, most)
+    return weight_for(charter.averaging, count)
+
+
+def _noisy_count(home: Home, charter: Charter, data: Data) -> int | None:
+    """Return the count with which this training began, or a new one, which the run stores before it sends anything."""
+    noise = ExampleNoise.of(charter, os.urandom)
+    if noise is None or not charter.hides_examples:
+        return None
+    return kept_count(home.run_path, charter.hash()) or noise.draw_count(len(data.train))
+
+
+def trainer_of(
+    home: Home, charter: Charter, task: Task, data: Data, seed: int = 0, count: int | None = None
+) -> Trainer | MaskedTrainer:
+    """Return the trainer of a member's peer; see `Peer` for `seed` and `count`.
 
     Raises:
         InvalidConfig: the terms conflict with each other, the task or the data; or `device` is not here.
     """
     verify_copies(task, data)
-    noise, device = ExampleNoise.of(charter, os.urandom), device_of(home.config.device)
+    noise, device = ExampleNoise.of(charter, os.urandom, count), device_of(home.config.device)
     trainer = make_trainer(task, data, charter.training, charter.averaging, seed, noise, device)
     return for_sums(trainer, charter)
 

@@ -1,0 +1,111 @@
+"""Measures a local step with noise for each row beside a plain one, for networks of the task `tabular`.
+
+    python benchmarks/private_step.py [--repeats 15] [--only TEXT]
+
+Both make rounds of 2 steps on the same number of made-up rows, in one thread and in turn. The plain step has no guards.
+A figure is the median processor time of a step.
+"""
+
+import argparse
+import os
+import statistics
+import time
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from calibration import report
+
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.core.terms import ExampleTerms
+from p2pfl.crypto.suite import suite
+from p2pfl.learning.task import Data, Examples
+from p2pfl.learning.tasks.tabular_3 import Tabular3
+from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.trainer import Trainer
+
+TARGET = 5.0
+"""The most that a private step may cost, in plain ones."""
+NOISE = ExampleTerms(noise=4.29, clip=1.0, epsilon=3.0, rate=0.25)
+BATCH_SIZE, STEPS, ROUNDS = 1024, 2, 5
+
+
+class Case(NamedTuple):
+    """A member's table and the network. `classes` is 0 for a numeric target."""
+
+    rows: int
+    columns: int
+    classes: int
+    hidden: tuple[int, ...] = (32,)
+
+
+CASES = {
+    "500 rows": Case(500, 20, 2),
+    "5,000 rows": Case(5000, 20, 2),
+    "a million rows": Case(1_000_000, 20, 2),
+    "300 inputs": Case(5000, 300, 2),
+    "a number": Case(5000, 20, 0),
+    "10 classes": Case(5000, 20, 10),
+    "100 classes": Case(5000, 20, 100),
+    "linear": Case(5000, 20, 2, ()),
+    "two layers of 128": Case(5000, 20, 2, (128, 128)),
+    "two layers of 128, 10 classes": Case(5000, 20, 10, (128, 128)),
+}
+
+
+def task_and_data(case: Case) -> tuple[Tabular3, Data]:
+    """Return the task of a case, and random rows."""
+    number = {"low": -1.0, "high": 1.0, "mean": 0.0, "deviation": 0.5}
+    target = {"classes": [f"class {place}" for place in range(case.classes)]} if case.classes else number
+    columns = {f"x{place}": {"kind": "number", **number} for place in range(case.columns)}
+    terms = {"target": {"column": "y", **target}, "columns": columns, "scaling": "charter", "hidden": case.hidden}
+    random = np.random.default_rng(0)
+    inputs = random.uniform(-1, 1, (case.rows, case.columns)).astype(np.float32)
+    targets = random.integers(case.classes, size=case.rows) if case.classes else inputs[:, 0]
+    examples = Examples(inputs, targets)
+    return Tabular3(TableTerms.model_validate(terms)), Data(examples, examples)
+
+
+def seconds_of_step(trainer: Trainer) -> float:
+    """Return the mean processor time of a step in some rounds."""
+    vector, began = trainer.start(), time.process_time()
+    for number in range(ROUNDS):
+        trainer.train(vector, number)
+    return (time.process_time() - began) / (ROUNDS * STEPS)
+
+
+def measure(case: Case, repeats: int) -> tuple[float, float]:
+    """Return the seconds of a plain step and of a private one."""
+    task, data = task_and_data(case)
+    noise = ExampleNoise(NOISE, suite("aes", clock=time.perf_counter), os.urandom, count=case.rows)
+    rate, _ = noise.sampling(case.rows, BATCH_SIZE)
+    plain = Trainer(task, data, local_steps=STEPS, batch_size=round(rate * case.rows), clip_norm=0.0, seed=0)
+    private = PrivateTrainer(
+        task, data, example_noise=noise, local_steps=STEPS, batch_size=BATCH_SIZE, clip_norm=0.0, seed=0
+    )
+    pairs = [(seconds_of_step(plain), seconds_of_step(private)) for _ in range(1 + repeats)]
+    of_plain, of_private = zip(*pairs[1:], strict=True)  # The first pair builds the tables of the noise.
+    return statistics.median(of_plain), statistics.median(of_private)
+
+
+def main() -> None:
+    """Print a line for each case."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--repeats", type=int, default=15)
+    parser.add_argument("--only", default="", help="only the cases with this text in their name")
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
+    figures, targets = {}, {}
+    for name, case in CASES.items():
+        if arguments.only not in name:
+            continue
+        plain, private = measure(case, arguments.repeats)
+        ratio = round(private / plain, 2)
+        print(f"{name:32}plain {1e3 * plain:6.2f} ms   private {1e3 * private:6.2f} ms   {ratio:5.1f} times")
+        figures[name] = {"plain_seconds": plain, "private_seconds": private}
+        targets[name] = {"value": ratio, "target": TARGET, "met": ratio <= TARGET}
+    report("private_step", figures, targets)
+
+
+if __name__ == "__main__":
+    main()

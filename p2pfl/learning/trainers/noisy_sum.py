@@ -1,0 +1,55 @@
+"""The sum of clipped gradients in integers, and its noise.
+
+The rounding errors of a sum in floating point depend on all its terms, and the low bits of noise in floating point can
+show what it was added to (Mironov 2012, "On significance of the least significant bits for differential privacy"). So
+each example's clipped gradient is a vector of integers, the sum is exact, and the noise is a discrete Gaussian.
+"""
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.privacy import MAX_ROUNDING
+from p2pfl.core.terms import ExampleTerms
+from p2pfl.crypto.masking.gaussian import Gaussian, Integers
+
+CLIP_UNITS = 2**36
+"""The clip, in the units of a sum: no example adds a longer vector. The sum of 2^27 examples fits into int64."""
+SAFE_LENGTH = CLIP_UNITS * (1 - 1e-6)
+"""What a computed length may be. The margin is far above the relative error of a norm in float64."""
+DEVIATION = 2.0**24
+"""The standard deviation of the noise, in its own, coarser units."""
+
+
+def with_noise(total: Integers, terms: ExampleTerms, gaussian: Gaussian) -> NDArray[np.float64]:
+    """Return a sum with noise of at least `terms.noise` times the clip, in the unit of the gradients, [size].
+
+    The sum is divided by a whole number m and rounded down, which gives the units of the noise. If one example moves
+    the sum by `CLIP_UNITS` at most, it moves the quotient by less than `CLIP_UNITS` / m + sqrt(size), because rounding
+    adds less than 1 to each difference. m is so large that this is at most `DEVIATION` / `terms.noise`.
+
+    Args:
+        total: the sum of the examples' gradients, int64 [size], where `CLIP_UNITS` stands for `terms.clip`.
+        terms: the terms of the noise; `verify_rounding` must accept them.
+        gaussian: draws noise of the deviation `DEVIATION`.
+    """
+    sensitivity = DEVIATION / terms.noise
+    divisor = math.floor(CLIP_UNITS / (sensitivity - math.sqrt(len(total)))) + 1
+    noisy = total // divisor + gaussian.take(len(total))
+    return noisy.astype(np.float64) * (divisor * terms.clip / CLIP_UNITS)
+
+
+def verify_rounding(noise: float, clip: float, size: int) -> None:
+    """Check that rounding is small beside the clip, for a gradient with this many values.
+
+    Raises:
+        InvalidConfig: it is not.
+    """
+    share = noise / DEVIATION * math.sqrt(size) / 2
+    if share > MAX_ROUNDING:
+        raise InvalidConfig(
+            f"privacy.examples: noise of {noise:g} times the clip of {clip:g} is too much for {size} values: rounding "
+            f"would take {share:.0%} of the clip; lower noise"
+        )

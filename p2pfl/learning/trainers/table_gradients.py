@@ -1,0 +1,244 @@
+"""The clipped gradients of a table's rows under version 3 of `tabular`, and their sum in integers.
+
+In a linear layer, a row's gradient is the outer product of the layer's error and its input. So its length follows from
+the two lengths, and the sum over rows is one product of matrices: no gradient of a single row is ever written out.
+
+**No bit of a row's gradient depends on another row.** In floating point, a product of matrices rounds differently with
+the number of rows and a row's place among them. A member that steers the model could magnify that, until one row more
+changes the gradients of all others. So every sum here is over integers below 2^53, which float64 adds exactly in any
+order, and all other arithmetic is of the kind that IEEE 754 rounds in one way: + - * / and the square root.
+
+Arrays have one column for each row of the table, because numpy is faster along their long side.
+"""
+
+import math
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from p2pfl.crypto.masking.gaussian import Integers
+from p2pfl.learning.examples import Examples
+from p2pfl.learning.tasks.tabular_2 import ERROR_WEIGHT, TargetScaling
+from p2pfl.learning.trainers.noisy_sum import SAFE_LENGTH
+
+Floats = NDArray[np.float64]
+
+_LARGEST = 2.0**18
+"""The largest integer in a factor. Under the limits of `p2pfl.core.table_terms`, fewer than 2^15 values of a row are
+not 0 in any layer, so sums of products stay below 2^51."""
+_MAX_ROWS = 1 << 12
+"""The most rows at a time. Each adds at most `CLIP_UNITS` to a value of the sum, which so stays below 2^48."""
+_MAX_VALUES = 1 << 22
+"""The most values of one layer at a time: 32 MiB. A guess at what fits into memory beside everything else."""
+_EXP_STEPS, _EXP_RANGE = 4096, 24
+"""Logits are rounded to 1 / 4096, and one that is 24 below the largest has the probability 0."""
+_TINY = 1e-300
+
+
+class Rounded(NamedTuple):
+    """Numbers as `whole` * `unit`: integers up to `_LARGEST` in float64 [k, n], and a unit for each column, [n]."""
+
+    whole: Floats
+    unit: Floats
+
+    @classmethod
+    def by_column(cls, values: Floats) -> "Rounded":
+        """Round each column of `values`, [k, n], by itself."""
+        unit = np.maximum(np.abs(values).max(0), _TINY) / _LARGEST
+        whole = values / unit
+        return cls(np.rint(whole, out=whole), unit)
+
+    def squared_lengths(self) -> Floats:
+        """Return the squared length of each column, [n]."""
+        return _sums_of_squares(self.whole) * self.unit * self.unit
+
+    def times(self, matrix: Floats) -> Floats:
+        """Return `matrix` @ these numbers, [m, n], for a matrix [m, k] that depends on no row."""
+        unit = max(float(np.abs(matrix).max()), _TINY) / _LARGEST
+        product = _product(np.rint(matrix / unit), self.whole)
+        product *= self.unit * unit
+        return product
+
+
+class Input(NamedTuple):
+    """What a layer gets.
+
+    Attributes:
+        values: its inputs, and a last row of ones for the bias, [k + 1, n].
+        squared_lengths: of the columns of `values`, [n].
+        is_active: which units of the layer before are on, bool [k, n]; unused for the first layer.
+    """
+
+    values: Rounded
+    squared_lengths: Floats
+    is_active: NDArray[np.bool_]
+
+
+class TableGradients:
+    """Sums the clipped gradients of a table's rows, on the CPU. A row that is not finite counts as zero.
+
+    With classes, a row's gradient is first scaled by clip / max(clip, the longest gradient that any class would give
+    this row). Clipping alone would shorten the rows of a rare class most, and so make that class rarer still.
+
+    Args:
+        model: a model of `p2pfl.learning.tasks.tabular_3.Tabular3`, scaled by the terms.
+        examples: the training examples.
+        clip: the largest L2 norm of a row's gradient.
+
+    Attributes:
+        fault: why a row last counted as zero, for the operator; empty if none has.
+    """
+
+    def __init__(self, model: nn.Module, examples: Examples, clip: float) -> None:
+        self._scaling = nn.Sequential(model.get_submodule("scaling"), model.get_submodule("gain"))
+        self._layers = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]
+        self._target = next((part for part in model.children() if isinstance(part, TargetScaling)), None)
+        self._examples, self._clip = examples, clip
+        widest = max(max(layer.weight.shape) for layer in self._layers)
+        self._batch_size = max(1, min(_MAX_ROWS, _MAX_VALUES // widest))
+        self.fault = ""
+
+    def sum(self, chosen: Tensor) -> Integers:
+        """Return the sum over the rows at these indices, int64 [size], where `CLIP_UNITS` stands for the clip.
+
+        The values are in the order of the model's parameters.
+        """
+        weights = [_with_bias(layer) for layer in self._layers]
+        totals = [np.zeros(weight.shape, np.int64) for weight in weights]
+        for start in range(0, len(chosen), self._batch_size):
+            rows, targets = self._examples.take(chosen[start : start + self._batch_size])
+            with np.errstate(all="ignore"):
+                sums = self._sums_by_layer(weights, self._scaling(rows).numpy().T, targets.numpy())
+            for total, part in zip(totals, sums, strict=True):
+                total += part.astype(np.int64)
+        return np.concatenate([part for total in totals for part in (total[:, :-1].ravel(), total[:, -1])])
+
+    def _sums_by_layer(
+        self, weights: Sequence[Floats], rows: NDArray[np.float32], targets: NDArray[Any]
+    ) -> list[Floats]:
+        """Return the sum for each of `weights`, in its shape, given scaled inputs [width, n] and targets [n]."""
+        inputs, outputs = _forward(weights, rows)
+        if self._target is None:
+            probabilities = _softmax(outputs)
+            last_error = _class_errors(probabilities, targets)
+            longest = _longest_squares(weights, inputs, probabilities)
+        else:
+            mean, deviation = map(float, self._target.standards())
+            last_error = 2 * ERROR_WEIGHT * (outputs - (targets.astype(np.float64) - mean) / deviation)
+            longest = np.zeros(len(targets))
+        errors = _backward(weights, inputs, last_error)
+        lengths = np.sqrt(np.maximum(longest, _squared_gradients(errors, inputs)))
+        return self._clipped_sums(errors, inputs, np.maximum(lengths, self._clip))
+
+    def _clipped_sums(self, errors: Sequence[Rounded], inputs: Sequence[Input], divisors: Floats) -> list[Floats]:
+        """Return each layer's sum of outer products in integers, with each row's divided by its divisor, [n]."""
+        squares = [_sums_of_squares(each.values.whole) for each in inputs]
+        # Rounding k errors makes them longer by at most sqrt(k) / 2.
+        room = sum(np.sqrt(len(error.whole) * square) for error, square in zip(errors, squares, strict=True))
+        factors = (SAFE_LENGTH - room) / divisors
+        wholes = [
+            np.rint(error.whole * (error.unit * each.values.unit * factors))
+            for error, each in zip(errors, inputs, strict=True)
+        ]
+        squared = sum(_sums_of_squares(whole) * square for whole, square in zip(wholes, squares, strict=True))
+        is_unusable = ~np.less_equal(squared, SAFE_LENGTH**2)  # true for nan
+        if is_unusable.any():
+            self.fault = "the gradient is not finite"
+            for whole in (*wholes, *(each.values.whole for each in inputs)):
+                whole[:, is_unusable] = 0
+        return [_product(whole, each.values.whole.T) for whole, each in zip(wholes, inputs, strict=True)]
+
+
+def _forward(weights: Sequence[Floats], rows: NDArray[np.float32]) -> tuple[list[Input], Floats]:
+    """Return the input of each layer, and the outputs of the last, [outputs, n]."""
+    inputs: list[Input] = []
+    outputs: NDArray[np.floating] = rows
+    for weight in weights:
+        extended = np.ones((len(outputs) + 1, outputs.shape[1]))
+        extended[:-1] = np.maximum(outputs, 0) if inputs else outputs
+        values = Rounded.by_column(extended)
+        inputs.append(Input(values, values.squared_lengths(), outputs > 0))
+        outputs = values.times(weight)
+    return inputs, np.asarray(outputs, np.float64)
+
+
+def _backward(weights: Sequence[Floats], inputs: Sequence[Input], last_error: Floats) -> list[Rounded]:
+    """Return the derivatives of each row's loss by the outputs of each layer, given those of the last, [k, n]."""
+    errors = [Rounded.by_column(last_error)]
+    for weight, each in zip(weights[:0:-1], inputs[:0:-1], strict=True):
+        errors.insert(0, Rounded.by_column(errors[0].times(weight[:, :-1].T) * each.is_active))
+    return errors
+
+
+def _squared_gradients(errors: Sequence[Rounded], inputs: Sequence[Input]) -> Floats:
+    """Return the squared length of each row's gradient in these layers, [n]."""
+    squares = [error.squared_lengths() * each.squared_lengths for error, each in zip(errors, inputs, strict=True)]
+    return sum(squares[1:], squares[0])
+
+
+def _longest_squares(weights: Sequence[Floats], inputs: Sequence[Input], probabilities: Floats) -> Floats:
+    """Return the squared length of the longest gradient that any class would give each row, [n].
+
+    For the class c, the last layer's error is p - e_c, and that of the layer before it is W'p - W_c where a unit is on.
+    Expanding their squares gives all classes at once. Deeper layers would need a pass for each class. So with more than
+    two classes and several hidden layers, the class counts whose gradient is longest in the last two layers.
+    """
+    if len(probabilities) == 2:  # Both gradients have one direction, and the less likely class has the longer one.
+        likelier = probabilities.max(0)
+        return _squared_gradients(_backward(weights, inputs, np.stack([likelier, -likelier])), inputs)
+    rounded = Rounded.by_column(probabilities)
+    squares = (rounded.squared_lengths() - 2 * probabilities + 1) * inputs[-1].squared_lengths
+    if len(weights) == 1:
+        return np.asarray(squares.max(0))
+    last, is_active = weights[-1][:, :-1], inputs[-1].is_active
+    common = Rounded.by_column(rounded.times(last.T) * is_active)
+    active = Rounded.by_column(is_active.astype(np.float64))
+    of_hidden = common.squared_lengths() - 2 * common.times(last) + active.times(last * last)
+    squares += of_hidden * inputs[-2].squared_lengths
+    if len(weights) == 2:
+        return np.asarray(squares.max(0))
+    errors = _backward(weights, inputs, _class_errors(probabilities, squares.argmax(0)))
+    return _squared_gradients(errors, inputs)
+
+
+def _class_errors(probabilities: Floats, classes: Integers) -> Floats:
+    """Return the derivatives of the cross entropy by the logits, [classes, n], if the rows have these classes, [n]."""
+    errors = probabilities.copy()
+    errors[classes, np.arange(len(classes))] -= 1
+    return errors
+
+
+def _softmax(logits: Floats) -> Floats:
+    """Return the probabilities for logits [classes, n]; nan for a row whose logits are not finite.
+
+    A library's `exp` may round differently at the end of an array, so this looks it up.
+    """
+    gaps = np.rint((logits.max(0) - logits) * _EXP_STEPS)
+    shares = _exponentials()[np.fmin(gaps, _EXP_RANGE * _EXP_STEPS).astype(np.int64)]  # `fmin` drops nan
+    return np.where(np.isfinite(logits).all(0), shares / shares.sum(0), math.nan)
+
+
+@cache
+def _exponentials() -> Floats:
+    """Return 2^32 exp(-k / `_EXP_STEPS`) as integers, for k from 0 to the end of `_EXP_RANGE`."""
+    return np.rint(2.0**32 * np.exp(-np.arange(_EXP_RANGE * _EXP_STEPS + 1) / _EXP_STEPS))
+
+
+def _with_bias(layer: nn.Linear) -> Floats:
+    """Return a layer's weights with its bias as a last column, [outputs, inputs + 1]."""
+    return torch.cat([layer.weight.detach(), layer.bias.detach()[:, None]], 1).cpu().double().numpy()
+
+
+def _sums_of_squares(whole: Floats) -> Floats:
+    sums: Floats = np.einsum("kn,kn->n", whole, whole)
+    return sums
+
+
+def _product(left: Floats, right: Floats) -> Floats:
+    # By torch, whose number of threads the member has set.
+    return (torch.from_numpy(left) @ torch.from_numpy(right)).numpy()

@@ -1,0 +1,55 @@
+"""A member's noisy number of examples in a training; see `p2pfl.core.example_privacy`.
+
+The privacy budget pays for one count. Several would average their noise out, so the first serves all restarts, even if
+the data has changed. It is stored before the upload log is made, and a peer sends nothing without an upload log.
+"""
+
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.state_file import recovery_advice
+from p2pfl.node.disk.store import make_folder, replace_durably
+from p2pfl.node.disk.upload_log import UPLOAD_LOG_FILE, read_owner
+
+COUNT_FILE = "count"
+"""In the state folder."""
+_MAX_BYTES = 32
+
+
+def kept_count(run: Path, charter: bytes) -> int | None:
+    """Return the count with which a run folder began under a charter; None if it has not begun.
+
+    Raises:
+        InvalidConfig: it has begun, and the count is missing or damaged.
+    """
+    folder = run / STATE_FOLDER
+    owner = read_owner(folder)
+    if owner is None or owner.charter != charter.hex():  # If there is an upload log, opening it will fail.
+        return None
+    try:
+        with (folder / COUNT_FILE).open("rb") as file:
+            line = file.read(_MAX_BYTES)
+    except OSError:
+        line = b""
+    if not (line.endswith(b"\n") and line[:-1].isdigit() and int(line) > 0):
+        raise InvalidConfig(
+            f"{folder / COUNT_FILE}: the noisy number of examples is missing or damaged, and a second one would exceed "
+            f"the privacy budget; {recovery_advice(folder)}"
+        )
+    return int(line)
+
+
+def keep_count(run: Path, charter: bytes, count: int) -> None:
+    """Store the count of a training that begins. The caller must hold the lock of the run folder.
+
+    Raises:
+        InvalidConfig: another process has begun with another count meanwhile.
+        StoreFailed: it cannot be written.
+    """
+    folder = run / STATE_FOLDER
+    if not (folder / UPLOAD_LOG_FILE).exists():
+        make_folder(folder)
+        replace_durably(folder / COUNT_FILE, [f"{count}\n".encode()])
+    elif kept_count(run, charter) not in (None, count):
+        raise InvalidConfig(f"{run}: another process began this training meanwhile; start the peer again")
