@@ -29,6 +29,7 @@ from p2pfl.learning.credit import TABLE
 from p2pfl.learning.evaluation import evaluate, forward
 from p2pfl.learning.task import Data, Examples, Task, load_task, make_model, read_data
 from p2pfl.learning.tasks.tabular import MIN_DEVIATION
+from p2pfl.learning.tasks.tabular_2 import Tabular2
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, initial, layout, load_model, save_model
 from p2pfl.simulation.faults import Schedule
@@ -45,6 +46,11 @@ RESOLUTION = PEERS * CLIP / 2**31
 @pytest.fixture(scope="module")
 def task() -> Task:
     return load_task("tabular", Path(), table=TABLE).task
+
+
+@pytest.fixture(scope="module")
+def version_2() -> Task:
+    return Tabular2(TABLE)
 
 
 @pytest.fixture(scope="module")
@@ -283,9 +289,9 @@ def test_scaling_from_the_charter_needs_no_session(tmp_path: Path) -> None:
     assert trainer(task, data).train(initial(task, 0), 0).steps == 2
 
 
-def test_held_out_rows_are_a_fifth_of_each_class_and_always_the_same(tmp_path: Path, task: Task) -> None:
+def test_held_out_rows_are_a_fifth_of_each_class_and_always_the_same(tmp_path: Path, version_2: Task) -> None:
     path = write_credits(tmp_path, PEERS, 100.0, seed=1).banks[0]
-    first, again = (read_data(task, {"path": str(path)}) for _ in range(2))
+    first, again = (read_data(version_2, {"path": str(path)}) for _ in range(2))
     assert torch.equal(first.test.inputs, again.test.inputs)
     rates = [float(part.targets.double().mean()) for part in (first.train, first.test)]
     assert abs(rates[0] - rates[1]) < 0.02
@@ -309,13 +315,13 @@ def test_settings_that_make_no_sense_are_one_line(task: Task, settings: dict[str
     assert "\n" not in str(caught.value)
 
 
-def test_a_file_with_faults_is_refused_with_the_first_and_their_number(tmp_path: Path, task: Task) -> None:
+def test_a_file_with_faults_is_refused_with_the_first_and_their_number(tmp_path: Path, version_2: Task) -> None:
     path = write_credits(tmp_path, 2, 100.0, seed=1).banks[0]
     frame = pd.read_csv(path).drop(columns="age")
     frame.loc[4, "default"] = None
     frame.to_csv(path, index=False)
     with pytest.raises(InvalidConfig) as caught:
-        read_data(task, {"path": str(path)})
+        read_data(version_2, {"path": str(path)})
     assert str(caught.value) == (
         f"{path}: there is no column 'age'; add it (and 1 more; `p2pfl data check CHARTER {path}` lists them)"
     )

@@ -123,8 +123,10 @@ def _weight(value: object, depth: int = 3) -> float:
         return float(value.nbytes)
     if isinstance(value, Data | Examples) or (hasattr(value, "__len__") and len(value) > MAX_COPIED // 64):
         return math.inf
-    items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
-    return 64 + (sum(_weight(item, depth - 1) for item in items) if depth else 0)
+    if not depth or not isinstance(value, dict | list | tuple):
+        return 64
+    items = value.values() if isinstance(value, dict) else value
+    return 64 + sum(_weight(item, depth - 1) for item in items)
 
 
 def with_learning_rate(task: Task, rate: float | None) -> Task:

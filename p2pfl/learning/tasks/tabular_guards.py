@@ -23,7 +23,7 @@ ROWS_IN_ROUND = 1024
 
 
 class GuardedReLU(nn.ReLU):
-    """Passes no gradient through a unit that fewer than `FEW` rows of the batch switch on, or that 1 to 9 switch off."""
+    """Passes no gradient through a unit that fewer than `FEW` rows of the batch switch on, or off."""
 
     def forward(self, input: Tensor) -> Tensor:
         """Return max(0, input), [n, units]."""

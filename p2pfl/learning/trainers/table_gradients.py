@@ -115,7 +115,7 @@ class TableGradients:
             with np.errstate(all="ignore"):
                 sums = self._sums_by_layer(weights, self._scaling(rows).numpy().T, targets.numpy())
             for total, part in zip(totals, sums, strict=True):
-                total += part.astype(np.int64)
+                np.add(total, part.astype(np.int64), out=total)
         return np.concatenate([part for total in totals for part in (total[:, :-1].ravel(), total[:, -1])])
 
     def _sums_by_layer(

@@ -113,7 +113,7 @@ class OwnBest:
         self._judge_again()
         chosen, losses = Chosen(last, None, ()), self._losses(last, loss)
         if losses is not None and self._rejects(losses):
-            warning = REPLACED.format(rounds=self._rounds, of=" of an earlier version" * self._is_carried)
+            warning = REPLACED.format(rounds=self._rounds, of=" of an earlier version" if self._is_carried else "")
             chosen = Chosen(self._stored(), 0 if self._is_carried else self._rounds, (warning,))
             losses = self._best
         alone = self._alone() if is_done and losses is not None else None
