@@ -70,7 +70,8 @@ def drawn_from(charter: BaseCharter) -> str:
 # charters with the same code, and try about 2^40 charters of each kind to find them. scrypt makes each of them cost 32
 # MiB of memory and about 0.1 s: together some thousand years of a processor core.
 
-DIGITS, GROUP = 24, 4
+DIGITS = 24
+GROUP = 4
 _SALT = b"p2pfl/comparison-code/1"
 _N, _R, _P = 1 << 15, 8, 1
 """scrypt's parameters (RFC 7914): 128 * N * R bytes of memory."""
@@ -195,7 +196,8 @@ def charter_faults(charter: BaseCharter) -> list[str]:
 
 def member_faults(charter: BaseCharter) -> dict[str, str]:
     """Return what is wrong with members' signatures and salts, by name. Valid entries are left out."""
-    digest, faults = charter.hash(), {}
+    digest = charter.hash()
+    faults = {}
     for member in charter.members:
         fault = _signature_fault(charter.security.suite, member, digest, charter.signatures.get(member.name))
         fault = fault or ("" if has_revealed(charter, member) else _salt_fault(charter, member))

@@ -12,7 +12,9 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer
 
-POINT, LIMBS, REAL_BYTES = 256, 8, 64
+POINT = 256
+LIMBS = 8
+REAL_BYTES = 64
 SHIFT = 1 << 504
 LARGEST_REAL, LARGEST_COUNT = 2.0**247, 2**56
 """So that the parts of 128 members cannot overflow."""
@@ -40,7 +42,9 @@ def to_words(values: Array, entropy: Callable[[int], bytes]) -> Array:
     flat = values.ravel()
     place = np.maximum(np.frexp(flat)[1].astype(np.int64) + (POINT - 54), 0) * (flat != 0)
     head = np.ldexp(flat, POINT - place).astype(np.int64) - (place > 0) * (words[:, -1] >> 63 & 1)
-    limb, shift, rows = place >> 6, place & 63, np.arange(len(flat))
+    limb = place >> 6
+    shift = place & 63
+    rows = np.arange(len(flat))
     out = np.where(np.arange(LIMBS + 1) < limb[:, None], np.concatenate([words, words[:, :1]], 1), head[:, None] >> 63)
     out[rows, limb] = head << shift | words[rows, limb] & ~(-1 << shift)
     out[rows, limb + 1] = head >> 1 >> 63 - shift
@@ -70,6 +74,8 @@ def from_words(words: Array, like: Array, members: int) -> Array:
     """Return the sum of so many members' words, in the shape and type of this member's values."""
     if like.dtype.kind != "f":
         return words.view("<u8" if like.dtype.kind == "u" else "<i8").reshape(like.shape).copy()
-    data, shift, unit = words.tobytes(), members * SHIFT, 2.0**-POINT
+    data = words.tobytes()
+    shift = members * SHIFT
+    unit = 2.0**-POINT
     wholes = [int.from_bytes(data[at : at + REAL_BYTES], "little") - shift for at in range(0, len(data), REAL_BYTES)]
     return (np.array([*map(float, wholes)], float) * unit).reshape(like.shape)

@@ -25,7 +25,9 @@ LOG2_COST = 17
 """scrypt's N = 2^17, with r = 8 and p = 1, takes 128 MiB and some tenths of a second. OWASP recommends it."""
 MAX_LOG2_COST = 20
 """Opening a file that somebody else wrote must not take more than 1 GiB."""
-SALT_BYTES, NONCE_BYTES, TAG_BYTES = 16, 12, 16
+SALT_BYTES = 16
+NONCE_BYTES = 12
+TAG_BYTES = 16
 ENTROPY_BYTES = SALT_BYTES + NONCE_BYTES
 _HEADER_BYTES = 2 + ENTROPY_BYTES
 _BODY = re.compile(rb"\s*-----BEGIN " + LABEL + rb"-----\s+([A-Za-z0-9+/=\s]{1,400})-----END " + LABEL + rb"-----\s*")

@@ -47,7 +47,8 @@ def verify_statement(suite: str, member: Member, domain: str, message: bytes, si
             installed.
     """
     verify_member_keys(suite, member)
-    peer, length = PeerId(member.peer_id), signature_bytes(suite)
+    peer = PeerId(member.peer_id)
+    length = signature_bytes(suite)
     if len(signature) != length:
         raise BadSignature(f"a signature under the suite {suite} must have {length} bytes, got {len(signature)}", peer)
     verify_signature(peer, domain, message, signature[:SIGNATURE_BYTES])

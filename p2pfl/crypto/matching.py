@@ -45,8 +45,11 @@ class Curve:
 
 def _secp256k1_times(scalar: int) -> Times:
     # libsecp256k1's own functions, as coincurve binds them. Its classes would add an eighth to the time.
-    context, secret, point = GLOBAL_CONTEXT.ctx, scalar.to_bytes(32), ffi.new("secp256k1_pubkey *")
-    out, size = ffi.new(f"unsigned char[{POINT_BYTES}]"), ffi.new("size_t *", POINT_BYTES)
+    context = GLOBAL_CONTEXT.ctx
+    secret = scalar.to_bytes(32)
+    point = ffi.new("secp256k1_pubkey *")
+    out = ffi.new(f"unsigned char[{POINT_BYTES}]")
+    size = ffi.new("size_t *", POINT_BYTES)
     written = ffi.buffer(out)
 
     def times(data: bytes) -> bytes | None:
@@ -96,7 +99,9 @@ class Key:
     SECRET_BYTES = 48
 
     def __init__(self, suite: Suite, salt: bytes, secret: bytes) -> None:
-        self._hash, self._curve, self._prefix = suite.hash, curve_of(suite.name), b"p2pfl/id/1" + salt
+        self._hash = suite.hash
+        self._curve = curve_of(suite.name)
+        self._prefix = b"p2pfl/id/1" + salt
         self._scalar = 1 + int.from_bytes(secret) % (self._curve.order - 1)
         self._inverse = pow(self._scalar, -1, self._curve.order)
 
@@ -134,7 +139,8 @@ class Key:
         return self._tags(self._of_ids(ids), words)
 
     def _of_ids(self, ids: Sequence[bytes]) -> list[bytes]:
-        times, products = self._curve.times(self._scalar), []
+        times = self._curve.times(self._scalar)
+        products = []
         for name in ids:
             for attempt in range(256):  # Each second x is that of a point.
                 if product := times(b"\x02" + self._hash(b"%b%c%b" % (self._prefix, attempt, name))):
@@ -200,7 +206,9 @@ def write_table(suite: Suite, tags: Array, values: Array, entropy: Entropy) -> A
         RoundFailed: the cells have no solution, which happens to fewer than one table in 2^25.
     """
     size = table_cells(len(tags))
-    where, left, rounds = _cells(tags, size), np.arange(len(tags)), []
+    where = _cells(tags, size)
+    left = np.arange(len(tags))
+    rounds = []
     while len(left):  # Peel: a tag with a cell of its own can be solved after all others.
         cells = where[left]
         alone = (np.bincount(cells.ravel(), minlength=size) == 1)[cells]

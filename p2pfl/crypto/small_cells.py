@@ -24,17 +24,21 @@ def few(seat: StudyMember, counts: Array, least: int | None = None) -> Sums[Arra
         counts: this member's rows in each cell; integers of any shape.
         least: by default `seat.min_rows`.
     """
-    least, me, members = least or seat.min_rows, seat.place, seat.members
+    least = least or seat.min_rows
+    me = seat.place
+    members = seat.members
     if members == 1 or least <= 1 or not counts.size:
         return (counts > 0) & (counts < least)
-    dealt, pads = np.zeros((members, members, 4), np.uint64), seat.random(members, 4)
+    dealt = np.zeros((members, members, 4), np.uint64)
+    pads = seat.random(members, 4)
     served = (me - 1) % members
     dealt[served, np.arange(members) != served] = seat.random(4)
     dealt[:, me] += pads  # A sum to which one member adds a pad is readable for that member only.
     keys = (yield SumRequest("few/keys", dealt))[:, me] - pads
 
     shape = (counts.size, least - 1)
-    tests, expected = np.zeros((members, 2, *shape), np.uint64), np.zeros(counts.size, np.uint64)
+    tests = np.zeros((members, 2, *shape), np.uint64)
+    expected = np.zeros(counts.size, np.uint64)
     for reader in set(range(members)) - {me}:
         stream = seat.expand(keys[reader].tobytes(), 24 * math.prod(shape))
         factor, secret, order = np.frombuffer(stream, "<u8").reshape(3, *shape)
@@ -47,7 +51,8 @@ def few(seat: StudyMember, counts: Array, least: int | None = None) -> Sums[Arra
     u, v = ((yield SumRequest("few/tests", tests))[me] - tests[me]) % PRIME
     is_open = (u != 0).all(1)
     for bit in range(31):  # v / u is v u^(PRIME - 2).
-        v, u = (v * u % PRIME if PRIME - 2 >> bit & 1 else v), u * u % PRIME
+        v = v * u % PRIME if PRIME - 2 >> bit & 1 else v
+        u = u * u % PRIME
     shown = yield SumRequest("few/proofs", np.where(is_open, v.sum(1), seat.random(counts.size)))
     is_small: Array = ~is_open | (shown != expected + v.sum(1))
     # A cheater can make a cell open for one member only, whose counts would then be the next total. With the verdict in

@@ -181,7 +181,9 @@ class CipherSuite:
 
     def aead(self, key: bytes) -> Aead:
         """Return the AEAD under `key`; see `Suite.aead`."""
-        cipher, first, fastest = self.terms.cipher, self.aead_providers[0], self.aead_provider
+        cipher = self.terms.cipher
+        first = self.aead_providers[0]
+        fastest = self.aead_provider
         if cipher is Cipher.AES_256 and fastest is not first:
             return BySize(first.aead(cipher, key), partial(fastest.aead, cipher, key))
         return fastest.aead(cipher, key)

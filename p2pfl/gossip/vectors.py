@@ -40,7 +40,8 @@ def rough_distance(left: Vector, right: Vector) -> float:
     """Return the L2 distance to three digits, several times as fast. Its last bits depend on the processor."""
     if (loops := compiled(left, right)) is not None:
         return math.sqrt(loops.distance(left, right))
-    total, scratch = 0.0, np.empty(min(_BLOCK, len(left)), np.float32)
+    total = 0.0
+    scratch = np.empty(min(_BLOCK, len(left)), np.float32)
     for start in range(0, len(left), _BLOCK):
         block = left[start : start + _BLOCK]
         difference = np.subtract(block, right[start : start + _BLOCK], out=scratch[: len(block)])
@@ -88,7 +89,8 @@ def write_median(out: Vector, vectors: Sequence[Vector]) -> None:
         out: float32 [k]. It may be one of the vectors.
         vectors: one or more, float32 [k] each, without NaN.
     """
-    steps, middle = _network(len(vectors)), len(vectors) // 2
+    steps = _network(len(vectors))
+    middle = len(vectors) // 2
     for start in range(0, len(out), _BLOCK):
         rows = [vector[start : start + _BLOCK].copy() for vector in vectors]
         spare = np.empty_like(rows[0])
@@ -111,12 +113,16 @@ def _network(count: int) -> tuple[tuple[int, int], ...]:
         first = 1 << max(0, (count - 1).bit_length() - 1)
         part = first
         while part:
-            quarter, rest, distance = first, 0, part
+            quarter = first
+            rest = 0
+            distance = part
             while True:
                 yield from ((low, low + distance) for low in range(count - distance) if low & part == rest)
                 if quarter == part:
                     break
-                distance, quarter, rest = quarter - part, quarter // 2, part
+                distance = quarter - part
+                quarter = quarter // 2
+                rest = part
             part //= 2
 
     return tuple(compared())

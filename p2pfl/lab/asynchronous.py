@@ -93,7 +93,10 @@ class _Pairs:
         self, scenario: Scenario, setup: Setup, number: int, evaluated: set[int], observer: Observer
     ) -> None:  # fmt: skip
         self._observer = observer
-        self._scenario, self._setup, self._number, self._evaluated = scenario, setup, number, evaluated
+        self._scenario = scenario
+        self._setup = setup
+        self._number = number
+        self._evaluated = evaluated
         peers = scenario.peers
         drawn = setup.schedule(derived(number, "topology", scenario.averaging.topology_seed) % 2**31)
         if drawn.period != 1:
@@ -137,12 +140,14 @@ class _Pairs:
         self._seconds = setup.steps * scenario.cost.step_seconds
         size = 4 * self._space.size
         self._exchange_seconds = 2 * scenario.cost.latency + size / scenario.cost.bandwidth
-        self._exchange_bytes, self._exchanges = 2 * size, 0
+        self._exchange_bytes = 2 * size
+        self._exchanges = 0
 
     def run(self, watch: Callable[[int], None] | None) -> Curve:
         """Run to the end, or until the stopping rule applies."""
         curve = Curve(self._number, StoppingRule(self._scenario.stopping, self._setup.task.lower_is_better))
-        peers, rounds = self._scenario.peers, self._scenario.training.rounds
+        peers = self._scenario.peers
+        rounds = self._scenario.training.rounds
         evaluator = ModelEvaluator(self._scenario, self._setup)
         self._record(curve, 0, 0.0, evaluator)
         heap: list[tuple[float, int]] = []
@@ -171,7 +176,8 @@ class _Pairs:
         local = RoundLocal(self._kernel, self._space, self._experiments[peer], turn, overwrite=False)
         with seeded(derived(self._number, "torch", peer, turn)):
             state, _ = self._setup.algorithm.propose(self._states[peer], local, self._space)
-        self._states[peer], self._turns[peer] = state, turn + 1
+        self._states[peer] = state
+        self._turns[peer] = turn + 1
         return local
 
     def _end(self, peer: int) -> None:
@@ -179,7 +185,8 @@ class _Pairs:
         other = self._draws[peer].choice(self._neighbors[peer])
         mean = (self._states[peer]["x"] + self._states[other]["x"]).mul_(0.5)
         self._states[other] = {**self._states[other], "x": mean}
-        state, local = {**self._states[peer], "x": mean}, self._locals[peer]
+        state = {**self._states[peer], "x": mean}
+        local = self._locals[peer]
         self._states[peer] = self._setup.algorithm.apply(state, Request((mean,)), local, self._space)
         self._losses[peer].append(float(local.loss(None)[0]))
         self._exchanges += 1

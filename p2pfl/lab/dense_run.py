@@ -38,7 +38,8 @@ class _Seed:
     """What belongs to one seed: who is present, the topology, the minibatches, and the curve so far."""
 
     def __init__(self, scenario: Scenario, seed: int, setup: Setup) -> None:
-        faults, terms = scenario.faults, scenario.averaging
+        faults = scenario.faults
+        terms = scenario.averaging
         self.curve = Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better))
         self.presence = Presence(
             scenario.peers, seed, participation=scenario.participation, missed=faults.missed, leave=faults.leave,
@@ -113,7 +114,8 @@ class DenseRun:
         self._seconds = 0.0
         if state is not None:
             self._restore(state)
-        self._device, self._honest = device, honest
+        self._device = device
+        self._honest = honest
         self._backdoor = backdoor_of(setup, self._engine.space.blocks, self._engine.space.device)
         self._observed = observe is not None
         self._observers = [
@@ -134,7 +136,9 @@ class DenseRun:
             KeyboardInterrupt: the run was stopped. Its state has been written.
             RoundFailed: too many values exceeded the range of masked sums, or the task failed.
         """
-        began, rounds, engine = time.perf_counter() - self._seconds, self._scenario.training.rounds, self._engine
+        began = time.perf_counter() - self._seconds
+        rounds = self._scenario.training.rounds
+        engine = self._engine
         if not self._seeds[0].curve.rows:
             no_losses = torch.full((engine.space.n,), math.nan)
             self._record(RoundMetrics(-1, no_losses, engine.evaluate()))
@@ -171,7 +175,8 @@ class DenseRun:
         for part, kept in zip(reversed(self._memories), reversed(state["exchange"]), strict=False):
             part.kept = [rows.numpy() for rows in kept]
         for bill, (size, seconds) in zip(self._bills, state["bills"], strict=True):
-            bill.bytes, bill.seconds = size, seconds
+            bill.bytes = size
+            bill.seconds = seconds
         unpack(state["curves"], [seed.curve for seed in self._seeds])
         self._seconds = state["seconds"]
 
@@ -183,7 +188,8 @@ class DenseRun:
             curve = seed.curve
             if curve.outcome:
                 continue
-            own, bill = losses[place * n : (place + 1) * n], self._bills[place]
+            own = losses[place * n : (place + 1) * n]
+            bill = self._bills[place]
             if metrics.round >= 0:
                 bill.add(metrics.round, self._exchange.size)
             known = own[: self._honest][~np.isnan(own[: self._honest])]
@@ -219,7 +225,9 @@ class DenseRun:
     def _models(self, place: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the mean model of the seed at `place`, [P], and the models of its evaluated peers, [m, P]."""
         engine = self._engine
-        space, x, part = engine.space, engine.state["x"], engine.parts[place]
+        space = engine.space
+        x = engine.state["x"]
+        part = engine.parts[place]
         return space.mean(x, part), space.rows(x, engine.sample + part.start)
 
     def _peer_table(

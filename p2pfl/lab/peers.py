@@ -75,8 +75,10 @@ class Churn:
     """
 
     def __init__(self, scenario: Scenario, number: int, longest: float) -> None:
-        faults, peers = scenario.faults, scenario.peers
-        self._rounds, self._heal = scenario.training.rounds, faults.heal
+        faults = scenario.faults
+        peers = scenario.peers
+        self._rounds = scenario.training.rounds
+        self._heal = faults.heal
         self._presence = Presence(
             peers, number, leave=faults.leave, rejoin=faults.rejoin, parts=faults.parts, split=faults.split,
             heal=faults.heal,
@@ -99,7 +101,8 @@ class Churn:
         del input
         struck: list[tuple[int, Fault]] = []
         if self._away and network.now >= self._moved + self._longest:
-            self._idle, self._moved = self._idle + 1, network.now
+            self._idle = self._idle + 1
+            self._moved = network.now
             self._bring_back(network)
         for effect in effects:
             if not isinstance(effect, Emit) or not isinstance(effect.event, RoundEnded):
@@ -107,7 +110,8 @@ class Churn:
             entered = effect.event.round + 1
             while self._front < min(entered, self._rounds):
                 self._front += 1
-                self._idle, self._moved = 0, network.now
+                self._idle = 0
+                self._moved = network.now
                 struck += [(len(effects), fault) for fault in self._advance(network)]
             if entered < self._rounds and self._leaves(network, peer.place, entered):
                 self._away.add(peer.place)
@@ -179,11 +183,15 @@ class SimulatedPeer:
         liar: LoneLiar | None, step: float = 0.0,
     ) -> None:  # fmt: skip
         averaging = charter.averaging
-        self._start, self._make, self._may_return = start, make, may_return
-        self._peer, self._place = peer, place
+        self._start = start
+        self._make = make
+        self._may_return = may_return
+        self._peer = peer
+        self._place = place
         self._trainer = make()
         self._begun = begun = self._trainer.begin(start)
-        self._liar, self._width = liar, len(begun) - self._trainer.fixed
+        self._liar = liar
+        self._width = len(begun) - self._trainer.fixed
         self._states: dict[Round, bytes] = {}
         """The trainer's states after its last two rounds."""
         self._kept: bytes | None = None
@@ -300,8 +308,13 @@ class Recorder(Check):
         left: Collection[int], watch: Callable[[int], None] | None, observer: Observer,
     ) -> None:  # fmt: skip
         peers = scenario.peers
-        self._left, self._observer, self.failure = left, observer, ""
-        self._peers, self._rounds, self._evaluated, self._watch = peers, rounds, evaluated, watch
+        self._left = left
+        self._observer = observer
+        self.failure = ""
+        self._peers = peers
+        self._rounds = rounds
+        self._evaluated = evaluated
+        self._watch = watch
         self._evaluator = ModelEvaluator(scenario, setup)
         self._sent = np.zeros(peers)
         """The bytes that each peer has sent so far."""
@@ -334,7 +347,8 @@ class Recorder(Check):
                 case SendBulk(peers, message, payload):
                     self._sent[place] += len(peers) * (len(encode_header(message)) + payload.nbytes)
                 case Emit(RoundEnded() as ended):
-                    self._ended[place], self._check_rows = ended.round, True
+                    self._ended[place] = ended.round
+                    self._check_rows = True
                     if ended.round < self._rounds:
                         self._record_end(ended, place)
                 case Finish(error):
@@ -377,7 +391,8 @@ class Recorder(Check):
             if (complete - 1, place) in self._records:
                 record, self._sent_then[place], at = self._records.pop((complete - 1, place))
                 losses[place] = math.nan if record.loss is None else record.loss
-                outcomes[place], self._seconds = record.outcome or "full", max(self._seconds, at)
+                outcomes[place] = record.outcome or "full"
+                self._seconds = max(self._seconds, at)
         row: dict[str, float] = {
             "seed": self.curve.seed,
             "round": complete,
@@ -464,7 +479,8 @@ def run_peers(
 def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, start: Vector) -> list[SimulatedPeer]:
     shares = setup.data_of_peers(seed)
     task = setup.task if setup.own else with_learning_rate(setup.task, setup.lr)
-    roster, places = charter.roster(), setup.places(seed)
+    roster = charter.roster()
+    places = setup.places(seed)
     peers = []
     # The network has the peers in the order of their numbers. If some attack, their places in the roster are random.
     for number, place in enumerate(places):

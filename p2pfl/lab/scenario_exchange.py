@@ -55,7 +55,9 @@ class ScenarioExchange:
     """
 
     def __init__(self, scenario: Scenario, setup: Setup, schedules: Sequence[Present]) -> None:
-        self._scenario, self._setup, self._schedules = scenario, setup, schedules
+        self._scenario = scenario
+        self._setup = setup
+        self._schedules = schedules
         self._schedule = SideBySide(schedules)
         self.memories: list[Reached | Compressed | Attacked] = []
         self._rule = _rule_of(scenario)
@@ -64,8 +66,11 @@ class ScenarioExchange:
 
     def exchange(self, start: NDArray[np.float32]) -> Counted:
         """Return the exchange, given the initial model of each seed, float32 [seeds, P]."""
-        scenario, setup, schedule = self._scenario, self._setup, self._schedule
-        terms, compression = scenario.averaging, scenario.compression
+        scenario = self._scenario
+        setup = self._setup
+        schedule = self._schedule
+        terms = scenario.averaging
+        compression = scenario.compression
         seeds = scenario.seeds
         is_median = isinstance(self._rule, MedianOfGroups)
         made: Exchange
@@ -82,7 +87,8 @@ class ScenarioExchange:
             ring = Ring(MASKED_BITS, -(-scenario.peers // groups), terms.clip)
             # What attackers send stays within the clip even after rounding to float32, so that the run does not fail
             # because of them: only honest peers can exceed it.
-            made, limit = Masked(made, ring), ring.largest / float(ring.factor(WEIGHT_ONE)) * (1 - 2**-20)
+            made = Masked(made, ring)
+            limit = ring.largest / float(ring.factor(WEIGHT_ONE)) * (1 - 2**-20)
         if compression.name != "none" and not isinstance(setup.algorithm, ChocoSgd):
             made = Compressed(
                 made, setup.compress, schedule, seeds, start, feedback=compression.error_feedback,
@@ -113,7 +119,9 @@ class ScenarioExchange:
         return self._scenario.averaging.topology in GROUPED
 
     def _verify(self, schedule: Present) -> None:
-        topology, compression, chosen = self._scenario.averaging.topology, self._scenario.compression, self._rule
+        topology = self._scenario.averaging.topology
+        compression = self._scenario.compression
+        chosen = self._rule
         copies = isinstance(self._setup.algorithm, ChocoSgd) or not self._setup.compress.linear
         if copies and schedule.schedule.period != 1:
             raise InvalidConfig(

@@ -85,7 +85,8 @@ class Setup:
         if scenario.attackers.among(scenario.peers) and not (self.data.train.is_plain or _only_lies(scenario)):
             raise InvalidConfig("attackers poison only examples that are two tensors; take an attack on the updates")
         order = layout(make_model(self.task))
-        terms, training = scenario.compression, scenario.training
+        terms = scenario.compression
+        training = scenario.training
         algorithm: Algorithm
         if is_own(training.algorithm):
             algorithm = load_own(scenario, "training.algorithm", Algorithm)
@@ -113,7 +114,8 @@ class Setup:
         self.algorithm = with_noise(algorithm, scenario)
         self.attackers = scenario.attackers.among(scenario.peers)
         self.attack = attack_of(scenario)
-        default, given = math.nan if self.attack is None else self.attack.strength, scenario.attackers.strength
+        default = math.nan if self.attack is None else self.attack.strength
+        given = scenario.attackers.strength
         self.strength = default if given is None else given
         self.pool = self.data.train
         self.steps = _steps(scenario, len(self.data.train))
@@ -138,7 +140,8 @@ class Setup:
         return [Data(self.pool.subset(torch.from_numpy(part)), self.data.test) for part in parts]
 
     def _own_data(self, number: int, seed: int) -> Data:
-        data, peers = self._scenario.data, self._scenario.peers
+        data = self._scenario.data
+        peers = self._scenario.peers
         shared = {"partition": data.partition, "alpha": data.alpha, "seed": seed, "peers": peers, "index": number}
         return _read(self.task, {**data.settings, **shared})
 
@@ -157,7 +160,8 @@ class Setup:
         Raises:
             InvalidConfig: the topology does not work with this number of peers, or with the algorithm.
         """
-        terms, algorithm = self._scenario.averaging, self.algorithm
+        terms = self._scenario.averaging
+        algorithm = self.algorithm
         drawn = topology_of(self._scenario, seed)
         if not algorithm.accepts(drawn.kind):
             raise InvalidConfig(
@@ -185,7 +189,9 @@ class Setup:
         dealt = self._divide(seed)
         if self.attack is None or not self.attack.poisons:
             return dealt
-        order, starts, first = dealt.order.copy(), dealt.starts, len(self.pool)
+        order = dealt.order.copy()
+        starts = dealt.starts
+        first = len(self.pool)
         false = []
         for peer in range(len(dealt) - self.attackers, len(dealt)):
             part = slice(starts[peer], starts[peer] + dealt.counts[peer])
@@ -200,7 +206,9 @@ class Setup:
         return Shares(order, starts, dealt.counts)
 
     def _divide(self, seed: int) -> Shares:
-        data, peers, train = self._scenario.data, self._scenario.peers, self.data.train
+        data = self._scenario.data
+        peers = self._scenario.peers
+        train = self.data.train
         drawn = derived(seed, "partition") % 2**32
         if is_own(data.partition):
             return shares_of(load_own(self._scenario, "data.partition", Partition), self.data, peers, drawn)
@@ -238,7 +246,8 @@ def topology_of(scenario: Scenario, seed: int) -> Schedule:
     Raises:
         InvalidConfig: it does not exist for this number of peers or with these options.
     """
-    terms, peers = scenario.averaging, scenario.peers
+    terms = scenario.averaging
+    peers = scenario.peers
     if is_own(terms.topology):
         return schedule_of(load_own(scenario, "averaging.topology", Topology), peers, seed)
     if terms.topology == MATRIX:
@@ -354,7 +363,8 @@ def _rate(algorithm: Algorithm, task: Task) -> tuple[float, bool]:
 
 def _steps(scenario: Scenario, examples: int) -> int:
     """Return the number of local steps that every peer makes in a round."""
-    terms, data = scenario.training, scenario.data
+    terms = scenario.training
+    data = scenario.data
     steps = terms.local_steps
     if terms.epochs:
         share = data.examples if data.partition == "replacement" else examples / scenario.peers

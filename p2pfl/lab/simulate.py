@@ -96,7 +96,8 @@ def compute(
         return _simulate_network(scenario, unfinished, watch, observe, stopped)
     if device.startswith("mps"):
         raise InvalidConfig(f"device {device}: it lacks float64, which the simulator needs; take cpu or cuda")
-    place, state = usable(device), unfinished.read()
+    place = usable(device)
+    state = unfinished.read()
     # Another number of threads could change the last bits.
     with nullcontext() if state is None else torch_threads(state["threads"]):
         return DenseRun(scenario, place, state, observe).finish(watch, unfinished, stopped)
@@ -109,7 +110,9 @@ def _simulate_network(
     """Run a scenario with the engine simnet, one seed after the other. The state is that of the seeds that ended."""
     asynchronous = scenario.training.algorithm == "ad-psgd"
     (verify_asynchronous if asynchronous else verify_peers)(scenario)
-    began, setup, rounds = time.perf_counter(), Setup(scenario), scenario.training.rounds
+    began = time.perf_counter()
+    setup = Setup(scenario)
+    rounds = scenario.training.rounds
     curves: list[Curve] = []
     if (state := unfinished.read()) is not None:
         ended = scenario.seeds[: len(state["curves"])]

@@ -152,7 +152,9 @@ class AveragesComputed(Check):
         self._radius = radius
         self._rounds = rounds
         self._changes = changes
-        self._bounds, self._initial, self._words = bounds, initial, words
+        self._bounds = bounds
+        self._initial = initial
+        self._words = words
         self._sessions: dict[bytes, _Sums] = {}
         self._bases: dict[int, Vector] = {}
         self._released = {initial.tobytes()}
@@ -290,7 +292,9 @@ class AveragesComputed(Check):
         """
         if math.isinf(self._radius(round)):
             return False
-        low, high, is_far = np.minimum(before, self._initial), np.maximum(before, self._initial), False
+        low = np.minimum(before, self._initial)
+        high = np.maximum(before, self._initial)
+        is_far = False
         for sums in self._sessions.values():
             average = before.copy()
             for chunk, (_, values) in sums.results.items():

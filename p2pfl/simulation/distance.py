@@ -135,7 +135,8 @@ class NearHonestMean(Check):
 
     def _verify_step(self, peer: PeerView, checkpoint: Checkpoint, before: Vector) -> None:
         """Check the step limit. A restarted peer may not have the checkpoint that it asked for last."""
-        promise, known = self._promise, self._released.get(peer.place, -1)
+        promise = self._promise
+        known = self._released.get(peer.place, -1)
         self._released[peer.place] = checkpoint.released
         if known is None or not promise.clip_norm or checkpoint.round > promise.rounds:
             return
@@ -144,7 +145,9 @@ class NearHonestMean(Check):
             raise InvariantViolated(f"{peer.name} adopts in round {checkpoint.round - 1} a step of {step:g}")
 
     def _note_upload(self, peer: PeerView, record: Uploading) -> None:
-        vector, base, weight = peer.contribution(), peer.changed_from(), peer.weight() / MAX_WEIGHT
+        vector = peer.contribution()
+        base = peer.changed_from()
+        weight = peer.weight() / MAX_WEIGHT
         if vector is None or not np.isfinite(vector).all():  # with noise these are words, not values
             return
         largest = (self._promise.clip if base is None else self._promise.change_clip) / weight
@@ -185,7 +188,8 @@ class NearHonestMean(Check):
         if record.outcome == "full":
             self._full[peer.place] = record.round
         if promise.are_measured and not record.settling and record.outcome == "full" and had_last:
-            liars, step = len(survivors) - len(honest), float(np.linalg.norm(average.astype(np.float64) - before))
+            liars = len(survivors) - len(honest)
+            step = float(np.linalg.norm(average.astype(np.float64) - before))
             most = (len(honest) + 3.5 * liars) / len(survivors) * promise.clip_norm
             most += 1e-4 * (1 + float(np.abs(before).max()))
             if step > most:
@@ -213,8 +217,10 @@ class NearHonestMean(Check):
 
     def _range(self, honest: Mapping[str, _Upload], survivors: int, record: RoundEnded) -> tuple[Values, Values]:
         """Return the smallest and the largest value of an average, float64 [parameters] each."""
-        promise, models = self._promise, np.stack([upload.model for upload in honest.values()])
-        weights, base = np.array([upload.weight for upload in honest.values()]), next(iter(honest.values())).base
+        promise = self._promise
+        models = np.stack([upload.model for upload in honest.values()])
+        weights = np.array([upload.weight for upload in honest.values()])
+        base = next(iter(honest.values())).base
         rounding = promise.rounding(is_change=base is not None) + 1e-5 * (1 + np.abs(models).max(axis=0))
         if record.round in promise.means:  # Other groups may have liars; `MeansComputed` checks these.
             return np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf)

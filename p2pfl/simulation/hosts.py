@@ -18,7 +18,10 @@ from p2pfl.core.wire import MAX_WEIGHT, Message
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import Sign
 
-FIRST_PAUSE, LONGEST_PAUSE, PENALTY, GRACE = 0.1, 30.0, 60.0, 1.0
+FIRST_PAUSE = 0.1
+LONGEST_PAUSE = 30.0
+PENALTY = 60.0
+GRACE = 1.0
 MAX_BULK = 4
 FLUSH_TIMEOUT = 5.0
 """These are copies of constants in `p2pfl.node.network`, which opens sockets and is not imported here. A test
@@ -173,7 +176,10 @@ class Host:
     error: P2pflError | None
 
     def __init__(self, place: int, spec: PeerSpec, seed: int) -> None:
-        self.place, self.spec, self.peer, self.name = place, spec, spec.peer, spec.name
+        self.place = place
+        self.spec = spec
+        self.peer = spec.peer
+        self.name = spec.name
         self.draw = stream(seed, f"peer/{place}")
         self.outgoing: dict[PeerId, Direction] = {}
         self.disk = Disk()
@@ -182,7 +188,8 @@ class Host:
         self.timers: dict[str, tuple[float, int]] = {}
         self.writing: deque[Record] = deque()
         self.round = Round(0)
-        self.finished, self.error = False, None
+        self.finished = False
+        self.error = None
         self.gone = self.lying = self.frozen = self.fails = False
         self.backlog: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self.slowness = 1.0
@@ -243,7 +250,8 @@ class Host:
     def end_incarnation(self) -> list[Record]:
         """Lose everything but the disk. Return the records that were being written, the oldest first."""
         self.incarnation += 1
-        self.machine, self.frozen = None, False
+        self.machine = None
+        self.frozen = False
         self.timers.clear()
         self.backlog.clear()
         writing = list(self.writing)
@@ -265,7 +273,8 @@ class Host:
 
     def skew(self, now: float, rate: float, jump: float) -> None:
         """Let its clock jump ahead by `jump` seconds, and from then on run `rate` seconds a second."""
-        self._origin, self._rate = (now, self.clock(now) + jump), rate
+        self._origin = (now, self.clock(now) + jump)
+        self._rate = rate
 
 
 @dataclass
@@ -306,7 +315,9 @@ class Direction:
 
     def clear(self) -> None:
         """Drop all messages under way."""
-        self.control, self.control_at, self.busy = 0, 0.0, False
+        self.control = 0
+        self.control_at = 0.0
+        self.busy = False
         self.queue.clear()
 
     @property

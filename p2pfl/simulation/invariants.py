@@ -223,7 +223,9 @@ class Bounds(Check):
     """
 
     def __init__(self, timers: int = 100, held: int = 5000, undelivered: int = 300) -> None:
-        self._timers, self._held, self._undelivered = timers, held, undelivered
+        self._timers = timers
+        self._held = held
+        self._undelivered = undelivered
         self._steps = 0
 
     def step(self, step: Step) -> None:
@@ -308,7 +310,8 @@ class HonestUnharmed(Check):
 
     def step(self, step: Step) -> None:
         """See `Check`."""
-        who, place = step.peer.name, step.peer.place
+        who = step.peer.name
+        place = step.peer.place
         if isinstance(step.input, Started):
             self._excused |= {(round, place) for round in self._adverted.pop(place, ())}
         for effect in step.effects:
@@ -349,8 +352,10 @@ class LeastSizes(Check):
         for effect in step.effects:
             if not isinstance(effect, Emit) or not isinstance(effect.event, RoundEnded) or not effect.event.evidence:
                 continue
-            record, who = effect.event, f"{step.peer.name} in round {effect.event.round}"
-            members, summed = len(record.enrolled), len(record.heard) + (record.outcome != "late")
+            record = effect.event
+            who = f"{step.peer.name} in round {effect.event.round}"
+            members = len(record.enrolled)
+            summed = len(record.heard) + (record.outcome != "late")
             if members < self._least:
                 raise InvariantViolated(f"{who}: a session of {members} members; {self._least} are needed")
             needed = max(self._least, math.ceil(3 * members / 4))

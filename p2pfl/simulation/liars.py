@@ -48,7 +48,9 @@ class LyingMachine(Liar):
         draw: random.Random,
     ) -> None:
         super().__init__(place, against, sign, draw, lie.stage)
-        self._machine, self._lie, self._clock = machine, lie, clock
+        self._machine = machine
+        self._lie = lie
+        self._clock = clock
         self._way = LIES[lie.how]
         self.truth: list[Effect] = []
 

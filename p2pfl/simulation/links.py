@@ -80,8 +80,13 @@ class Links:
         deliver: Callable[[Host, int, Input], None],
         log: list[tuple[Any, ...]] | None,
     ) -> None:
-        self._events, self._conditions, self._charter, self._strict = events, conditions, charter, strict
-        self._feed, self._deliver, self._log = feed, deliver, log
+        self._events = events
+        self._conditions = conditions
+        self._charter = charter
+        self._strict = strict
+        self._feed = feed
+        self._deliver = deliver
+        self._log = log
         self._latency = math.log(conditions.latency)
         places = {peer.peer: peer.place for peer in peers}
         pairs = {
@@ -128,7 +133,8 @@ class Links:
             self._log.append((self._events.now, direction.sender.place, direction.receiver.place, message))
 
     def _arrive(self, direction: Direction, epoch: int, message: Message) -> None:
-        receiver, link = direction.receiver, direction.link
+        receiver = direction.receiver
+        link = direction.link
         if receiver.frozen:
             receiver.backlog.append((self._arrive, (direction, epoch, message)))
             return
@@ -268,7 +274,8 @@ class Links:
 
     def _connect(self, link: Link) -> None:
         link.epoch += 1
-        link.connected, link.pause = True, FIRST_PAUSE
+        link.connected = True
+        link.pause = FIRST_PAUSE
         for direction in link.directions:
             direction.clear()
         for direction in link.directions:
@@ -278,7 +285,9 @@ class Links:
 
     def _greet(self, direction: Direction, epoch: int, hello: Hello) -> None:
         """Let the receiver take the Hello of a new connection."""
-        link, side, receiver = direction.link, 1 - direction.side, direction.receiver
+        link = direction.link
+        side = 1 - direction.side
+        receiver = direction.receiver
         if receiver.frozen:
             receiver.backlog.append((self._greet, (direction, epoch, hello)))
             return
@@ -402,7 +411,8 @@ def _concerns(peer: int | None, direction: Direction) -> bool:
 
 
 def _blocks(fault: Fault, direction: Direction) -> bool:
-    sender, receiver = direction.sender.place, direction.receiver.place
+    sender = direction.sender.place
+    receiver = direction.receiver.place
     match fault:
         case Cut(_, _, first, second, one_way):
             return (sender, receiver) == (first, second) or (not one_way and (receiver, sender) == (first, second))

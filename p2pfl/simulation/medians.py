@@ -25,7 +25,8 @@ class MediansComputed(AveragesComputed):
     training = 0
 
     def _checkpoint(self, peer: PeerView, checkpoint: Checkpoint) -> None:
-        base, before = checkpoint.base.tobytes(), self._bases.get(peer.place, self._initial)
+        base = checkpoint.base.tobytes()
+        before = self._bases.get(peer.place, self._initial)
         if 0 <= checkpoint.released < self.training and base not in {before.tobytes(), *self._released}:
             averages = [
                 np.concatenate([sums.results[chunk][1] for chunk in range(sums.chunks)])

@@ -37,7 +37,8 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], tries: int = 3
         for index in range(len(faults)):
             for simpler in _simpler(faults[index]):
                 if budget.fails([*faults[:index], simpler, *faults[index + 1 :]]):
-                    faults[index], changed = simpler, True
+                    faults[index] = simpler
+                    changed = True
                     break
     return Schedule(tuple(_fewer(faults, budget)))
 
@@ -46,7 +47,8 @@ class _Budget:
     """Counts the runs. When none are left, every schedule counts as one that does not fail."""
 
     def __init__(self, fails: Callable[[Schedule], bool], tries: int) -> None:
-        self._fails, self._left = fails, tries
+        self._fails = fails
+        self._left = tries
 
     def fails(self, faults: Sequence[Fault]) -> bool:
         self._left -= 1

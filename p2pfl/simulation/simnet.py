@@ -124,9 +124,13 @@ class Network:
         director: Director | None = None,
     ) -> None:
         self.steps = 0
-        self.faults, self.seed, self.quorum = faults, seed, quorum
+        self.faults = faults
+        self.seed = seed
+        self.quorum = quorum
         self.log: list[tuple[Any, ...]] | None = [] if log else None
-        self._director, self._conditions, self._checks = director, conditions, tuple(checks)
+        self._director = director
+        self._conditions = conditions
+        self._checks = tuple(checks)
         self._events = EventQueue()
         self._active: list[Fault] = []
         """Faults that last for a while and have begun."""
@@ -135,7 +139,8 @@ class Network:
             self.peers, self._events, conditions, seed,
             charter=charter, strict=strict, feed=self._feed, deliver=self._deliver, log=self.log,
         )  # fmt: skip
-        self._unfinished, self._halted = 0, False
+        self._unfinished = 0
+        self._halted = False
         self._handlers = self._effect_handlers()
         for peer in self.peers:
             peer.lying = peer.place in faults.liars
@@ -282,7 +287,8 @@ class Network:
             self._feed(peer, input)
 
     def _finish(self, peer: Host, effect: Finish) -> None:
-        peer.finished, peer.error = True, effect.error
+        peer.finished = True
+        peer.error = effect.error
         peer.timers.clear()
         self._count_unfinished()
         self._links.finish(peer)
@@ -322,7 +328,8 @@ class Network:
             )
             answer = Trained(effect.round, vector, loss, steps)
         except P2pflError as error:
-            answer, peer.fails = WorkFailed(error), False
+            answer = WorkFailed(error)
+            peer.fails = False
         peer.worker_free_at = begins + steps * peer.spec.step_seconds * peer.slowness
         self._events.add(peer.worker_free_at, self._deliver, peer, peer.incarnation, answer)
 

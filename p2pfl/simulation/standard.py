@@ -53,7 +53,8 @@ from p2pfl.simulation.simnet import Director, Disk, Network, PeerSpec, Simulated
 
 HORIZON = 6.0
 """Virtual seconds within which faults begin: somewhat longer than the network runs without faults."""
-LOCAL_STEPS, STEP_SECONDS = 10, 0.05
+LOCAL_STEPS = 10
+STEP_SECONDS = 0.05
 STRICT_EVERY = 4
 """In every fourth seed, each message is encoded and decoded on its way. That takes a third more time."""
 SECRET = b"p2pfl/simulation"
@@ -205,9 +206,11 @@ def standard_network(
     )
     averages.medians_from = case.rounds if guards_of(case.protection).checks_all else math.inf
     if isinstance(averages, MediansComputed):
-        averages.groups, averages.training = len(plans[0].groups(Round(0))), case.rounds
+        averages.groups = len(plans[0].groups(Round(0)))
+        averages.training = case.rounds
     if isinstance(averages, MeansComputed):
-        averages.rounds, averages.is_masked = promise.means, case.masked
+        averages.rounds = promise.means
+        averages.is_masked = case.masked
     return Network(
         [_spec(plan, settling[plan.me] if settling else None, weights[plan.me], initial, case) for plan in plans],
         case.schedule(),
@@ -233,7 +236,8 @@ def standard_network(
 
 def _beacon_with(lie: Lie, case: Case) -> bytes:
     """Return the beacon of the charter that all members have signed, with one that tries salts until groups suit it."""
-    draw, charter = stream(case.seed, "salts"), charter_of(case)
+    draw = stream(case.seed, "salts")
+    charter = charter_of(case)
     roster = charter.roster()
     victim = lie.against[0] if lie.against else (lie.peer + 1) % len(roster)
     signers = [salts.Signer() for _ in roster[1:]]

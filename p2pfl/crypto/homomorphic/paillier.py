@@ -35,7 +35,9 @@ class _Key:
     """A public key, and the secret key if this member has it."""
 
     def __init__(self, n: int, secret: Any, entropy: Entropy) -> None:
-        self.n, self.size, self._entropy = n, (n.bit_length() + 7) // 8, entropy
+        self.n = n
+        self.size = (n.bit_length() + 7) // 8
+        self._entropy = entropy
         self.scheme = library().Paillier(library().PaillierPublicKey(n, n + 1), secret)
         self.scheme.remove_from_global_list()  # Or the library would keep the secret key until the process ends.
 
@@ -68,7 +70,8 @@ class VectorHolder:
 
     def __init__(self, bits: int, entropy: Entropy) -> None:
         primes = rsa.generate_private_key(65537, bits).private_numbers()
-        n, totient = primes.p * primes.q, (primes.p - 1) * (primes.q - 1)
+        n = primes.p * primes.q
+        totient = (primes.p - 1) * (primes.q - 1)
         self._key = _Key(n, library().PaillierSecretKey(totient, pow(totient, -1, n), n), entropy)
         self.modulus = n.to_bytes(self._key.size)
 
@@ -125,7 +128,8 @@ class MatrixHolder:
         Raises:
             Malformed: a value is not the decryption of its answer, as far as its size shows.
         """
-        n, size = self._key.n, self._key.size
+        n = self._key.n
+        size = self._key.size
         results = [
             (int.from_bytes(values[at * size : (at + 1) * size]) - mask + n // 2) % n - n // 2
             for at, mask in enumerate(masks)

@@ -71,7 +71,8 @@ def checksums(suite: Suite, layout: Layout, index: int, challenge: bytes, source
     Returns:
         `CHECKSUM_BYTES` for each source: the header, then the checksums as little-endian 32-bit words.
     """
-    place, size = layout.chunk(index), layout.bits // 8
+    place = layout.chunk(index)
+    size = layout.bits // 8
     count = (place.size - HEADER_BYTES) // size
     width = _width(count)
     right_bytes = CHECKSUMS * CHECKSUMS * width * 4
@@ -85,7 +86,8 @@ def checksums(suite: Suite, layout: Layout, index: int, challenge: bytes, source
 
 def _mixed(source: Source, left: Bytes, count: int, size: int) -> NDArray[Any]:
     """Return Y, [PRODUCTS, W], for `count` words of `size` bytes. `left` is the transpose of A."""
-    loops, width = compiled(), _width(count)
+    loops = compiled()
+    width = _width(count)
     wide = 4 if loops is None else max(2, size)
     # Rows that are a power of two apart would compete for the same places in the cache.
     total = aligned(CHECKSUMS, width + LINE_BYTES // wide, np.dtype(f"u{wide}"))
@@ -96,7 +98,8 @@ def _mixed(source: Source, left: Bytes, count: int, size: int) -> NDArray[Any]:
     height = max(1, min(_PIECE_WORDS // width, len(left)))
     data: Bytes = aligned(1, height * width * size, np.dtype(np.uint8))[0]
     for first in range(0, len(left), height):
-        piece, rows = data[: (count - first * width) * size], left[first : first + height]
+        piece = data[: (count - first * width) * size]
+        rows = left[first : first + height]
         source(HEADER_BYTES + first * width * size, piece.data)
         if loops is None:
             _multiply(total[:, :width], rows, piece.view(f"<i{size}"))
@@ -112,9 +115,12 @@ def _multiply(total: NDArray[np.uint32], left: Bytes, words: NDArray[Any]) -> No
     exact, scratch = np.zeros(total.shape), np.empty(total.shape)
     for first in range(0, len(left), _BLOCK_ROWS):
         factors = left[first : first + _BLOCK_ROWS].T.astype(np.float64)
-        rows, block = floats[: factors.shape[1]], words[first * width : (first + _BLOCK_ROWS) * width]
-        flat, strip = rows.reshape(-1), _BLOCK_WORDS // len(rows)
-        flat[: block.size], flat[block.size :] = block, 0
+        rows = floats[: factors.shape[1]]
+        block = words[first * width : (first + _BLOCK_ROWS) * width]
+        flat = rows.reshape(-1)
+        strip = _BLOCK_WORDS // len(rows)
+        flat[: block.size] = block
+        flat[block.size :] = 0
         for low in range(0, width, strip):
             np.matmul(factors, rows[:, low : low + strip], out=scratch[:, low : low + strip])
         exact += scratch
@@ -156,7 +162,8 @@ def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequ
     place = layout.chunk(index)
     if len(chunk) != place.size:
         raise LocalError(f"chunk {index} must have {place.size} bytes, got {len(chunk)}")
-    masker, word = Masker(suite, masks), np.dtype(f"<u{layout.bits // 8}")
+    masker = Masker(suite, masks)
+    word = np.dtype(f"<u{layout.bits // 8}")
 
     def write(offset: int, out: memoryview) -> None:
         out[:] = chunk[offset : offset + len(out)].data

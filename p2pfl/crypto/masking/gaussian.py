@@ -41,9 +41,11 @@ TAIL = 22
 """The largest value in a table, in deviations; see above."""
 MAX_DEVIATION = 2.0**26
 """In units of the ring. A larger deviation fits no ring."""
-_BASE, _DIGIT = 128, 1024
+_BASE = 128
+_DIGIT = 1024
 _MAX_TABLE = float(np.sqrt(_DIGIT**2 + (8 * _BASE) ** 2))
-_BITS, _DECIMALS = 576, 200
+_BITS = 576
+_DECIMALS = 200
 _FIRST_BITS, _REST = 64, 40
 """The bits of a threshold that are always compared, and the bytes of the rest."""
 _BLOCK = 1 << 15
@@ -96,12 +98,15 @@ def _table(deviation: float) -> _Table:
     total = sum(weights)
     shares = [weight * columns for weight in weights] + [0] * (columns - len(weights))
     bits = _FIRST_BITS + 8 * _REST
-    thresholds, alias = [(1 << bits) - 1] * columns, list(range(columns))
+    thresholds = [(1 << bits) - 1] * columns
+    alias = list(range(columns))
     small = [column for column, share in enumerate(shares) if share < total]
     large = [column for column, share in enumerate(shares) if share >= total]
     while small and large:
-        column, other = small.pop(), large[-1]
-        thresholds[column], alias[column] = (shares[column] << bits) // total, other
+        column = small.pop()
+        other = large[-1]
+        thresholds[column] = (shares[column] << bits) // total
+        alias[column] = other
         shares[other] -= total - shares[column]
         if shares[other] < total:
             small.append(large.pop())

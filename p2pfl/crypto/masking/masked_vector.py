@@ -105,7 +105,8 @@ class MaskedVector:
         Raises:
             LocalError: the chunk has no such block.
         """
-        chunk, used = self.layout.chunk(index), self.masks if masks is None else masks
+        chunk = self.layout.chunk(index)
+        used = self.masks if masks is None else masks
         _verify_block(chunk, offset, out)
         if parts == 1 and run is serially and out:
             self._part(chunk, offset, out, used)
@@ -118,7 +119,8 @@ class MaskedVector:
         if not offset:
             out[:HEADER_BYTES] = header_of(self.weight, self.metrics, self.ring.members)
             masker.add_to_header(data[:HEADER_BYTES].view(HEADER_WORD), chunk.position)
-            data, offset = data[HEADER_BYTES:], HEADER_BYTES
+            data = data[HEADER_BYTES:]
+            offset = HEADER_BYTES
         if data.size:
             words: NDArray[Any] = data.view(self.ring.word)
             first = chunk.first + (offset - HEADER_BYTES) // words.itemsize
@@ -126,7 +128,8 @@ class MaskedVector:
 
     def _words(self, masker: "Masker", words: NDArray[Any], values: NDArray[Any], position: int) -> None:
         loops = compiled(values)
-        factor, largest = float(self.ring.factor(self.weight)), self.ring.largest
+        factor = float(self.ring.factor(self.weight))
+        largest = self.ring.largest
         if loops is not None and masker.add_at_once(words, position, (values, factor, largest)):
             return
         step = PIECE_BYTES // words.itemsize
@@ -195,7 +198,8 @@ def unmask(
         data = np.frombuffer(total[begin:end], np.uint8)
         if not begin:
             masker.add_to_header(data[:HEADER_BYTES].view(HEADER_WORD), chunk.position)
-            data, begin = data[HEADER_BYTES:], HEADER_BYTES
+            data = data[HEADER_BYTES:]
+            begin = HEADER_BYTES
         masker.add(data.view(word), chunk.position + begin)
 
     run([partial(part, begin, end) for begin, end in _split(len(total), parts)])
@@ -205,7 +209,8 @@ class Masker:
     """Adds masks to words. It has a scratch buffer, so each thread needs its own."""
 
     def __init__(self, suite: Suite, masks: Sequence[Mask]) -> None:
-        self._suite, self._masks = suite, masks
+        self._suite = suite
+        self._masks = masks
         self._streams: dict[bytes, Keystream] = {}
         self._scratch: NDArray[Any] | None = None
 
@@ -240,13 +245,15 @@ class Masker:
         Raises:
             ValueError: a key has the wrong length.
         """
-        loops, algorithm = compiled(), self._suite.compiled_keystream
+        loops = compiled()
+        algorithm = self._suite.compiled_keystream
         if loops is None or algorithm is None or not self._masks:
             return False
         keys = [mask.header_key if is_header and mask.header_key else mask.key for mask in self._masks]
         if set(map(len, keys)) != {self._suite.key_bytes}:
             raise ValueError(f"the keys of masks must have {self._suite.key_bytes} bytes")
-        is_added, counter = bytes([mask.sign > 0 for mask in self._masks]), first_counter(position)
+        is_added = bytes([mask.sign > 0 for mask in self._masks])
+        counter = first_counter(position)
         for first in range(0, len(keys), MASKS):
             some = slice(first, first + MASKS)
             loops.mask(words.itemsize, words, algorithm, b"".join(keys[some]), is_added[some], counter, *encoded)

@@ -34,7 +34,8 @@ def verify_room(ring: Ring, noise: Noise, values: int) -> None:
     Raises:
         InvalidConfig: it is too low.
     """
-    units, deviation = noise.clip / ring.step, noise.deviation / ring.step
+    units = noise.clip / ring.step
+    deviation = noise.deviation / ring.step
     if math.sqrt(values) / 2 > MAX_ROUNDING * units or deviation < MIN_DEVIATION:
         raise InvalidConfig(
             f"words of {ring.bits} bits are too coarse for updates of norm {noise.clip:g} in {values} values, "
@@ -75,7 +76,8 @@ def private_words(
     aim = bound * (1.0 - _FLOAT_MARGIN) - math.sqrt(values.size) / 2
     factor = min(1.0 / ring.step, aim / norm if norm > 0 else math.inf)
     words = values.view(np.int32) if values.flags.writeable else np.empty(values.size, np.int32)
-    under, squares = np.zeros(min(_BLOCK, values.size), np.float32), 0.0
+    under = np.zeros(min(_BLOCK, values.size), np.float32)
+    squares = 0.0
     for begin in range(0, values.size, _BLOCK):
         part = slice(begin, begin + _BLOCK)
         update = np.subtract(values[part], base[part], dtype=np.float64)

@@ -53,10 +53,13 @@ def project(suite: Suite, layout: Layout, index: int, key: bytes, parts: Sequenc
     Returns:
         uint32 [PROJECTIONS], modulo 2^32.
     """
-    place, random = layout.chunk(index), suite.keystream(key)
+    place = layout.chunk(index)
+    random = suite.keystream(key)
     count = place.count
-    data, total = np.empty(_ROWS * WIDTH, "<u4"), np.zeros((PROJECTIONS, WIDTH))
-    words, floats = np.empty(_ROWS * WIDTH, np.uint32), np.empty((_ROWS, WIDTH))
+    data = np.empty(_ROWS * WIDTH, "<u4")
+    total = np.zeros((PROJECTIONS, WIDTH))
+    words = np.empty(_ROWS * WIDTH, np.uint32)
+    floats = np.empty((_ROWS, WIDTH))
     bits: NDArray[np.uint8] = np.empty(_ROWS * PROJECTIONS // 4, np.uint8)
     begin = _MIXER_BYTES + place.position
     for first in range(0, count, _ROWS * WIDTH):
@@ -73,7 +76,8 @@ def project(suite: Suite, layout: Layout, index: int, key: bytes, parts: Sequenc
         for low in range(0, -(-size // WIDTH), _BLOCK_ROWS):
             total += entries[:, low : low + _BLOCK_ROWS] @ floats[low : low + _BLOCK_ROWS]
     # |x| <= 2^31, and a chunk has less than 2^22 rows, so the sums are exact.
-    mixed, mixer = np.mod(total, 2.0**32).reshape(-1), np.empty(_MIXER_BYTES, np.uint8)
+    mixed = np.mod(total, 2.0**32).reshape(-1)
+    mixer = np.empty(_MIXER_BYTES, np.uint8)
     random.expand_into(0, mixer.data)
     found = _entries(mixer).reshape(PROJECTIONS, -1) @ mixed
     projection: Words = np.mod(found, 2.0**32).astype(np.uint32)

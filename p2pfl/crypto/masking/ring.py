@@ -35,7 +35,8 @@ NOISE_ROOM = {8: 23, 16: 23, 32: 32}
 below."""
 WORDS = (32, 16, 8)
 """The sizes that a word may have, in bits."""
-_MIN_CLIP, _MAX_CLIP = 2.0**-64, 2.0**64
+_MIN_CLIP = 2.0**-64
+_MAX_CLIP = 2.0**64
 _BLOCK = 1 << 15
 """Values that are processed at a time, so that temporary arrays stay in a core's cache. Measured: half as many are a
 tenth slower, and twice as many no faster."""
@@ -246,7 +247,9 @@ def decode_into(
         return loops.decode(words.itemsize, out, words, own, limit, ring.step / divisor, base, units)
     if cuts_off and _exceeds(words, limit):
         words = np.clip(words, -limit, limit)
-    distance, step, scratch = 0.0, ring.step / divisor, np.empty((2, min(_BLOCK, words.size)), np.float64)
+    distance = 0.0
+    step = ring.step / divisor
+    scratch = np.empty((2, min(_BLOCK, words.size)), np.float64)
     for begin in range(0, words.size, _BLOCK):
         block = words[begin : begin + _BLOCK]
         decoded, difference = scratch[:, : block.size]

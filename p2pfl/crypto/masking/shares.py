@@ -229,7 +229,8 @@ def _interpolate(points: Sequence[tuple[int, int]], at: int) -> int:
     """Return the value at `at` of the polynomial through the points, by Lagrange's formula."""
     total = 0
     for place, value in points:
-        above, below = value, 1
+        above = value
+        below = 1
         for other, _ in points:
             if other != place:
                 above = above * (at - other) % PRIME

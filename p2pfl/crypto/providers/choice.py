@@ -16,7 +16,8 @@ PIECE_BYTES = 1 << 16
 """The bytes that one trial processes. At 4 KiB the overhead of a call would decide."""
 AES_PIECE_BYTES = 1 << 19
 """The same for AES, which is so fast that the overhead still decides at 64 KiB."""
-MIN_TRIALS, MAX_TRIALS = 2, 6
+MIN_TRIALS = 2
+MAX_TRIALS = 6
 BUDGET_SECONDS = 0.004
 """After this time, only the first two rounds of trials may still begin. Measured: choosing takes
 3.5 ms for SM4, with 0.6 ms for each round. A machine that is ten times slower needs 12 ms, or 24 ms for both
@@ -31,7 +32,8 @@ class BySize:
     """An `Aead` that uses one library for short messages, where the overhead of a call decides, and one for long."""
 
     def __init__(self, short: Aead, make_long: Callable[[], Aead]) -> None:
-        self._short, self._make_long = short, make_long
+        self._short = short
+        self._make_long = make_long
 
     @cached_property
     def _long(self) -> Aead:
@@ -49,7 +51,8 @@ class BySize:
 def fastest_aead(providers: Sequence[Provider], cipher: Cipher, clock: Clock) -> Provider:
     """Return the provider that encrypts long messages fastest; the first one if several are equal."""
     size = _trial_bytes(cipher)
-    piece, out = bytes(size), memoryview(bytearray(size + TAG_BYTES))
+    piece = bytes(size)
+    out = memoryview(bytearray(size + TAG_BYTES))
 
     def trial(provider: Provider) -> Trial:
         # The key and nonce are constant because only zeros are encrypted, and the result is thrown away.

@@ -34,10 +34,15 @@ _LIBRARY_NAMES = (
 )
 # gcrypt.h of libgcrypt 1.10.
 _ALGORITHMS = {Cipher.AES_256: 9, Cipher.SM4: 318}
-_CTR, _GCM = 6, 9
-_DISABLE_SECMEM, _INITIALIZATION_FINISHED, _INITIALIZATION_FINISHED_P = 37, 38, 39
+_CTR = 6
+_GCM = 9
+_DISABLE_SECMEM = 37
+_INITIALIZATION_FINISHED = 38
+_INITIALIZATION_FINISHED_P = 39
 _CHECKSUM = 10  # GPG_ERR_CHECKSUM of gpg-error.h; an error's source is in the bits above the lower 16
-_HANDLE, _BYTES, _LENGTH = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
+_HANDLE = ctypes.c_void_p
+_BYTES = ctypes.c_void_p
+_LENGTH = ctypes.c_size_t
 _SIGNATURES = {
     "gcry_cipher_open": (ctypes.POINTER(_HANDLE), ctypes.c_int, ctypes.c_int, ctypes.c_uint),
     "gcry_cipher_setkey": (_HANDLE, _BYTES, _LENGTH),
@@ -100,7 +105,8 @@ def _declare(library: ctypes.CDLL) -> None:
     library.gcry_cipher_close.restype = None
     for name, arguments in _SIGNATURES.items():
         function = getattr(library, name)
-        function.argtypes, function.restype = arguments, ctypes.c_uint
+        function.argtypes = arguments
+        function.restype = ctypes.c_uint
 
 
 def _initialize(library: ctypes.CDLL) -> str:
@@ -141,18 +147,24 @@ class _Gcm:
         self._context = context
 
     def seal_into(self, nonce: bytes, plaintext: Buffer, associated: bytes, out: memoryview) -> None:
-        plain, target = bytes_of(plaintext), bytes_of(out)
+        plain = bytes_of(plaintext)
+        target = bytes_of(out)
         verify_seal(nonce, plain, target)
-        library, handle, length = self._context.library, self._context.handle, len(plain)
+        library = self._context.library
+        handle = self._context.handle
+        length = len(plain)
         self._start(nonce, associated)
         if length:
             _verify(library.gcry_cipher_encrypt(handle, _writable(target), length, _readable(plaintext), length))
         _verify(library.gcry_cipher_gettag(handle, _writable(target[length:]), TAG_BYTES))
 
     def open_into(self, nonce: bytes, ciphertext: Buffer, associated: bytes, out: memoryview) -> None:
-        sealed, target = bytes_of(ciphertext), bytes_of(out)
+        sealed = bytes_of(ciphertext)
+        target = bytes_of(out)
         verify_open(nonce, sealed, target)
-        library, handle, length = self._context.library, self._context.handle, len(target)
+        library = self._context.library
+        handle = self._context.handle
+        length = len(target)
         self._start(nonce, associated)
         if length:
             _verify(library.gcry_cipher_decrypt(handle, _writable(target), length, _readable(ciphertext), length))
@@ -164,7 +176,8 @@ class _Gcm:
         _verify(code)
 
     def _start(self, nonce: bytes, associated: bytes) -> None:
-        library, handle = self._context.library, self._context.handle
+        library = self._context.library
+        handle = self._context.handle
         _verify(library.gcry_cipher_setiv(handle, nonce, len(nonce)))
         _verify(library.gcry_cipher_authenticate(handle, associated, len(associated)))
 
@@ -178,7 +191,8 @@ class _Counter:
 
     def expand_into(self, offset: int, out: memoryview) -> None:
         target = bytes_of(out)
-        library, handle = self._context.library, self._context.handle
+        library = self._context.library
+        handle = self._context.handle
         if offset != self._next or offset % BLOCK_BYTES:
             counter = first_counter(offset)
             _verify(library.gcry_cipher_setctr(handle, counter, len(counter)))

@@ -61,12 +61,14 @@ class _AesGcm:
         self._cipher = AESGCM(key)
 
     def seal_into(self, nonce: bytes, plaintext: Buffer, associated: bytes, out: memoryview) -> None:
-        plain, target = bytes_of(plaintext), bytes_of(out)
+        plain = bytes_of(plaintext)
+        target = bytes_of(out)
         verify_seal(nonce, plain, target)
         self._cipher.encrypt_into(nonce, plain, associated, target)
 
     def open_into(self, nonce: bytes, ciphertext: Buffer, associated: bytes, out: memoryview) -> None:
-        sealed, target = bytes_of(ciphertext), bytes_of(out)
+        sealed = bytes_of(ciphertext)
+        target = bytes_of(out)
         verify_open(nonce, sealed, target)
         try:
             self._cipher.decrypt_into(nonce, sealed, associated, target)
@@ -83,7 +85,8 @@ class _Sm4Gcm:
         Construction(self._algorithm, modes.GCM(bytes(NONCE_BYTES))).encryptor()  # raises now if OpenSSL has no SM4-GCM
 
     def seal_into(self, nonce: bytes, plaintext: Buffer, associated: bytes, out: memoryview) -> None:
-        plain, target = bytes_of(plaintext), bytes_of(out)
+        plain = bytes_of(plaintext)
+        target = bytes_of(out)
         verify_seal(nonce, plain, target)
         context = Construction(self._algorithm, modes.GCM(nonce)).encryptor()
         context.authenticate_additional_data(associated)
@@ -92,7 +95,8 @@ class _Sm4Gcm:
         target[len(plain) :] = context.tag
 
     def open_into(self, nonce: bytes, ciphertext: Buffer, associated: bytes, out: memoryview) -> None:
-        sealed, target = bytes_of(ciphertext), bytes_of(out)
+        sealed = bytes_of(ciphertext)
+        target = bytes_of(out)
         verify_open(nonce, sealed, target)
         context = Construction(self._algorithm, modes.GCM(nonce)).decryptor()
         context.authenticate_additional_data(associated)

@@ -32,7 +32,9 @@ def verify_entry(entry: Entry, version: BaseCharter) -> None:
     Raises:
         RemoteError: it did not.
     """
-    member, content, suite = version.member(entry.author), entry.body.content, version.security.suite
+    member = version.member(entry.author)
+    content = entry.body.content
+    suite = version.security.suite
     if member is None:
         raise NotAMember(f"entry {entry.id[:8]} is by {entry.author}, who is no member of version {version.version}")
     try:

@@ -57,14 +57,17 @@ SETTLE = 0.03
 members write at once, and while their entries are under way, each digest would start a comparison."""
 NEWS = "news"
 """Give the machine `TimerFired(NEWS)` after adding entries to its ledger."""
-BUCKETS, BUCKET_BYTES, BUCKETS_PULLED = 256, 16, 16
+BUCKETS = 256
+BUCKET_BYTES = 16
+BUCKETS_PULLED = 16
 MAX_BATCH = 128
 """The most entries in a message. Checking them takes 30 ms, in which no job's data moves."""
 MAX_PAYLOAD = MAX_BATCH * (MAX_ENTRY_BYTES + 1)
 MAX_ANSWERS = 200
 """The most messages of one member that are worked on in a `PERIOD`. Who catches up gets 1,000 entries a second."""
 
-_TICK, _ANNOUNCE = "tick", "announce"
+_TICK = "tick"
+_ANNOUNCE = "announce"
 _ID_BYTES = 32
 
 
@@ -133,7 +136,9 @@ class Exchange:
     """
 
     def __init__(self, ledger: Ledger, me: str, clock: Callable[[], float]) -> None:
-        self._ledger, self._me, self._clock = ledger, me, clock
+        self._ledger = ledger
+        self._me = me
+        self._clock = clock
         self._present = ledger.present
         members = ledger.versions[self._present].charter.members
         self._neighbors = {PeerId(each.peer_id): _Neighbor(each.name) for each in members if each.name != me}
@@ -156,7 +161,8 @@ class Exchange:
 
     def holders(self, entry: str) -> set[str]:
         """Return the other members that are known to have an entry of the present version."""
-        place, bucket = self._ledger.place(entry), int(entry[:2], 16)
+        place = self._ledger.place(entry)
+        bucket = int(entry[:2], 16)
         return {each.name for each in self._neighbors.values() if place is not None and place < each.has[bucket]}
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
@@ -166,11 +172,14 @@ class Exchange:
             case Started() | TimerFired("tick"):
                 effects += self._tick(now)
             case TimerFired("announce"):
-                changed, self._changed = self._changed, set()
+                changed = self._changed
+                self._changed = set()
                 effects += [each for peer in self._up() for each in self._digests(peer, changed)]
             case LinkUp(peer):
                 neighbor = self._neighbors[peer]
-                neighbor.is_up, neighbor.since, neighbor.heard = True, now, now
+                neighbor.is_up = True
+                neighbor.since = now
+                neighbor.heard = now
                 effects += self._digests(peer, set(self._shelves))
             case LinkDown(peer):
                 self._neighbors[peer].is_up = False
@@ -251,7 +260,8 @@ class Exchange:
     # Messages
 
     def _receive(self, input: Received | BulkOffered | BulkReceived) -> list[Effect]:
-        peer, message = input.peer, self._checked(input.message)
+        peer = input.peer
+        message = self._checked(input.message)
         if message is None:
             return []
         version, body = message.body[:_ID_BYTES].hex(), message.body[_ID_BYTES:]
@@ -282,17 +292,21 @@ class Exchange:
         return message
 
     def _on_digest(self, peer: PeerId, version: str, digest: bytes) -> list[Effect]:
-        shelf, neighbor = self._shelves[version], self._neighbors[peer]
+        shelf = self._shelves[version]
+        neighbor = self._neighbors[peer]
         if digest != shelf.digest():
             return [self._bulk((peer,), Topic.BUCKETS, version, b"".join(shelf.hashes()))]
         if version == self._present:
-            neighbor.has, neighbor.is_compared = [self._shelved] * BUCKETS, True
+            neighbor.has = [self._shelved] * BUCKETS
+            neighbor.is_compared = True
         return []
 
     def _on_buckets(self, peer: PeerId, version: str, payload: bytes) -> list[Effect]:
         if len(payload) != BUCKETS * BUCKET_BYTES:
             raise Malformed("sent a wrong number of buckets")
-        shelf, neighbor, differing = self._shelves[version], self._neighbors[peer], []
+        shelf = self._shelves[version]
+        neighbor = self._neighbors[peer]
+        differing = []
         for bucket, own in enumerate(shelf.hashes()):
             if own != payload[bucket * BUCKET_BYTES : (bucket + 1) * BUCKET_BYTES]:
                 differing.append(bucket)
@@ -305,7 +319,8 @@ class Exchange:
         first = neighbor.pulls * BUCKETS_PULLED % len(differing)
         neighbor.pulls += 1
         chosen = (differing[first:] + differing[:first])[:BUCKETS_PULLED]
-        names, now = self._ledger.versions[version].charter.names(), self._clock()
+        names = self._ledger.versions[version].charter.names()
+        now = self._clock()
         unwanted = bytes(name != self._me and allowance(self._ledger, version, name, now) <= 0 for name in names)
         ids = b"".join(name for bucket in chosen for name in shelf.buckets[bucket])
         room = (MAX_PAYLOAD - len(unwanted)) // _ID_BYTES * _ID_BYTES
@@ -326,7 +341,9 @@ class Exchange:
         if payload.count(b"\n") > MAX_BATCH:
             raise TooLarge(f"sent more than {MAX_BATCH} entries at once")
         writing = [entry for entries in self._writing.values() for entry in entries]
-        ids, now, new = {entry.id for entry in writing}, self._clock(), list[Entry]()
+        ids = {entry.id for entry in writing}
+        now = self._clock()
+        new = list[Entry]()
         for entry in map(read_entry, payload.removesuffix(b"\n").split(b"\n")):
             if entry.body.version != version or not self._is_exchanged(entry):
                 raise Malformed("sent an entry that does not belong to the version that it named")

@@ -36,7 +36,8 @@ class PastRounds:
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
-        self._plan, self._members = plan, members
+        self._plan = plan
+        self._members = members
         self._sessions: dict[Round, Session] = {}
         self.last: tuple[Released, Payload] | None = None
 
@@ -62,7 +63,8 @@ class PastRounds:
 
     def answer(self, place: int, want: Want, now: Seconds) -> list[Effect]:
         """Send a member that catches up the proof of the newest average, or the average that it names."""
-        peer, charter = self._plan.roster[place], self._plan.charter
+        peer = self._plan.roster[place]
+        charter = self._plan.charter
         if want.session == NO_SESSION:
             newest = self._newest_release() if self.last is None else self.last[0].round
             # Amplification: a short request gets a long proof.
@@ -91,7 +93,8 @@ class Announcements:
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
-        self._plan, self._members = plan, members
+        self._plan = plan
+        self._members = members
         self._asked: dict[int, Round] = {}
 
     def answer(self, place: int, want: Want, session: Session | None, now: Seconds, *, is_over: bool) -> list[Effect]:
@@ -158,5 +161,6 @@ class EarlyStatements:
 
     def take(self, round: Round) -> Iterable[tuple[int, Statement]]:
         """Return all statements of this round and of later ones, with their senders, and forget all."""
-        taken, self._statements = self._statements, {}
+        taken = self._statements
+        self._statements = {}
         return [(place, each) for place, early in taken.items() for each in early if each.content.round >= round]

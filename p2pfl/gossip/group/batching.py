@@ -9,7 +9,8 @@ class Batching:
     """Lets the round go on once for several inputs."""
 
     def __init__(self, state: GroupState) -> None:
-        self._state, self._is_advance_due = state, False
+        self._state = state
+        self._is_advance_due = False
 
     def may_wait(self, input: Input, effects: list[Effect]) -> bool:
         """Return whether the round may go on with the next input instead of this one, which had these effects."""
@@ -34,7 +35,8 @@ class Batching:
 
     def _is_far_heartbeat(self, input: Input) -> bool:
         """Return whether a member of another group only says that it keeps step, which can wait for the next input."""
-        state, session = self._state, self._state.session
+        state = self._state
+        session = self._state.session
         if not isinstance(input, Received) or not isinstance(input.message, Ping) or session is None:
             return False
         is_summing = session.outcome is None and state.round < state.plan.rounds

@@ -83,7 +83,8 @@ class CatchUp:
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
-        self._plan, self._members = plan, members
+        self._plan = plan
+        self._members = members
         self._asked: dict[int, Released | None] = {}
         """The members that were asked, and the average that each has proved to hold."""
         self._answered: set[int] = set()
@@ -113,9 +114,14 @@ class CatchUp:
             stage: how many seconds a stage of a round waits for an answer.
             is_final: see the class.
         """
-        turns, transfer = self._plan.colluders + 3, 4 * self._plan.parameters / MIN_RATE
-        self._stage, self._give_up_at = stage, now + turns * stage + 2 * transfer
-        self.is_final, self._answered, self._due, self._may_ask_again = is_final, set(), {}, True
+        turns = self._plan.colluders + 3
+        transfer = 4 * self._plan.parameters / MIN_RATE
+        self._stage = stage
+        self._give_up_at = now + turns * stage + 2 * transfer
+        self.is_final = is_final
+        self._answered = set()
+        self._due = {}
+        self._may_ask_again = True
         return self._ask(wanted, now)
 
     def _ask(self, wanted: Round, now: Seconds) -> list[Effect]:
@@ -126,7 +132,9 @@ class CatchUp:
             for place in self._members.linked()
         }
         asked = sorted(order, key=order.__getitem__)[: self._plan.colluders + 2]
-        self._asked, self._due, self._offered = dict.fromkeys(asked), {}, {}
+        self._asked = dict.fromkeys(asked)
+        self._due = {}
+        self._offered = {}
         self._proofs_due = self.wakes_at = now + self._stage
         want = Want(self._plan.charter, wanted, NO_SESSION, Part.AVERAGE, 0)
         return [Send(self._plan.roster[place], want) for place in asked]

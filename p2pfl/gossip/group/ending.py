@@ -27,7 +27,8 @@ class Ending:
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
-        self._plan, self._members = plan, members
+        self._plan = plan
+        self._members = members
         self._rounds = 0
         """How many rounds after training are over."""
         self.common: Released | None = None
@@ -107,7 +108,8 @@ class Ending:
 
     def remind(self) -> list[Effect]:
         """Prove the last average to members that stay, once on each link: a single goodbye could be a lie."""
-        plan, common = self._plan, self.common
+        plan = self._plan
+        common = self.common
         if common is None or not common.proof or not plan.guards.signs_adoption:
             return []
         staying = {who for who in self._members.linked() if self._members[who].left_after is None} - self._reminded
@@ -126,7 +128,9 @@ class Ending:
             round: the round that this peer would enter next.
             released: the round whose average it holds.
         """
-        peer, charter, common = self._plan.roster[place], self._plan.charter, self.common
+        peer = self._plan.roster[place]
+        charter = self._plan.charter
+        common = self.common
         last = round - 1 if released >= self._plan.rounds else min(round, self._plan.rounds) - 1
         self._reminded.discard(place)
         bye = Send(peer, Bye(charter, Round(max(0, last))))
@@ -156,7 +160,8 @@ class Ending:
 
     def note_proof(self, place: int, released: Released | None) -> None:
         """Note which last average a member has proved to hold; None if that is not proved."""
-        before, self._shown[place] = self._shown.get(place), released
+        before = self._shown.get(place)
+        self._shown[place] = released
         if before is not None:
             self._holders[before.session] -= 1
         if released is None or not self._plan.combines:

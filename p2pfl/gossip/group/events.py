@@ -27,8 +27,11 @@ def round_ended(
         standing: whether each other member seems to be there.
         seconds: how long the round took.
     """
-    names, me, round_number = plan.names, plan.me, session.terms.round
-    leader, totals = session.leader(), session.totals
+    names = plan.names
+    me = plan.me
+    round_number = session.terms.round
+    leader = session.leader()
+    totals = session.totals
     alone = "a committee settles the last average" if plan.has_committee(round_number) else ""
     alone = alone if plan.graph is None else "in no star this round"
     return RoundEnded(

@@ -17,7 +17,8 @@ class Excluded:
     """What one peer knows of them. No session has them any more, and no link with them stands."""
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
-        self._plan, self._members = plan, members
+        self._plan = plan
+        self._members = members
         self._convictions: dict[int, Conviction] = {}
 
     def __contains__(self, who: object) -> bool:
@@ -34,7 +35,8 @@ class Excluded:
 
     def add(self, conviction: Conviction) -> list[Effect]:
         """Exclude a member, and show the proof to all others."""
-        who, names = conviction.who, self._plan.names
+        who = conviction.who
+        names = self._plan.names
         self._convictions[who] = conviction
         return [
             Emit(MemberConvicted(names[who], conviction.lie, conviction.round)),

@@ -59,7 +59,8 @@ def averaging_faults(members: int, averaging: AveragingTerms, graph: nx.Graph | 
 
 def length_faults(charter: Charter) -> list[str]:
     """Return why members cannot prove the length of their updates, if the charter asks for it."""
-    training, averaging = charter.training, charter.averaging
+    training = charter.training
+    averaging = charter.averaging
     if averaging.defense != "norm-check":
         return []
     members = len(charter.members)
@@ -126,7 +127,8 @@ def _median_faults(members: int, averaging: AveragingTerms) -> list[str]:
 
 
 def _star_faults(averaging: AveragingTerms, graph: nx.Graph) -> list[str]:
-    tolerated, sizes = max_star_colluders(graph), [1 + degree for _, degree in graph.degree]
+    tolerated = max_star_colluders(graph)
+    sizes = [1 + degree for _, degree in graph.degree]
     if max(sizes) > MAX_GROUP:
         return [
             f"the overlay {averaging.topology} has stars of {max(sizes)} members, but a sum can have at most "
@@ -158,7 +160,8 @@ def privacy_faults(charter: Charter, graph: nx.Graph | None = None) -> list[str]
             f"{len(charter.members)} members with training.patience: under masks all must be in one sum, which can "
             f"have at most {MAX_GROUP}; set averaging.combine_groups = true, or remove patience"
         ]
-    noise, averaging = noise_of(charter), charter.averaging
+    noise = noise_of(charter)
+    averaging = charter.averaging
     if noise is None:
         return []
     if graph is None:
@@ -193,7 +196,8 @@ def scaling_faults(members: int, all_member_rounds: int) -> list[str]:
 
 def topology_faults(charter: Charter) -> list[str]:
     """Return why the members cannot average as the charter says, one line each."""
-    graph, members = None, len(charter.members)
+    graph = None
+    members = len(charter.members)
     if members > (most := MAX_IN_GROUPS if charter.averaging.combine_groups else MAX_MEMBERS):
         return [f"{members} members, and a training can have at most {most}; divide them into several federations"]
     if charter.averaging.topology != "groups" and members > 1:
@@ -211,7 +215,8 @@ def topology_faults(charter: Charter) -> list[str]:
 
 def _combining_faults(charter: Charter) -> list[str]:
     """Return why the sums of many members would be too large, or their committee too small. Only cohorts cause that."""
-    size, largest = charter.averaging.group_size, group_sizes(len(charter.members), charter.averaging)[1]
+    size = charter.averaging.group_size
+    largest = group_sizes(len(charter.members), charter.averaging)[1]
     if largest > 2 * size or min_survivors(charter) >= 2 * size:
         return [
             f"averaging.regroup is never, whose cohorts make groups of up to {largest} members, too many for "

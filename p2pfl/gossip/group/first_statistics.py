@@ -27,7 +27,8 @@ class FirstStatistics:
     """
 
     def __init__(self, plan: GroupPlan, initial: Vector, *, is_masked: bool) -> None:
-        self._plan, self.is_spent = plan, False
+        self._plan = plan
+        self.is_spent = False
         self._initial = initial if is_masked and plan.all_member_rounds else None
 
     def are_due(self, base: Vector) -> bool:

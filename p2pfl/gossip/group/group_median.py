@@ -140,7 +140,10 @@ class GroupMedian:
     """
 
     def __init__(self, plan: GroupPlan, members: Members, keyring: Keyring, masks: MaskTerms | None) -> None:
-        self._plan, self._members, self._keyring, self._masks = plan, members, keyring, masks
+        self._plan = plan
+        self._members = members
+        self._keyring = keyring
+        self._masks = masks
         self._terms: tuple[Terms, ...] = ()
         self._groups: list[_Announced] = []
         self._group_of: dict[int, _Announced] = {}
@@ -185,9 +188,15 @@ class GroupMedian:
             stage: how many seconds a stage of a round waits for an answer.
             is_late: whether the others are so far ahead that this peer will catch up with a later median instead.
         """
-        plan, average = self._plan, None if session is None else session.average()
-        self.round, self.is_over, self._is_mean = round, is_late, plan.takes_mean(round)
-        self._now, self._stage, self._done, self._is_combining = now, stage, 0, False
+        plan = self._plan
+        average = None if session is None else session.average()
+        self.round = round
+        self.is_over = is_late
+        self._is_mean = plan.takes_mean(round)
+        self._now = now
+        self._stage = stage
+        self._done = 0
+        self._is_combining = False
         self._latest = now + LONGEST_HOLD * plan.deadlines.round
         self._terms = plan.all_terms(round)
         self._median = np.empty(plan.parameters, np.float32) if average is None else average
@@ -203,8 +212,10 @@ class GroupMedian:
         # No other group can count an average without a proof, and all are to count the same ones.
         if session is not None and average is not None and (session.proof() or not self._is_mean):
             own = self._group_of[plan.me]
-            own.parts, own.requested = {0: average}, plan.parameters
-            own.weight, own.survivors = 0 if session.totals is None else session.totals.weight, session.survivors or ()
+            own.parts = {0: average}
+            own.requested = plan.parameters
+            own.weight = 0 if session.totals is None else session.totals.weight
+            own.survivors = session.survivors or ()
 
     def is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
         """Return whether to give up a session, `seconds` old, because too few of its members are linked for a sum.
@@ -234,11 +245,15 @@ class GroupMedian:
         elif outcome is not Outcome.FULL:
             outcome = Outcome.LATE
         notes = self._notes(median is not None)
-        self.round, self._median, self._groups, self._group_of = None, None, [], {}
+        self.round = None
+        self._median = None
+        self._groups = []
+        self._group_of = {}
         return median, outcome, notes
 
     def _notes(self, is_there: bool) -> list[Effect]:
-        groups, names = self._groups, self._plan.names
+        groups = self._groups
+        names = self._plan.names
         missing = [group for group in groups if group.is_out]
         if not missing:
             return []
@@ -263,7 +278,8 @@ class GroupMedian:
         due = [group for group in self._groups if group.look_at <= now or are_most_ahead != self._are_most_ahead]
         if not due:
             return []
-        self._are_most_ahead, effects = are_most_ahead, list[Effect]()
+        self._are_most_ahead = are_most_ahead
+        effects = list[Effect]()
         for group in due:
             effects += self._pursue(group, now) if self._is_open(group) else []
             times = (group.due,) if group.source is not None else (group.until, group.late_until, group.ask_at)
@@ -322,7 +338,10 @@ class GroupMedian:
                 group.failed.add(group.source)
                 group.late_until = inf
         group.source = group.released = None
-        group.coming, group.opening, group.offered, group.due = {}, {}, set(), inf
+        group.coming = {}
+        group.opening = {}
+        group.offered = set()
+        group.due = inf
         # Members that count different groups have different means, so one slow sender does not shorten the wait.
         group.ask_at, group.until = now, max(now + REPEATS * self._stage, group.until if self._is_mean else now)
         group.requested = self._done
@@ -332,14 +351,16 @@ class GroupMedian:
 
     def _request(self, group: _Announced, now: Seconds) -> list[Effect]:
         effects: list[Effect] = []
-        released, parameters = group.released, self._plan.parameters
+        released = group.released
+        parameters = self._plan.parameters
         while released is not None and group.requested < parameters and group.has_room():
             chunks = released.format.chunks
             chunk = next(each for each in range(chunks) if bounds(parameters, chunks, each)[1] > group.requested)
             first, end = bounds(parameters, chunks, chunk)
             if not group.coming:
                 group.due = now + self._stage
-            group.coming[chunk], group.requested = end - first, end
+            group.coming[chunk] = end - first
+            group.requested = end
             effects.append(self._want(group.source or 0, released.session, chunk))
         return effects
 
@@ -349,7 +370,8 @@ class GroupMedian:
 
     def _combine(self, groups: Sequence[_Announced]) -> list[Effect]:
         """Take the median of all values that are here from every group."""
-        median, end = self._median, self._done
+        median = self._median
+        end = self._done
         pieces: list[tuple[Vector, list[Vector]]] = []
         while median is not None and not self._is_combining and end < len(median):
             if any(group.part_at(end) is None for group in groups):
@@ -360,7 +382,8 @@ class GroupMedian:
             end += size
         if not pieces:
             return []
-        self._is_combining, weights = True, [group.weight for group in groups]
+        self._is_combining = True
+        weights = [group.weight for group in groups]
         write = partial(write_mean, weights=weights) if self._is_mean else write_median
 
         def combined() -> int:
@@ -397,7 +420,10 @@ class GroupMedian:
         if released.round != self.round or not set(released.members) <= set(group.members):
             raise Malformed("announced an average that is not its group's")
         group.without.discard(place)
-        group.source, group.released, group.due, group.survivors = place, released, inf, released.survivors
+        group.source = place
+        group.released = released
+        group.due = inf
+        group.survivors = released.survivors
         return True
 
     def refusal(self, place: int, chunk: Chunk) -> str | None:
@@ -435,7 +461,8 @@ class GroupMedian:
             return []
         group.opening[chunk.chunk] = group.coming.pop(chunk.chunk)
         group.due = now + self._stage if group.coming else inf
-        released, number = group.released, chunk.chunk
+        released = group.released
+        number = chunk.chunk
         key = WorkKey(OPENED, self.round, number, place)
         return [Compute(key, lambda: _opened(released, number, payload), len(payload))]
 
@@ -448,7 +475,8 @@ class GroupMedian:
         if key.round != self.round or self.is_over:
             return
         if isinstance(result, int):
-            self._done, self._is_combining = result, False
+            self._done = result
+            self._is_combining = False
             self.is_over = self._done == self._plan.parameters
             for group in self._groups:
                 group.parts = {first: part for first, part in group.parts.items() if first + len(part) > self._done}

@@ -24,7 +24,9 @@ class Inbox:
     """How a peer takes messages, payloads and proofs, and answers questions about rounds that are over."""
 
     def __init__(self, state: GroupState) -> None:
-        self._state, self._plan, self._members = state, state.plan, state.members
+        self._state = state
+        self._plan = state.plan
+        self._members = state.members
         self.past, self.announced = PastRounds(state.plan, state.members), Announcements(state.plan, state.members)
         self._early = EarlyStatements()
         self._latest: dict[int, Statement] = {}
@@ -41,7 +43,9 @@ class Inbox:
 
     def take(self, input: Received | BulkOffered | BulkReceived, now: Seconds) -> list[Effect]:
         """Take what a peer sends. Whoever sends what it must not loses its link."""
-        peer, message, place = input.peer, input.message, self._state.places.get(input.peer)
+        peer = input.peer
+        message = input.message
+        place = self._state.places.get(input.peer)
         # A stranger, or a reflection of this peer's own messages.
         if place is None or place == self._plan.me:
             return self._state.drop(peer, NotAMember("is not a member", peer))
@@ -112,7 +116,8 @@ class Inbox:
 
     def _on_statement(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
         """Take a statement that the member at `place` has signed or passed on."""
-        round, signer = statement.content.round, statement.signer
+        round = statement.content.round
+        signer = statement.signer
         # Invented signer: its place would be outside every table of members.
         if signer >= len(self._plan.roster):
             members = len(self._plan.roster)
@@ -220,13 +225,15 @@ class Inbox:
             return self._on_accusation(place, proof, now)
         if self._state.median.on_proof(place, proof):
             return []
-        is_asked, is_common = self._state.catch_up.is_asked(place), self._state.ending.is_common(proof.round)
+        is_asked = self._state.catch_up.is_asked(place)
+        is_common = self._state.ending.is_common(proof.round)
         if is_common:
             self._state.ending.note_proof(place, None)
         # Flooding with proofs, each of which has many signatures to check.
         if not (is_asked or is_common) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
-        terms, masks = self._plan.all_terms(proof.round), self._plan.masks_in(proof.round, self._state.masks)
+        terms = self._plan.all_terms(proof.round)
+        masks = self._plan.masks_in(proof.round, self._state.masks)
         known = self._state.ending.known(proof)
         released = known or verified_release(terms, self._state.keyring, proof.statements, masks)
         if is_common:
@@ -240,7 +247,8 @@ class Inbox:
         # Flooding with accusations, which are expensive to check.
         if self._state.excluded.knows(proof.statements) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
-        terms, masks = self._plan.all_terms(proof.round), self._plan.masks_in(proof.round, self._state.masks)
+        terms = self._plan.all_terms(proof.round)
+        masks = self._plan.masks_in(proof.round, self._state.masks)
         conviction = convict(terms, self._state.keyring, masks, proof.statements)
         if conviction.round != proof.round:  # Others would check it under other terms, and blame who passed it on.
             raise Malformed("sent a proof of another round than it says")

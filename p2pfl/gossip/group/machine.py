@@ -102,18 +102,29 @@ class GroupMachine:
         masks: MaskTerms | None = None,
         weight: int = WEIGHT_ONE,
     ) -> None:
-        self._plan, self._keyring, self._masks, self.weight = plan, keyring, masks, weight
+        self._plan = plan
+        self._keyring = keyring
+        self._masks = masks
+        self.weight = weight
         self._state = state = GroupState(plan, keyring, masks, Carried(read_only(initial)))
-        self._members, self._presence = state.members, state.presence
-        self._ending, self._median = state.ending, state.median
-        self._inbox, self._bounds = Inbox(state), Bounds(plan, initial, masks, weight)
-        self._training, self._pace = LocalTraining(plan), StarPace(plan, state.members, state.presence)
-        self._behind, self._elimination, self._suspensions = FallingBehind(), Elimination(), Suspensions(plan)
-        self._start, self._batching = Start(state), Batching(state)
+        self._members = state.members
+        self._presence = state.presence
+        self._ending = state.ending
+        self._median = state.median
+        self._inbox = Inbox(state)
+        self._bounds = Bounds(plan, initial, masks, weight)
+        self._training = LocalTraining(plan)
+        self._pace = StarPace(plan, state.members, state.presence)
+        self._behind = FallingBehind()
+        self._elimination = Elimination()
+        self._suspensions = Suspensions(plan)
+        self._start = Start(state)
+        self._batching = Batching(state)
         self._own = OwnModel(state, self._bounds, self._training, resume)
         self._syncing = Syncing(state, self._bounds, self._inbox.past)
         if resume is not None:
-            state.round, state.above = resume.checkpoint.round, resume.above
+            state.round = resume.checkpoint.round
+            state.above = resume.above
             state.carried = Carried.from_checkpoint(resume.checkpoint)
             self._bounds.steps.resume(initial, resume.checkpoint)
         self._ended: RoundEnded | None = None
@@ -294,9 +305,12 @@ class GroupMachine:
             effects.append(Emit(events.budget_spent(plan)))
         if plan.graph is not None and self.round >= plan.rounds:
             return effects + self._end_stars()
-        self._round_began, self._is_wait_noted, self._gives_up_at = now, False, None
+        self._round_began = now
+        self._is_wait_noted = False
+        self._gives_up_at = None
         self._behind.leave_at = self._pace.skip_at = None
-        masks, terms = plan.masks_in(self.round, self._masks), plan.terms(self.round)
+        masks = plan.masks_in(self.round, self._masks)
+        terms = plan.terms(self.round)
         effects += self._own.enter_round(now)
         base = plan.part(self.round).of(self._state.carried.base)
         for conviction in self._state.excluded.convictions:
@@ -351,9 +365,11 @@ class GroupMachine:
 
     def _advance_session(self, session: Session, now: Seconds) -> list[Effect]:
         """Let the session do what it can; give it up if nothing can come of it; end the round if it is over."""
-        plan, terms = self._plan, session.terms
+        plan = self._plan
+        terms = session.terms
         status, is_new = self._presence.status(terms, self.round)
-        session.may_skip, session.linked = status.may_skip, status.linked
+        session.may_skip = status.may_skip
+        session.linked = status.linked
         if plan.has_committee(self.round) and len(terms.group) == 1:
             return self._await_committee(session, now, may_skip=status.may_skip)
         self._give_up_if_in_vain(session, now)
@@ -382,7 +398,8 @@ class GroupMachine:
         return effects + self._end_session(session, session.outcome, now)
 
     def _give_up_if_in_vain(self, session: Session, now: Seconds) -> None:
-        plan, terms = self._plan, session.terms
+        plan = self._plan
+        terms = session.terms
         if self._pace.sits_out(session, self.round, now, self._stage) and session.is_trained:
             session.give_up()
         is_short = plan.graph is None and len(terms.group) < plan.min_survivors
@@ -400,7 +417,8 @@ class GroupMachine:
 
     def _await_committee(self, session: Session, now: Seconds, *, may_skip: bool) -> list[Effect]:
         """Wait for the last average while a committee without this peer is at work; then leave it to the next one."""
-        plan, absent = self._plan, self._ending.absent_from(self.round)
+        plan = self._plan
+        absent = self._ending.absent_from(self.round)
         soon = now + (self._stage if self._front() > self.round else plan.deadlines.round)
         latest = self._round_began + LONGEST_HOLD * plan.deadlines.round
         self._behind.leave_at = min(self._behind.leave_at or latest, soon) if absent else latest
@@ -421,7 +439,8 @@ class GroupMachine:
     def _wait(self, waiting: Waiting, now: Seconds) -> list[Effect]:
         """Say once that too few members are here, and end if that lasts for `deadlines.absent`."""
         if not self._is_wait_noted:
-            self._is_wait_noted, self._gives_up_at = True, now + waiting.seconds if waiting.seconds else None
+            self._is_wait_noted = True
+            self._gives_up_at = now + waiting.seconds if waiting.seconds else None
             return [Emit(waiting)]
         is_over = self._gives_up_at is not None and now >= self._gives_up_at
         return self._state.finish(events.given_up(waiting)) if is_over else []
@@ -444,11 +463,14 @@ class GroupMachine:
 
     def _end_session(self, session: Session, outcome: Outcome, now: Seconds) -> list[Effect]:
         """Let the outcome take effect, and write it to the disk before anything follows from it."""
-        average, in_mean, effects = session.average(), self._median.in_mean(), list[Effect]()
+        average = session.average()
+        in_mean = self._median.in_mean()
+        effects = list[Effect]()
         if self._median.round is not None:
             average, outcome, effects = self._median.end(outcome, has_left=session.spent)
         if (settled := self._settled_base(session)) is not None:
-            average, outcome = self._state.carried.base, Outcome.LATE if session.enrolled else Outcome.FULL
+            average = self._state.carried.base
+            outcome = Outcome.LATE if session.enrolled else Outcome.FULL
             self._inbox.past.last = settled, average
         notes, far = self._own.adopt(session, outcome, average)
         effects += notes + self._suspensions.note(session, far=far)
@@ -464,11 +486,14 @@ class GroupMachine:
             if who != self._plan.me and (session.took_part(who) or not is_excused):
                 self._members[who].note_round(self.round, session.took_part(who))
         self._patience = session.patience
-        standing, seconds = self._members.standing(session.terms.group, self.round), now - self._round_began
+        standing = self._members.standing(session.terms.group, self.round)
+        seconds = now - self._round_began
         ended = events.round_ended(self._plan, session, self._training, standing, seconds)
         ended = ended if in_mean is None else events.with_mean(self._plan, ended, *in_mean)
         self._ended = replace(ended, clipped=self._own.cut or ended.clipped, outcome=str(outcome))
-        self._is_kept, self._is_wait_noted, self._gives_up_at = False, False, None
+        self._is_kept = False
+        self._is_wait_noted = False
+        self._gives_up_at = None
         self._pace.enter_at = now + self._plan.deadlines.round
         if self._own.cut and not self._is_cut_noted:
             self._is_cut_noted = True
@@ -481,7 +506,9 @@ class GroupMachine:
 
     def _next_round(self, now: Seconds) -> list[Effect]:
         """Adopt what the round gave, and enter the next one, catch up, or leave."""
-        session, record, round = self.session, self._ended, self.round
+        session = self.session
+        record = self._ended
+        round = self.round
         if session is None or record is None:
             raise OutOfTurn("a checkpoint was written that nobody asked for")
         self._inbox.past.add(round, session)
@@ -509,7 +536,8 @@ class GroupMachine:
         front = self._front()
         self._state.round = Round(max(self.round, self._state.above + 1))
         if self.round < self._plan.rounds and self._training.is_over(self.round, self.released):
-            note, self._state.last_training = events.passed_over(self.round, self._plan), self.released
+            note = events.passed_over(self.round, self._plan)
+            self._state.last_training = self.released
             self._state.round = Round(self._plan.rounds)
             return [Emit(note), *self._go_on(now)]
         if front < self.round + 2 or self._presence.is_awaited_in(self.round):
@@ -529,7 +557,8 @@ class GroupMachine:
     # Leaving
 
     def _on_stop(self) -> list[Effect]:
-        again, self._state.stop_asked = self._state.stop_asked, True
+        again = self._state.stop_asked
+        self._state.stop_asked = True
         if again or self._state.phase in (State.STARTING, State.LINKING, State.SYNCING, State.LEAVING):
             return self._state.finish(None)
         return []

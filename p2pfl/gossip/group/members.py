@@ -119,7 +119,8 @@ class Members:
     def changed(self, round: Round) -> dict[int, Standing]:
         """Return the members whose standing has changed since this was last called, with their standing in `round`."""
         places = sorted(self._unreported) if round == self._reported_in else self._members
-        self._reported_in, self._unreported = round, set()
+        self._reported_in = round
+        self._unreported = set()
         standing = ((who, self._members[who].standing(round)) for who in places)
         changed = {who: now for who, now in standing if now is not self._reported.get(who)}
         self._reported.update(changed)

@@ -29,7 +29,10 @@ class OwnModel:
 
     def __init__(self, state: GroupState, bounds: Bounds, training: LocalTraining, resume: Resume | None) -> None:
         """Make it while `state` still holds the initial model."""
-        self._state, self._plan, self._bounds, self._training = state, state.plan, bounds, training
+        self._state = state
+        self._plan = state.plan
+        self._bounds = bounds
+        self._training = training
         self._statistics = FirstStatistics(state.plan, state.carried.base, is_masked=state.masks is not None)
         if resume is not None:
             self._statistics.is_spent = resume.above >= resume.checkpoint.round or resume.checkpoint.released >= 0
@@ -43,7 +46,9 @@ class OwnModel:
     def enter_round(self, now: Seconds) -> list[Effect]:
         """Settle the base of the round that the peer enters."""
         self._training.enter_round(now)
-        self.cut, self._trained, self._update_length = 0, None, math.inf
+        self.cut = 0
+        self._trained = None
+        self._update_length = math.inf
         return self._close_statistics(self._state.round)
 
     def _close_statistics(self, round: Round) -> list[Effect]:
@@ -57,7 +62,8 @@ class OwnModel:
 
     def offer_untrained(self, session: Session, now: Seconds) -> None:
         """Give a session after training its vector. If updates are masked, that is only what was released before."""
-        state, terms = self._state, session.terms
+        state = self._state
+        terms = session.terms
         if terms.after_training and state.round > 0 and self._plan.masks_in(state.round, state.masks) is not None:
             session.trained(self._bounds.sendable(state.carried.base)[0], now)
         elif terms.after_training or state.masks is not None:
@@ -67,12 +73,15 @@ class OwnModel:
 
     def on_trained(self, trained: Trained, now: Seconds, stage: float) -> list[Effect]:
         """Give the session what local steps have made, or keep that for a later round."""
-        state, plan = self._state, self._plan
-        start, base = self._training.end(trained, now), state.carried.base
+        state = self._state
+        plan = self._plan
+        start = self._training.end(trained, now)
+        base = state.carried.base
         length = self._bounds.note_update(trained, start, state.carried)
         # Statistics count only in their own round: in a later sum, nobody else's might hide them.
         is_first = self._statistics.are_due(start)
-        session, is_perishable = state.session, plan.stops_together or is_first
+        session = state.session
+        is_perishable = plan.stops_together or is_first
         self._has_measured |= is_first and not trained.steps
         if session is None or session.is_trained or session.outcome is not None:
             state.carried = replace(state.carried, update=None if is_perishable else trained.vector - start)
@@ -104,11 +113,16 @@ class OwnModel:
         Returns:
             Notes, and the average if it is far from the base and the session's group can be why.
         """
-        state, round, has_left = self._state, self._state.round, session.spent
-        part, is_first = self._plan.part(round), self._statistics.are_due(state.carried.base)
+        state = self._state
+        round = self._state.round
+        has_left = session.spent
+        part = self._plan.part(round)
+        is_first = self._statistics.are_due(state.carried.base)
         self._statistics.is_spent |= has_left
         patched = session.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
-        adopted, distance, effects = patched if average is None else average, 0.0, list[Effect]()
+        adopted = patched if average is None else average
+        distance = 0.0
+        effects = list[Effect]()
         if (released := adopted) is not None:
             adopted, distance = self._bounds.step(released, round, state.carried, self._at_most(session))
             effects += [] if adopted is released else [Emit(events.moved_back(round))]
@@ -123,7 +137,8 @@ class OwnModel:
             rounding_error=session.residual() if has_left and outcome is not Outcome.SKIP else None,
             patched=None if patched is None else adopted,
         )
-        state.carried, self._trained = after_part(state.carried, result, part, self._trained), None
+        state.carried = after_part(state.carried, result, part, self._trained)
+        self._trained = None
         if self._plan.stops_together or is_first:
             state.carried = replace(state.carried, update=None)
         if is_first:  # before the checkpoint, so that a restart does not forget it

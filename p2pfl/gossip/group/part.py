@@ -92,7 +92,8 @@ class ModelPart:
 
     def _places(self) -> Iterator[tuple[slice, slice | NDArray[np.int64]]]:
         """Yield where values are in the part and in the vector; in pieces, because an index is larger than a value."""
-        end, count = self.size - self.fixed, self.count - self.fixed
+        end = self.size - self.fixed
+        count = self.count - self.fixed
         if self.seed is None:
             yield slice(count), slice(self.turn, end, self.parts)
         else:

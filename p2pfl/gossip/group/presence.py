@@ -57,7 +57,8 @@ class Presence:
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
-        self._plan, self._members = plan, members
+        self._plan = plan
+        self._members = members
         self._heartbeat_due = 0.0
         self._cut_off_at: float | None = None
         """When the last of all links fell; None while there is one, and before the first."""
@@ -69,7 +70,9 @@ class Presence:
     def link_up(self, place: int, now: Seconds) -> None:
         """Note a new link with a member."""
         known = self._members[place]
-        known.linked, known.heard_at, known.left_after = True, now, None
+        known.linked = True
+        known.heard_at = now
+        known.left_after = None
         self._cut_off_at = None
 
     def link_down(self, place: int, now: Seconds) -> None:
@@ -93,7 +96,9 @@ class Presence:
         These are the groups that wait for a member of this peer's last group, see `_lagging`. Where averages are
         collected or a committee works, all wait for all. Any others learn it from the next heartbeat.
         """
-        plan, last, told = self._plan, Round(max(0, round - 1)), self._members.linked()
+        plan = self._plan
+        last = Round(max(0, round - 1))
+        told = self._members.linked()
         if plan.combines and not (plan.collects(last) or plan.collects(round) or plan.has_committee(round)):
             mates = set(plan.terms(last).group)
             near = {who for group in plan.groups(round) if not mates.isdisjoint(group) for who in group}
@@ -136,7 +141,9 @@ class Presence:
         looked_at = (self._members.changes, round, terms.group)
         if self._latest is not None and self._latest[0] == looked_at:
             return self._latest[1], False
-        members, colluders, later = self._members, self._plan.colluders, Round(round + 1)
+        members = self._members
+        colluders = self._plan.colluders
+        later = Round(round + 1)
         ahead = members.claiming(terms.group, later)
         # All are to end with the last average, so after training a round also waits for members that are slow.
         is_training = round < self._plan.rounds
@@ -173,7 +180,8 @@ class Presence:
         Where each cohort is a group of its own, no other group waits for this one, so a liar could delay it until it
         is outrun in every round. There it goes on while T of its members are in the round: this peer and `here` others.
         """
-        plan, front = self._plan, self._members.front(self._plan.colluders)
+        plan = self._plan
+        front = self._members.front(self._plan.colluders)
         if front < round + 2 or self.is_awaited_in(round):
             return False
         is_whole = group in plan.cohorts and 1 + here >= threshold(len(group))
@@ -185,7 +193,9 @@ class Presence:
         Among many members, some groups get ahead before the wait for a slow one reaches them. If it hurried after them,
         the groups that wait for its members would lose their rounds, and then be the slow ones.
         """
-        plan, members, front = self._plan, self._members, self._members.front(self._plan.colluders)
+        plan = self._plan
+        members = self._members
+        front = self._members.front(self._plan.colluders)
         if not plan.combines or front >= min(round + LEAD, plan.rounds):
             return False
         if any(plan.collects(Round(each)) for each in range(round, front)):
@@ -196,7 +206,8 @@ class Presence:
 
     def _lagging(self, expected: frozenset[int], round: Round) -> frozenset[int]:
         """Return who of these is in an earlier round together with its group of that round."""
-        members, me = self._members, self._plan.me
+        members = self._members
+        me = self._plan.me
         late = {who for who in expected if members[who].claim < round}
         if self._plan.graph is not None or not late or round == 0:
             return frozenset()
@@ -213,7 +224,8 @@ class Presence:
         In groups, that takes as many as a sum does. On an overlay a peer may have fewer neighbors than that; there half
         of them are enough, and those count that have left after this round: they will not come back.
         """
-        neighbors, enough = self._plan.neighbors, self._plan.min_survivors - 1
+        neighbors = self._plan.neighbors
+        enough = self._plan.min_survivors - 1
         if self._plan.graph is None:
             return self._members.reached(round) >= enough
         enough = min(enough, (len(neighbors) + 1) // 2)

@@ -28,7 +28,8 @@ def _is_provable(plan: GroupPlan, round: Round) -> bool:
 
 def proven_average(plan: GroupPlan, session: Session) -> tuple[bytes | Payload, ...]:
     """Return the pieces of a session's average with its proof; none if it has no proof."""
-    round, statements = session.terms.round, session.proof() if session.is_released else ()
+    round = session.terms.round
+    statements = session.proof() if session.is_released else ()
     if not statements or not _is_provable(plan, round):
         return ()
     return encode_header(Proof(plan.charter, round, statements), _VERSION), session.released()

@@ -23,7 +23,9 @@ class StarPace:
     """
 
     def __init__(self, plan: GroupPlan, members: Members, presence: Presence) -> None:
-        self._plan, self._members, self._presence = plan, members, presence
+        self._plan = plan
+        self._members = members
+        self._presence = presence
         self.skip_at: float | None = None
         self.enter_at = 0.0
         self.unready: frozenset[int] = frozenset()

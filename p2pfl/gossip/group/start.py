@@ -14,7 +14,9 @@ class Start:
     """Waits for the links of a peer."""
 
     def __init__(self, state: GroupState) -> None:
-        self._state, self._plan, self._members = state, state.plan, state.members
+        self._state = state
+        self._plan = state.plan
+        self._members = state.members
         self._began = 0.0
 
     def begin(self, now: Seconds) -> Effect:
@@ -24,7 +26,8 @@ class Start:
 
     def is_ready(self, begun: int) -> bool:
         """Return whether to begin before the deadline, given how many members of the own group have begun."""
-        plan, members = self._plan, self._members
+        plan = self._plan
+        members = self._members
         # If more members than may collude are under way, in this round or a later one, the federation runs.
         # Luring: colluders alone cannot make this peer begin without its other neighbors.
         if members.front(plan.colluders) >= max(1, self._state.round):
@@ -34,7 +37,8 @@ class Start:
 
     def on_deadline(self, now: Seconds) -> list[Effect] | None:
         """Wait longer, or end because nobody answers; None to begin with those who are there."""
-        plan, seconds = self._plan, self._plan.deadlines.start
+        plan = self._plan
+        seconds = self._plan.deadlines.start
         if self._members.linked() or len(plan.roster) == 1:
             return None
         soon = now + plan.deadlines.heartbeat

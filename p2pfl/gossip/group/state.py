@@ -31,15 +31,22 @@ class GroupState:
     """
 
     def __init__(self, plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, carried: Carried) -> None:
-        self.plan, self.keyring, self.masks, self.carried = plan, keyring, masks, carried
+        self.plan = plan
+        self.keyring = keyring
+        self.masks = masks
+        self.carried = carried
         self.places = {peer: place for place, peer in enumerate(plan.roster)}
-        self.phase, self.stop_asked = State.STARTING, False
-        self.round, self.above = Round(0), -1
+        self.phase = State.STARTING
+        self.stop_asked = False
+        self.round = Round(0)
+        self.above = -1
         self.last_training = plan.rounds - 1
         self.session: Session | None = None
         self.members = members = Members(place for place in range(len(plan.roster)) if place != plan.me)
-        self.presence, self.catch_up = Presence(plan, members), CatchUp(plan, members)
-        self.ending, self.excluded = Ending(plan, members), Excluded(plan, members)
+        self.presence = Presence(plan, members)
+        self.catch_up = CatchUp(plan, members)
+        self.ending = Ending(plan, members)
+        self.excluded = Excluded(plan, members)
         self.median = GroupMedian(plan, members, keyring, masks)
 
     @property

@@ -70,7 +70,9 @@ class CommonCause:
             return None
         others = frozenset(survivors) - {terms.me}
         if self._possible.isdisjoint(others):  # A single spoiled sum can be an accident, such as a member's lost disk.
-            self._possible, self._left, self._level = others, 0, 0
+            self._possible = others
+            self._left = 0
+            self._level = 0
             return None
         self._level = min(self._level + (self._possible <= others), len(TURNS) - 1)
         self._possible &= others
@@ -101,7 +103,8 @@ class Standstill:
     """Who stands aside, as one peer sees it."""
 
     def __init__(self) -> None:
-        self._failures, self._next = 0.0, 0
+        self._failures = 0.0
+        self._next = 0
         self._kept: int | None = None
         self._until = -FORGIVEN
         """The last round in which the member `_kept` stands aside."""
@@ -133,12 +136,15 @@ class Standstill:
         # Only a sum ends the count. A liar can make each peer in turn miss some rounds.
         self._next = terms.round + 1
         if not averaged:
-            self._failures, self._kept = self._failures + was_tried / (1 + has_cause), None
+            self._failures = self._failures + was_tried / (1 + has_cause)
+            self._kept = None
         elif aside is None or aside in averaged or (self._kept is not None and terms.round >= self._until):
-            self._failures, self._kept = 0, None
+            self._failures = 0
+            self._kept = None
         elif self._kept is None:
             rounds = AGAIN if terms.round < self._until + FORGIVEN else FIRST
-            self._kept, self._until = aside, terms.round + rounds
+            self._kept = aside
+            self._until = terms.round + rounds
             return aside, rounds
         return None
 
@@ -195,7 +201,8 @@ class Unready:
 
     def note(self, session: Session) -> list[tuple[Cause, int]]:
         """Count a round; return who is left out from now on, and for how many rounds."""
-        failed, found = _failures(session), list[tuple[Cause, int]]()
+        failed = _failures(session)
+        found = list[tuple[Cause, int]]()
         for cause, record in self._met(session.terms):
             # A session without the member tolerates less, which a liar could use to spoil each of them.
             is_missed = session.spent and not session.is_released and cause.who not in session.enrolled
@@ -213,7 +220,8 @@ class Unready:
 
 def _failures(session: Session) -> dict[Cause, int]:
     """Return how many attempts of a round have failed because of whom."""
-    terms, failed = session.terms, session.failed_attempts
+    terms = session.terms
+    failed = session.failed_attempts
     if failed is None:
         return {}
     # An honest member that is out of step with its star may advert and then pass the round, which costs one attempt.
@@ -235,8 +243,12 @@ class Suspensions:
     """
 
     def __init__(self, plan: GroupPlan) -> None:
-        self._plan, self._lost, self._spoiled, self._standstill = plan, Losses(), CommonCause(), Standstill()
-        self._has_failed, self.unready = False, Unready()
+        self._plan = plan
+        self._lost = Losses()
+        self._spoiled = CommonCause()
+        self._standstill = Standstill()
+        self._has_failed = False
+        self.unready = Unready()
         self._far = b""
         """The digest of the last average, if it was far and members may stop; else empty."""
 
@@ -249,16 +261,20 @@ class Suspensions:
 
     def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
         """Count a session that has ended, given its average if that was far away; return notes on pauses that begin."""
-        plan, terms, notes = self._plan, session.terms, list[Effect]()
+        plan = self._plan
+        terms = session.terms
+        notes = list[Effect]()
         self._has_failed = not session.is_released
         was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
-        causes, averaged = session.causes_of_loss(), session.enrolled if session.is_released else ()
+        causes = session.causes_of_loss()
+        averaged = session.enrolled if session.is_released else ()
         # `AnonymitySets` can forbid to pause a liar whose far averages keep the bases apart, so such rounds count as
         # failed. But if enough members have adopted the last one as it was, this peer's limit is merely narrower than
         # theirs.
         is_lost = far is not None and terms.may_stop and not (self._far and session.is_base_of_enough(self._far))
         self._far = digest(far) if far is not None and terms.may_stop else b""
-        averaged, has_cause = () if is_lost else averaged, is_lost or bool(causes)
+        averaged = () if is_lost else averaged
+        has_cause = is_lost or bool(causes)
         if kept := self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause):
             notes.append(Emit(events.suspended_for_standstill(terms.round, plan.names[kept[0]], kept[1])))
         for (who, is_star), rounds in self.unready.note(session):

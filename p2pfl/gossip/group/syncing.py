@@ -22,8 +22,12 @@ class Syncing:
     """Has `CatchUp` or `GroupMedian` fetch an average, and makes it this peer's base."""
 
     def __init__(self, state: GroupState, bounds: Bounds, past: PastRounds) -> None:
-        self._state, self._plan, self._bounds, self._past = state, state.plan, bounds, past
-        self._stage, self._prepared_for = 0.0, NO_ROUND
+        self._state = state
+        self._plan = state.plan
+        self._bounds = bounds
+        self._past = past
+        self._stage = 0.0
+        self._prepared_for = NO_ROUND
         self._entered = self._missed = NO_ROUND
         """The last round that this peer has entered, and the last one that it has not."""
         self._abstains_until: float | None = None
@@ -35,7 +39,9 @@ class Syncing:
 
     def begin(self, now: Seconds, stage: float, *, is_final: bool) -> list[Effect]:
         """Ask for the average before this peer's round, or with `is_final` for the last one."""
-        state, last, self._stage = self._state, Round(max(0, self._state.round - 1)), stage
+        state = self._state
+        last = Round(max(0, self._state.round - 1))
+        self._stage = stage
         if not is_final and self._plan.collects(last):
             return self._collect(last, now)
         return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, stage, is_final=is_final)
@@ -45,13 +51,15 @@ class Syncing:
 
         A few members that were away can be most of a committee. Their old bases would undo everybody's later rounds.
         """
-        state, plan = self._state, self._plan
+        state = self._state
+        plan = self._plan
         if state.round > self._entered + 1 and self._entered < state.last_training:
             self._missed = Round(min(state.round - 1, state.last_training))
         self._entered = state.round
         if not self._is_old_in_committee() or self._prepared_for == state.round:
             return None
-        self._stage, self._prepared_for = stage, state.round
+        self._stage = stage
+        self._prepared_for = state.round
         self._abstains_until = self._abstains_until or now + ABSTAINS * plan.deadlines.round
         return self._collect(Round(state.last_training), now)
 
@@ -60,7 +68,8 @@ class Syncing:
 
         Only for a while: if no committee comes about without such members, nobody has anything newer.
         """
-        state, plan = self._state, self._plan
+        state = self._state
+        plan = self._plan
         if not self._is_old_in_committee() or now >= (self._abstains_until or now):
             return False
         is_cut_off = 2 * state.members.attendance()[0] < len(plan.roster) - 1
@@ -68,7 +77,8 @@ class Syncing:
         return has_time and (is_cut_off or self._missed > state.carried.released)
 
     def _is_old_in_committee(self) -> bool:
-        state, plan = self._state, self._plan
+        state = self._state
+        plan = self._plan
         is_old = state.carried.released < state.last_training and state.ending.backed is None
         return is_old and plan.has_committee(state.round) and plan.me in plan.groups(state.round)[0]
 
@@ -78,7 +88,8 @@ class Syncing:
 
     def go_on(self, now: Seconds) -> tuple[list[Effect], State]:
         """Return what to do, and what follows: still SYNCING, TRAINING for a further round, or LEAVING."""
-        state, common = self._state, self._state.ending.common
+        state = self._state
+        common = self._state.ending.common
         if state.median.round is not None:
             return self._go_on_collecting(state.median.round, now)
         if not state.catch_up.is_over(state.wanted, now):

@@ -45,14 +45,18 @@ class LocalTraining:
 
         It follows from the round's number, so members that have missed an average go on together with the others.
         """
-        ended, plan = self._ended_in, self._plan
+        ended = self._ended_in
+        plan = self._plan
         is_combined = plan.combines and plan.stops_together
         is_for_all = plan.graph is None and (2 * plan.group_size > len(plan.roster) or is_combined)
         return ended is not None and is_for_all and round >= ended + AFTER_END and released >= ended + 2
 
     def enter_round(self, now: Seconds) -> None:
         """Begin to count anew; steps under way go on."""
-        self._round_began, self.loss, self.steps, self.advert_at = now, None, 0, None
+        self._round_began = now
+        self.loss = None
+        self.steps = 0
+        self.advert_at = None
 
     def begin(self, round: Round, start: Carried, now: Seconds, lead: float) -> list[Effect]:
         """Ask for the local steps of a round, unless those of an earlier round are still under way.
@@ -66,7 +70,8 @@ class LocalTraining:
         self.advert_at = max(now, now + min(self._plan.window, self._usual_seconds) - lead)
         if self._base is not None:
             return []
-        self._base, self._steps_began = start.base, now
+        self._base = start.base
+        self._steps_began = now
         return [Train(round, start.model, self._plan.window, start.mixed)]
 
     def latest_end(self, now: Seconds) -> float | None:
@@ -82,10 +87,13 @@ class LocalTraining:
         """Take note that the steps are done; return the base that they began from."""
         if self._base is None:
             raise OutOfTurn("local steps ended that nobody asked for")
-        base, self._base = self._base, None
+        base = self._base
+        self._base = None
         if self._plan.window == math.inf:
             self._usual_seconds = now - self._steps_began
-        self.loss, self.steps, self._ended_in = trained.loss, trained.steps, trained.ended_in
+        self.loss = trained.loss
+        self.steps = trained.steps
+        self._ended_in = trained.ended_in
         return base
 
     def move(self, vector: Vector, old: Vector, new: Vector) -> Vector:

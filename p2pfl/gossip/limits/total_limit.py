@@ -69,7 +69,8 @@ class Reach:
 
     def radius(self, round: Round) -> float:
         """Return how far from the initial model an honest average of this round can be, as an L2 norm."""
-        times, size = min(round + 1, self.rounds), math.sqrt(len(self.initial))
+        times = min(round + 1, self.rounds)
+        size = math.sqrt(len(self.initial))
         steps = times * self.step * min((times + 1) / 2, self.shares)
         noise = (times if self.has_median else math.sqrt(times)) * self.noise * (size + _NOISE_TAIL)
         near = (2 if self.has_median else 1) * (steps + noise) + self._cut

@@ -100,13 +100,17 @@ class PeerMachine:
     def __init__(self, plan: Plan, initial: Vector, resume: Resume | None = None, weight: int = WEIGHT_ONE) -> None:
         self._plan = plan
         self._weight = weight
-        self._vector, self._round, self._mixed = initial, Round(0), False
+        self._vector = initial
+        self._round = Round(0)
+        self._mixed = False
         self.last_average: LastAverage | None = None
         """The last vector of this run that was mixed with a neighbor's. Any other may be this peer's steps alone."""
         self._bounds = Bounds(plan, initial)
         if resume is not None:
             checkpoint = resume.checkpoint
-            self._vector, self._round, self._mixed = checkpoint.base, checkpoint.round, checkpoint.mixed
+            self._vector = checkpoint.base
+            self._round = checkpoint.round
+            self._mixed = checkpoint.mixed
             self._bounds.missed = max(0, min(checkpoint.round, plan.rounds) - 1 - checkpoint.released)
             self._bounds.steps.resume(initial, checkpoint)
         self._round_began = Seconds(0.0)
@@ -118,7 +122,8 @@ class PeerMachine:
         self._settling = self._settling_from(self._round)
         self._agreed = False
         self._stop_asked = False
-        self._start_at, self._links_until = Seconds(0.0), 0.0
+        self._start_at = Seconds(0.0)
+        self._links_until = 0.0
         self._persisting = False
         self._persist_from = Seconds(0.0)
         self._neighborhood = Neighborhood(plan)
@@ -171,7 +176,10 @@ class PeerMachine:
         neighbor = self._neighborhood.members.get(peer)
         if neighbor is None:
             return [Disconnect(peer, NotAMember("is not a member", peer))]
-        neighbor.linked, neighbor.heard_at, neighbor.left_after, neighbor.reached = True, now, None, -1
+        neighbor.linked = True
+        neighbor.heard_at = now
+        neighbor.left_after = None
+        neighbor.reached = -1
         ping = Send(peer, Ping(self._plan.charter, self._round))
         effects: list[Effect] = [Emit(LinkChanged(self._name(peer), up=True)), ping]
         if self._state is State.LINKING:
@@ -189,7 +197,9 @@ class PeerMachine:
         neighbor = self._neighborhood.members.get(peer)
         if neighbor is None or not neighbor.linked:
             return []
-        neighbor.linked, neighbor.lost_at, neighbor.claim = False, now, NO_ROUND
+        neighbor.linked = False
+        neighbor.lost_at = now
+        neighbor.claim = NO_ROUND
         down = Emit(LinkChanged(self._name(peer), up=False, reason=reason))
         return [down, *self._neighborhood.report_standings(self._round), *self._proceed()]
 
@@ -322,7 +332,8 @@ class PeerMachine:
         """Jump to the neighbors' round if it is far ahead."""
         if not self._is_behind():
             return []
-        before, self._round = self._round, self._neighborhood.front()
+        before = self._round
+        self._round = self._neighborhood.front()
         self._settling = self._settling_from(self._round)
         self._bounds.skip(max(0, min(self._round, self._plan.rounds) - before))
         self._neighborhood.drop_updates_before(self._round)
@@ -341,7 +352,8 @@ class PeerMachine:
         if self._state is not State.TRAINING or trained.round != self._round or self._waiting or self._averaging:
             raise OutOfTurn(f"trained round {trained.round} in round {self._round}")
         self._bounds.steps.note(trained, self._vector)
-        self._vector, self._loss = trained.vector, trained.loss
+        self._vector = trained.vector
+        self._loss = trained.loss
         return self._exchange(now)
 
     def _exchange(self, now: Seconds) -> list[Effect]:
@@ -350,7 +362,8 @@ class PeerMachine:
         return [self._update_for(self._neighborhood.linked()), SetTimer("round", deadline), *self._proceed()]
 
     def _update_for(self, peers: tuple[PeerId, ...]) -> Effect:
-        claim, size = self._settling.claim, self._vector.nbytes
+        claim = self._settling.claim
+        size = self._vector.nbytes
         message = Update(self._plan.charter, self._round, size, claim.spread, claim.complete, self._weight)
         return SendBulk(peers, message, self._vector)
 
@@ -364,7 +377,8 @@ class PeerMachine:
         return [] if awaited and not self._is_behind() else self._average()
 
     def _average(self) -> list[Effect]:
-        self._waiting, self._averaging = False, True
+        self._waiting = False
+        self._averaging = True
         own = self._vector
         contributions = {
             peer: neighbor.updates[self._round].vector
@@ -377,7 +391,8 @@ class PeerMachine:
             if peer in contributions
         }
         size = own.nbytes * (1 + len(contributions))
-        round, bounds = self._round, self._bounds
+        round = self._round
+        bounds = self._bounds
         bounds.missed += not contributions and not self._is_settling
 
         def work() -> Average:
@@ -411,7 +426,8 @@ class PeerMachine:
         """Save a checkpoint in the background; the next rounds do not wait for the disk."""
         if self._persisting or now < self._persist_from:
             return []
-        self._persisting, self._persist_from = True, Seconds(now + CHECKPOINT_PAUSE)
+        self._persisting = True
+        self._persist_from = Seconds(now + CHECKPOINT_PAUSE)
         return [Persist("checkpoint", Checkpoint(Round(self._round + 1), self._vector, None, mixed=self._mixed))]
 
     def _record(self, result: Average, now: Seconds) -> RoundEnded:
@@ -463,7 +479,8 @@ class PeerMachine:
     # Leaving
 
     def _on_stop(self, now: Seconds) -> list[Effect]:
-        again, self._stop_asked = self._stop_asked, True
+        again = self._stop_asked
+        self._stop_asked = True
         if again or self._state in (State.STARTING, State.LINKING, State.LEAVING):
             return self._finish(None)
         return self._leave(now) if self._waiting else []

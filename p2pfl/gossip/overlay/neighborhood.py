@@ -79,11 +79,13 @@ class Neighbor(MemberView):
         """
         self.late += 1
         if not self.in_step and self.late >= 2 ** min(self.misses, 20):
-            self.in_step, self.late = True, 0
+            self.in_step = True
+            self.late = 0
 
     def miss_deadline(self) -> None:
         """Stop waiting for the member until it is heard in time again."""
-        self.in_step, self.late = False, 0
+        self.in_step = False
+        self.late = 0
         self.misses += 1
 
 
@@ -146,7 +148,8 @@ class Neighborhood:
             return with_equal_weights
         roster = self._plan.roster
         direct = self._plan.weights.get(peer, 0.0)
-        own, other = roster.index(self._plan.me), roster.index(peer)
+        own = roster.index(self._plan.me)
+        other = roster.index(peer)
         weight = mixing_weight(self._plan.graph, own, other, ratio) if direct else 0.0
         return weight + (with_equal_weights - direct) * min(1.0, ratio)
 
@@ -164,8 +167,10 @@ class Neighborhood:
         if dead == self._dead:
             return None
         self._dead = dead
-        roster, graph = self._plan.roster, self._plan.graph
-        me, nodes = roster.index(self._plan.me), frozenset(map(roster.index, dead))
+        roster = self._plan.roster
+        graph = self._plan.graph
+        me = roster.index(self._plan.me)
+        nodes = frozenset(map(roster.index, dead))
         weights = dict(self._plan.weights)
         for node, added in sorted(bypasses(graph, me, nodes).items()):
             weights[roster[node]] = weights.get(roster[node], 0.0) + added
@@ -178,7 +183,8 @@ class Neighborhood:
             effects.append(Seek(peer))
         if weights != self.weights:
             effects.append(Emit(Note(self._describe(weights))))
-        self._sought, self.weights = sought, weights
+        self._sought = sought
+        self.weights = weights
         return effects
 
     def _describe(self, weights: Mapping[PeerId, float]) -> str:

@@ -180,7 +180,8 @@ def gaps(graph: nx.Graph, me: int, dead: Collection[int]) -> list[tuple[tuple[in
 
 def around(rim: tuple[int, ...], me: int) -> list[int]:
     """Return the other nodes of a ring, those closest to `me` first."""
-    place, size = rim.index(me), len(rim)
+    place = rim.index(me)
+    size = len(rim)
     return sorted(
         set(rim) - {me}, key=lambda node: min((rim.index(node) - place) % size, (place - rim.index(node)) % size)
     )

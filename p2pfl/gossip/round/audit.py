@@ -125,7 +125,9 @@ def challenge_key(
     Returns:
         None until all survivors but the holders have signed a challenge that names this result.
     """
-    said, nonces, chunk = statements.of(CHALLENGES[run], session), list[Value](), result.chunk
+    said = statements.of(CHALLENGES[run], session)
+    nonces = list[Value]()
+    chunk = result.chunk
     for who in survivors:
         if who in holders:
             continue
@@ -258,7 +260,8 @@ def verdict_of(
         The verdict if the two are equal, and whether they are. `INCOMPLETE` if a survivor could not tell a checksum.
         None while checksums are missing.
     """
-    bound, summands = is_bound(survivors, signer, other), []
+    bound = is_bound(survivors, signer, other)
+    summands = []
     for who in survivors:
         teller = other if who == signer and bound and other is not None else who
         if teller not in said:

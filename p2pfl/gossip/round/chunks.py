@@ -95,7 +95,8 @@ def digest(chunk: Payload) -> bytes:
     It is the same under every suite, because SM3 hashes 0.35 GB/s and BLAKE3 7 GB/s (one x86 core with AVX-512). That
     is safe: the data is not secret, and only its signer chooses it.
     """
-    view, blocks = chunk.data.cast("B"), []
+    view = chunk.data.cast("B")
+    blocks = []
     loops = compiled() if len(view) > _CACHED_BYTES else None
     for begin in range(0, len(view), COMMITTED_BYTES):
         if loops is not None and begin % _CACHED_BYTES == 0:
@@ -195,7 +196,8 @@ class Format:
         if self.ring is not None:
             data = result.data.cast("B")
             totals = read_header(data, contributors, self.ring.members, self.min_weight)
-            divisor, under = totals.weight / WEIGHT_ONE, None if base is None else base[place]
+            divisor = totals.weight / WEIGHT_ONE
+            under = None if base is None else base[place]
             scale = self.units(base, chunk)
             return totals, decode_into(
                 self.ring, data, contributors, divisor, out[place], mine, under, scale, cuts_off=self.cuts_off

@@ -170,7 +170,8 @@ class Context:
         """Return whose updates hide each other in a session that this peer has joined."""
         if not self.terms.may_stop or not self.terms.guards.ends_together:
             return ANY_BASES
-        adverts, least = self.statements.of(Advert, enrolled.attempt), self.terms.min_survivors
+        adverts = self.statements.of(Advert, enrolled.attempt)
+        least = self.terms.min_survivors
         by_base = dict[bytes, set[int]]()
         for who in enrolled.members:
             by_base.setdefault(adverts[who].base, set()).add(who)
@@ -258,7 +259,9 @@ class Context:
 
     def revealed(self, certificate: Certificate) -> tuple[Mapping[int, Reveal], Mapping[int, ReturnedShares]]:
         """Return what members revealed for the certified survivors, and the shares that they returned."""
-        statements, session, second = self.statements, certificate.enrolled.id, certificate.is_second
+        statements = self.statements
+        session = certificate.enrolled.id
+        second = certificate.is_second
         returned: Mapping[int, ReturnedShares] = statements.of(ReturnedShares, session)
         if second:
             again = statements.of(SecondReturnedShares, session)

@@ -201,7 +201,8 @@ def _is_of(terms: Terms, enrollment: Enrollment) -> bool:
 
 def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]) -> Conviction:
     one, other = proof
-    content, again = one.content, other.content
+    content = one.content
+    again = other.content
     is_same_place = type(content) is type(again) and isinstance(content, kinds) and one.signer == other.signer
     about = [(getattr(each, "session", None), getattr(each, "chunk", None)) for each in (content, again)]
     # Framing with two statements that an honest member may both sign.
@@ -216,7 +217,8 @@ def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]
 def _false_sum(sessions: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
     """Convict the signer of a result that enough members of its group have found to be false."""
     signed, *found = proof
-    result, witnesses = said_as(Result, signed), {each.signer for each in found} - {signed.signer}
+    result = said_as(Result, signed)
+    witnesses = {each.signer for each in found} - {signed.signer}
     # Framing with testimony against another result.
     if any(each.content != FalseSum(result.round, result.session, signed.digest()) for each in found):
         raise Malformed("sent a proof with statements about another sum")
@@ -269,11 +271,14 @@ class _Case:
 
     def complaint(self) -> Conviction:
         """Open the deal that a member complained about, with the private keys that it shows."""
-        suite, agreement = self.masks.suite, self.masks.suite.agreement
+        suite = self.masks.suite
+        agreement = self.masks.suite.agreement
         _, *adverts, dealt, complained = self.proof
         dealer, complainer = (self._advert(each) for each in adverts)
-        deal, complaint = said_as(Deal, dealt), said_as(Complaint, complained)
-        accused, signer = dealt.signer, complained.signer
+        deal = said_as(Deal, dealt)
+        complaint = said_as(Complaint, complained)
+        accused = dealt.signer
+        signer = complained.signer
         for content in (deal, complaint):
             self._of_session(content.session)
         # Framing: under a third member's keys, a right deal would not open.
@@ -286,7 +291,8 @@ class _Case:
         # Slander: with false keys, a right deal would not open.
         if shown != (complainer.mask_key, complainer.wrap_key):
             return self._conviction(signer, Lie.COMPLAINT)
-        roster, session = self.setting.roster, self.enrolled.id
+        roster = self.setting.roster
+        session = self.enrolled.id
         shared = agreement.shared_secret(complaint.mask_key, dealer.mask_key)
         pair_key = pair_mask_key(suite, shared, session, roster[signer], roster[accused])
         wrap = agreement.shared_secret(complaint.wrap_key, dealer.wrap_key)
@@ -309,15 +315,19 @@ class _Case:
     def shares(self) -> Conviction:
         """Put together the shares that members returned, and compare the secret with the dealer's commitment."""
         _, advertised, dealt, *returned = self.proof
-        dealer, deal = self._advert(advertised), said_as(Deal, dealt)
-        who, members, suite = dealt.signer, self.enrolled.members, self.masks.suite
+        dealer = self._advert(advertised)
+        deal = said_as(Deal, dealt)
+        who = dealt.signer
+        members = self.enrolled.members
+        suite = self.masks.suite
         self._of_session(deal.session)
         # Framing: right shares do not match another member's commitments.
         if advertised.signer != who or len({each.signer for each in returned}) != len(returned):
             raise Malformed("sent a proof with the advert of another member, or shares twice")
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key)):
             return self._conviction(who, Lie.DEAL)
-        needed, found = max(2, threshold(len(members))), False
+        needed = max(2, threshold(len(members)))
+        found = False
         places = {self.setting.roster[member]: place + 1 for place, member in enumerate(members)}
         for commitments, purpose in ((deal.of_seed, b"seed"), (deal.of_key, b"key")):
             given = dict[PeerId, Share]()
@@ -346,7 +356,9 @@ class _Case:
     def header(self) -> Conviction:
         """Take the masks off a member's headers, with keys that match its own commitments."""
         _, advertised, dealt, uploaded, opened = self.proof
-        deal, headers, opening = said_as(Deal, dealt), said_as(Headers, uploaded), said_as(Opening, opened)
+        deal = said_as(Deal, dealt)
+        headers = said_as(Headers, uploaded)
+        opening = said_as(Opening, opened)
         who = opening.owner
         for content in (deal, headers, opening):
             self._of_session(content.session)
@@ -365,7 +377,9 @@ class _Case:
 
 def opened_keys(setting: Setting, deal: Deal, opening: Opening) -> dict[int, bytes]:
     """Return the header keys of an opening that match the owner's commitments, by the other member of each pair."""
-    members, owner, found = setting.members, opening.owner, dict[int, bytes]()
+    members = setting.members
+    owner = opening.owner
+    found = dict[int, bytes]()
     if any(len(each) != len(members) for each in (opening.header_keys, opening.key_digests, deal.pairs)):
         return {}
     for other, key, digest, commitment in zip(
@@ -390,7 +404,8 @@ def is_possible(
         seed: of its self mask.
         keys: the header keys that it shares with all other members.
     """
-    terms, members = enrolled.terms, enrolled.members
+    terms = enrolled.terms
+    members = enrolled.members
     layout = Layout(terms.parameters, len(enrolled.aggregators), masks.bits)
     if len(headers.headers) != layout.chunks:
         return False

@@ -16,7 +16,8 @@ from p2pfl.crypto.masking.session_keys import header_mask_key
 from p2pfl.crypto.masking.shares import SECRET_BYTES, SHARE_BYTES, Share, commit, verify_commitment, verify_share
 from p2pfl.crypto.suite import Suite
 
-SEED, PAIR = "self-mask", "pair"
+SEED = "self-mask"
+PAIR = "pair"
 
 
 def about_attempt(charter: bytes, round: Round, attempt: int) -> bytes:
@@ -131,7 +132,8 @@ class Setting:
         Raises:
             RemoteError: the deal is wrong; the error names the dealer.
         """
-        members, peer = self.members, self.roster[dealer]
+        members = self.members
+        peer = self.roster[dealer]
         # Malformed deal: a short list would make this peer fail in place of the dealer.
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key, deal.pairs, deal.sealed)):
             raise Malformed("dealt shares for another number of members", peer)

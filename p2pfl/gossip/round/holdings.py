@@ -212,8 +212,10 @@ class Holdings:
         """Return the `summands` that a `Result` of this chunk must have; None while statements for it are missing."""
         if not self.context.is_recounted or not self.context.terms.guards.proves_false_sums:
             return b""
-        statements, session = self.context.statements, self.enrolled.id
-        roots, headers = statements.of(Commitments, session), statements.of(Headers, session)
+        statements = self.context.statements
+        session = self.enrolled.id
+        roots = statements.of(Commitments, session)
+        headers = statements.of(Headers, session)
         known = roots.keys() & headers.keys() if self.context.are_headers_signed else set(roots)
         if self.certificate is None or not known >= set(self.certificate.survivors):
             return None
@@ -251,7 +253,8 @@ class Holdings:
 
         Their stages may be much shorter than this peer's, and they would not wait so long for its checksums.
         """
-        terms, challenges = self.context.terms, self.context.statements.of(Challenge, self.enrolled.id)
+        terms = self.context.terms
+        challenges = self.context.statements.of(Challenge, self.enrolled.id)
         checkers = [who for who in self.enrolled.members if who in challenges]
         count = sum(is_named(challenges[who].digests, content) for who in checkers)
         return terms.guards.keeps_step and count > max(1, terms.colluders)
@@ -270,7 +273,8 @@ class Holdings:
             TooLarge: it is longer than such a chunk can be.
             Malformed: it is shorter, or the sender may not send it.
         """
-        number, enrolled = chunk.chunk, self.enrolled
+        number = chunk.chunk
+        enrolled = self.enrolled
         if chunk.session != enrolled.id:
             return "it belongs to another session"
         if chunk.part is Part.SUMMANDS:
@@ -310,7 +314,9 @@ class Holdings:
 
     def receive(self, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
         """Take a chunk or result that was accepted, and have it hashed."""
-        context, number, data = self.context, chunk.chunk, self.enrolled.format.read(payload)
+        context = self.context
+        number = chunk.chunk
+        data = self.enrolled.format.read(payload)
         if chunk.part is Part.RESULT:
             self._hashing.add((Part.RESULT, number, 0))
             self._copies[number, sender] += 1
@@ -321,10 +327,8 @@ class Holdings:
             if context.are_uploads_shown:
                 key = context.key(Step.SHOWN, 0, self.enrolled.members[number])
                 return [Compute(key, lambda: (data, digest(data)), data.nbytes)]
-            rows, least = (
-                np.asarray(data, np.float32).reshape(-1, self.enrolled.format.size(number) // 4),
-                context.terms.min_weight,
-            )
+            rows = np.asarray(data, np.float32).reshape(-1, self.enrolled.format.size(number) // 4)
+            least = context.terms.min_weight
             key = context.key(Step.SUMMANDS, number, sender)
             return [Compute(key, lambda: tuple((row, sane_digest(row, least)) for row in rows), data.nbytes)]
         self._hashing.add((Part.UPLOAD, number, sender))
@@ -412,4 +416,8 @@ class Holdings:
 
     def retire(self) -> None:
         """Forget everything but the results, which others may still ask for."""
-        self.sent, self.uploads, self.arrived, self.unchecked, self.shown = {}, {}, {}, {}, {}
+        self.sent = {}
+        self.uploads = {}
+        self.arrived = {}
+        self.unchecked = {}
+        self.shown = {}

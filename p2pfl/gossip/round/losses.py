@@ -23,7 +23,8 @@ FORGIVEN = 64
 
 def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     """Return the members of which one has cost a session a chunk; nobody if two deaths explain the loss."""
-    terms, enrolled = context.terms, holdings.enrolled
+    terms = context.terms
+    enrolled = holdings.enrolled
     survivors = set(() if holdings.certificate is None else holdings.certificate.survivors)
     lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
     if not terms.guards.suspends_for_losses or not lost or not holdings.is_member:
@@ -32,7 +33,8 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
         return _causes_in_star(context, holdings, survivors - {terms.me}) if terms.center == terms.me else set()
     if len(set(enrolled.members) - context.linked) > 1:
         return set()
-    lists, found = acknowledged(context.statements, enrolled.id), set[int]()
+    lists = acknowledged(context.statements, enrolled.id)
+    found = set[int]()
     if holdings.certificate is None:
         # Votes are split if members differ on an upload: its sender withheld it, or an aggregator denies it.
         voted = [set(each.survivors) for each in context.statements.of(Vote, enrolled.id).values()]

@@ -73,11 +73,14 @@ def _checksums(chunk: Payload, random: NDArray[np.float64]) -> NDArray[np.float6
     right, left = random[:_COLUMNS], random[_COLUMNS:]
     weight, loss, steps, has_metrics = chunk[:HEADER].tolist()
     header = np.array([1.0, loss / MAX_LOSS, steps / MAX_STEPS, has_metrics])
-    total, squared = left[-1] * (header @ right[:HEADER]), float(header @ header)
+    total = left[-1] * (header @ right[:HEADER])
+    squared = float(header @ header)
     block = np.empty(_ROWS * _COLUMNS)
     for row in range(0, len(left) - 1, _ROWS):
-        values, factors = chunk[HEADER + row * _COLUMNS :][: block.size], left[:-1][row : row + _ROWS]
-        block[: len(values)], block[len(values) :] = values, 0.0
+        values = chunk[HEADER + row * _COLUMNS :][: block.size]
+        factors = left[:-1][row : row + _ROWS]
+        block[: len(values)] = values
+        block[len(values) :] = 0.0
         total += (block.reshape(_ROWS, _COLUMNS)[: len(factors)] @ right * factors).sum(axis=0)
         squared += float(np.einsum("i,i", block, block))
     return np.asarray(weight * np.append(total, TOLERANCE * squared**0.5), _CHECKSUM)

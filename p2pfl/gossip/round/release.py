@@ -119,7 +119,8 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
         Nothing while too few members have signed that they adopted the average.
     """
     enrolled = certificate.enrolled
-    members, terms = enrolled.members, enrolled.terms
+    members = enrolled.members
+    terms = enrolled.terms
     votes = statements.signed(SecondVote if certificate.is_second else Vote, enrolled.id)
     enrollments = statements.signed(Enrollment, enrolled.attempt).values()
     named = [
@@ -181,7 +182,8 @@ def verified_release(
     digests: dict[int, bytes] = {}
     adopted: dict[int, bytes] = {}
     for statement in statements[1:]:
-        content, signer = statement.content, statement.signer
+        content = statement.content
+        signer = statement.signer
         # Splicing: votes or results of another session, or of strangers.
         if not isinstance(content, Vote | Result | Adopted) or content.session != enrolled.id or signer not in members:
             raise Malformed("sent an average with a statement that does not belong to it")

@@ -238,10 +238,8 @@ class Enrolled:
             raise Malformed("a session that averages changes, but the charter averages whole models")
         ring = None if self.masks is None else self.masks.of(self.base).ring(len(self.members))
         ranges = self.masks.ranges if self.masks is not None and self.base else 0
-        terms, cuts_off = (
-            self.terms,
-            self.terms.guards.proves_false_sums and self.masks is not None and self.masks.audit,
-        )
+        terms = self.terms
+        cuts_off = self.terms.guards.proves_false_sums and self.masks is not None and self.masks.audit
         return Format(terms.parameters, len(self.aggregators), ring, terms.min_weight, self.base, ranges, cuts_off)
 
     def holders(self, chunk: int) -> tuple[int, int]:
@@ -338,7 +336,8 @@ class Certificate:
     votes: Mapping[int, Vote] = field(repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        members, terms = set(self.enrolled.members), self.enrolled.terms
+        members = set(self.enrolled.members)
+        terms = self.enrolled.terms
         named = (self.enrolled.id, self.survivors)
         equal = [who for who, vote in self.votes.items() if who in members and (vote.session, vote.survivors) == named]
         # Split view: two sets of survivors must never both have a certificate.

@@ -162,7 +162,8 @@ class Session:
             metrics: of the local steps.
         """
         self._upload.take(vector, metrics)
-        self.training_ends, self._seen = now, None
+        self.training_ends = now
+        self._seen = None
 
     def take_statement(self, statement: Statement, now: float) -> bool:  # noqa: PLR0912 - a case for each check
         """Take a statement of this round, and return whether it is new.
@@ -172,7 +173,10 @@ class Session:
             WrongKeys: the statement is an advert without valid keys.
             Malformed: the statement cannot belong to this round.
         """
-        content, signer, context, check = statement.content, statement.signer, self._context, self._check
+        content = statement.content
+        signer = statement.signer
+        context = self._context
+        check = self._check
         # Downgrade or confusion: a statement that other members of this charter would not take.
         if type(content) not in self.terms.kinds:
             raise Malformed(f"sent a statement of kind {content.kind}, which the charter does not use")
@@ -230,7 +234,9 @@ class Session:
         Raises:
             BadSignature: the statement contradicts the one that is held, and its signature is wrong.
         """
-        context, content, signer = self._context, statement.content, statement.signer
+        context = self._context
+        content = statement.content
+        signer = statement.signer
         kinds = signed_once(self.terms, is_masked=context.masks is not None)
         if not self.terms.guards.proves_lies or not isinstance(content, kinds) or signer in context.convictions:
             return
@@ -286,7 +292,9 @@ class Session:
     def computed(self, key: WorkKey, result: object) -> list[Effect]:  # noqa: PLR0912 - a case for each step
         """Take the answer to a `Compute`."""
         self._seen = None
-        chunk, holdings, has_begun = key.chunk or 0, self._holdings, self._enroll.began is not None
+        chunk = key.chunk or 0
+        holdings = self._holdings
+        has_begun = self._enroll.began is not None
         if key.step == Step.BASE and isinstance(result, bytes):
             self._context.base_digest = result
         elif key.step == Step.MASK and isinstance(result, MaskedVector) and has_begun:
@@ -336,7 +344,8 @@ class Session:
 
     def answer_want(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send a chunk or result again to a member that may have it, unless it may still be under way."""
-        holdings, chunk = self._holdings, want.chunk
+        holdings = self._holdings
+        chunk = want.chunk
         is_member = sender in self.terms.group
         if want.uploader is not None:
             return self._fetch_for(sender, want, want.uploader, now) if is_member and self.terms.forwards else []
@@ -389,9 +398,12 @@ class Session:
             expected: members of the group that are linked and keep step.
             lagging: those of them that are in an earlier round, together with their group.
         """
-        context, enroll = self._context, self._enroll
+        context = self._context
+        enroll = self._enroll
         due = None if self._seen is None or self.outcome is not None else self.wakes_at
-        context.deadlines.now, context.linked, context.heard_at = now, self.linked, self.heard_at
+        context.deadlines.now = now
+        context.linked = self.linked
+        context.heard_at = self.heard_at
         context.traffic.advance(now)
         seen = (expected, lagging, self.linked, self.may_skip, self.is_deserted, self.training_ends)
         if self.outcome is not None or (seen == self._seen and (due is None or now < due)):
@@ -449,7 +461,9 @@ class Session:
 
     def _run_stages(self) -> list[Effect]:
         """Run the stages after enrolling, as far as the session has come."""
-        effects, enroll, holdings = list[Effect](), self._enroll, self._open()
+        effects = list[Effect]()
+        enroll = self._enroll
+        holdings = self._open()
         if holdings is not None and enroll.began is not None:
             self._agree = self._agree or Agree(self._context, holdings, enroll.began)
             effects += self._upload.begin(enroll.began, holdings, enroll.secrets)
@@ -500,7 +514,10 @@ class Session:
             self._adopt.settle()
         if self._lengths is None and self._context.masks is not None and self._are_measured(holdings):
             self._lengths = Lengths(self._context, self._context.masks, holdings, certificate, self._enroll.secrets)
-        effects, upload, secrets, masks = self._decode(), self._upload, self._enroll.secrets, None
+        effects = self._decode()
+        upload = self._upload
+        secrets = self._enroll.secrets
+        masks = None
         if holdings.is_member:
             if self._unmask is None and secrets is not None and self._enroll.began is not None:
                 self._unmask = Unmask(self._context, certificate, secrets)
@@ -549,7 +566,10 @@ class Session:
     # How it ends
 
     def _conclusion(self) -> Outcome | None:
-        deadlines, holdings, reduce, check = self._context.deadlines, self._holdings, self._reduce, self._check
+        deadlines = self._context.deadlines
+        holdings = self._holdings
+        reduce = self._reduce
+        check = self._check
         unaveraged = Outcome.VOID if self.spent else Outcome.SKIP
         if holdings is None or reduce is None or check is None:
             if deadlines.is_due(Wait.CERTIFY) or (self._agree is not None and self._agree.are_votes_missing()):
@@ -696,7 +716,8 @@ class Session:
 
     def absent(self) -> dict[int, str]:
         """Return the members of the group that are not in the sum, each with the stage at which it was lost."""
-        statements, enrolled = self._context.statements, self._enroll.enrolled
+        statements = self._context.statements
+        enrolled = self._enroll.enrolled
         if self._shared is not None:
             held = self._shared.holders
             return {
@@ -717,7 +738,8 @@ class Session:
     @property
     def needs_unready(self) -> bool:
         """Whether this is a star that has no sum without the member that this peer leaves out."""
-        terms, unready = self.terms, self._context.suspended.unready
+        terms = self.terms
+        unready = self._context.suspended.unready
         return terms.center is not None and unready is not None and not terms.may_begin(set(terms.group) - {unready})
 
     def causes_of_loss(self) -> set[int]:
@@ -875,13 +897,16 @@ class Session:
 
     def release(self) -> Released | None:
         """Return the average as signed statements describe it, once all its chunks are here."""
-        holdings, reduce = self._holdings, self._reduce
+        holdings = self._holdings
+        reduce = self._reduce
         if self._shared is not None:
             return self._shared.release() if self._shared.is_released else None
         if holdings is None or reduce is None or not reduce.is_released:
             return None
-        enrolled, survivors = holdings.enrolled, reduce.certificate.survivors
-        digests, round = holdings.result_digests(), self.terms.round
+        enrolled = holdings.enrolled
+        survivors = reduce.certificate.survivors
+        digests = holdings.result_digests()
+        round = self.terms.round
         return Released(round, enrolled.id, enrolled.members, survivors, digests, enrolled.format, self.proof())
 
     def adopted_by_me(self, released: Released) -> Statement | None:

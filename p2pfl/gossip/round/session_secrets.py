@@ -135,7 +135,8 @@ class Secrets:
         Raises:
             Malformed: an advert has something else than keys, which `verify_keys` would have refused.
         """
-        suite, agreement = self._terms.suite, self._terms.suite.agreement
+        suite = self._terms.suite
+        agreement = self._terms.suite.agreement
         others = {member: Advertised.read(suite, adverts[member]) for member in members}
         pairs, wraps = dict[int, bytes](), dict[int, bytes]()
         for member in members:
@@ -144,13 +145,17 @@ class Secrets:
                 wraps[member] = agreement.shared_secret(self._wrap_key.private, others[member].wrap_key)
                 pairs[member] = pair_mask_key(suite, shared, session, self._roster[self._me], self._roster[member])
         self.setting = replace(self.setting, session=session, members=members)
-        self._others, self._pairs, self._wraps = others, pairs, wraps
+        self._others = others
+        self._pairs = pairs
+        self._wraps = wraps
         self._deals[self._me] = deal = self._deal()
         return deal
 
     def _deal(self) -> Deal:
-        terms, members = self._terms, self._members
-        holders, needed = len(members), max(2, threshold(len(members)))
+        terms = self._terms
+        members = self._members
+        holders = len(members)
+        needed = max(2, threshold(len(members)))
         about = self._about(self._me)
         seeds = split(terms.suite, about + b"seed", self._seed, needed, holders, terms.entropy)
         keys = split(terms.suite, about + b"key", self._mask_key.private, needed, holders, terms.entropy)
@@ -161,7 +166,8 @@ class Secrets:
                 self._held[member] = (seeds.shares[index], keys.shares[index])
                 sealed.append(b"")
             else:
-                me, peer = self._roster[self._me], self._roster[member]
+                me = self._roster[self._me]
+                peer = self._roster[member]
                 sealed.append(seal(terms.suite, self._wraps[member], self._session, me, peer, message))
         commit_to_pair = self.setting.commit_to_pair
         pairs = tuple(b"" if who == self._me else commit_to_pair(self._me, who, self._pairs[who]) for who in members)
@@ -221,8 +227,11 @@ class Secrets:
         # Provoked complaint: a false deal makes this peer publish its keys, and anybody could take these masks off.
         if self._is_shown:
             raise OutOfTurn("a vector is to be masked with keys that everybody knows")
-        terms, suite, members = self._terms.of(named), self._terms.suite, self._members
-        ring, layout = terms.ring(len(members)), Layout(len(vector), count, terms.bits)
+        terms = self._terms.of(named)
+        suite = self._terms.suite
+        members = self._members
+        ring = terms.ring(len(members))
+        layout = Layout(len(vector), count, terms.bits)
         pairs = {self._roster[who]: key for who, key in self._pairs.items()}
         own = self_mask_key(suite, self._seed, self._session)
         masks = self._with_header_keys(own_masks(self._roster[self._me], own, pairs), {own})
@@ -238,7 +247,8 @@ class Secrets:
         return hidden
 
     def _noised(self, ring: Ring, vector: Vector, base: Vector | None, noise: Noise, *, with_base: bool) -> Words:
-        seed, self._noise_seed = self._noise_seed, b""
+        seed = self._noise_seed
+        self._noise_seed = b""
         # Noise reuse: the difference of two vectors under the same noise has no noise.
         if not seed or base is None:
             raise OutOfTurn("a second vector under the same noise, or noise without a base")
@@ -308,7 +318,8 @@ class Secrets:
 
     def open_headers(self) -> Opening:
         """Return what takes the masks between this peer and the others off its headers, and off nothing else."""
-        suite, keys = self._terms.suite, [self._pairs.get(who) for who in self._members]
+        suite = self._terms.suite
+        keys = [self._pairs.get(who) for who in self._members]
         opened = tuple(b"" if key is None else self.setting.header_key(key) for key in keys)
         digests = tuple(b"" if key is None else suite.hash(key) for key in keys)
         return Opening(self._round, self._session, self._me, b"", opened, digests)
@@ -349,7 +360,8 @@ class Secrets:
             of: a survivor, to get the masks to add to its vector alone. The masks that it shares with other survivors
                 stay on.
         """
-        suite, survivors = self._terms.suite, self._survivors if of is None else (of,)
+        suite = self._terms.suite
+        survivors = self._survivors if of is None else (of,)
         seeds: dict[PeerId, bytes] = {}
         for who in survivors:
             seed = self.seed_of(who, reveals, returned)
@@ -387,7 +399,9 @@ class Secrets:
         """Return what a survivor revealed, if that is what it had committed to."""
         if who == self._me:
             return self.reveal()
-        suite, dropped, reveal = self._terms.suite, self._dropped, reveals.get(who)
+        suite = self._terms.suite
+        dropped = self._dropped
+        reveal = reveals.get(who)
         # False reveal: a wrong seed or pair key would leave a mask in the sum. Shares replace it.
         if reveal is None or len(reveal.pairs) != len(dropped) or len(reveal.seed) != SECRET_BYTES:
             return None
@@ -436,7 +450,8 @@ class Secrets:
 
     def _checked(self, who: int, part: int, secret: bytes) -> bytes | None:
         """Return a recovered secret if it matches the member's advert."""
-        suite, advertised = self._terms.suite, self._others[who]
+        suite = self._terms.suite
+        advertised = self._others[who]
         if part == 0:
             self.setting.verify_seed(who, secret, advertised.commitment)
             return secret

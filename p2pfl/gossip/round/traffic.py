@@ -49,7 +49,8 @@ class Traffic:
         self.sent.clear()
         self.coming = {who: each for who, each in self.coming.items() if now < each.until}
         if self.coming or self.is_fed:
-            self.quiet_at, self.is_fed = now, False
+            self.quiet_at = now
+            self.is_fed = False
 
     def may_answer(self, request: tuple[object, ...], now: float, pause: float) -> bool:
         """Return whether the last answer to this request is so many seconds old; if it is, count this as an answer."""

@@ -46,8 +46,11 @@ from p2pfl.core.wire import JobMessage, Message
 from p2pfl.gossip.vertical.script import Progress, Read, Script, Step, Work, Write
 from p2pfl.gossip.vertical.stream import Incoming, Outgoing
 
-STATUS, DATA = 0, 1
-RUNNING, DONE, FAILED = 0, 1, 2
+STATUS = 0
+DATA = 1
+RUNNING = 0
+DONE = 1
+FAILED = 2
 INCARNATION_BYTES = 16
 _STATUS = struct.Struct(">16s16sBQQQ")
 """Incarnation, attempt, state; bytes written, bytes received, and the limit for more."""
@@ -106,18 +109,24 @@ class ScriptMachine:
         progress: Progress = lambda *_: None,
     ) -> None:
         self.result: Any = None
-        self._charter, self._incarnation, self._new_script = charter, incarnation, script
-        self._patience, self._progress = patience, progress
+        self._charter = charter
+        self._incarnation = incarnation
+        self._new_script = script
+        self._patience = patience
+        self._progress = progress
         self._others = {peer: _Other(name) for peer, name in others.items()}
         self._by_name = {other.name: other for other in self._others.values()}
-        self._attempt, self._state = bytes(16), RUNNING
+        self._attempt = bytes(16)
+        self._state = RUNNING
         self._script: Script[Any] | None = None
         self._step: Step | None = None
         self._results: dict[int, Any] = {}
-        self._begun, self._working = 0, 0
+        self._begun = 0
+        self._working = 0
         self._last_sender = ""
         self.error: P2pflError | None = None
-        self._leave_at, self._is_finished = float("inf"), False
+        self._leave_at = float("inf")
+        self._is_finished = False
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """See `p2pfl.core.machine.Machine`."""
@@ -146,7 +155,8 @@ class ScriptMachine:
                 return [SetTimer("tick", Seconds(now + TICK))]
             case LinkUp(peer) | LinkDown(peer):
                 other = self._others[peer]
-                other.is_linked, other.told = isinstance(input, LinkUp), b""
+                other.is_linked = isinstance(input, LinkUp)
+                other.told = b""
                 other.outgoing.rewind()
             case Received(peer, JobMessage(topic=topic, body=body)):
                 if topic != STATUS or len(body) != _STATUS.size or body[32] > FAILED:
@@ -176,7 +186,9 @@ class ScriptMachine:
                 raise RoundFailed(f"{other.name} has crashed {MAX_INCARNATIONS} times; ask its operator why")
             other.incarnations.append(incarnation)
             self._begin_attempt()
-        other.attempt, other.state, other.written = attempt, state, written
+        other.attempt = attempt
+        other.state = state
+        other.written = written
         if attempt == self._attempt:
             if received > other.outgoing.confirmed:
                 other.moved = now
@@ -185,13 +197,12 @@ class ScriptMachine:
     def _begin_attempt(self) -> None:
         if all(other.incarnations for other in self._others.values()):
             incarnations = sorted([self._incarnation, *(other.incarnations[-1] for other in self._others.values())])
-            self._attempt, self._state, self._script = (
-                hashlib.sha256(b"".join(incarnations)).digest()[:16],
-                RUNNING,
-                None,
-            )
+            self._attempt = hashlib.sha256(b"".join(incarnations)).digest()[:16]
+            self._state = RUNNING
+            self._script = None
             for other in self._others.values():
-                other.outgoing, other.incoming = Outgoing(), Incoming()
+                other.outgoing = Outgoing()
+                other.incoming = Incoming()
 
     def _takes(self, peer: PeerId, message: Message) -> bool:
         if not isinstance(message, JobMessage) or message.topic != DATA or len(message.body) != _DATA.size:
@@ -247,11 +258,14 @@ class ScriptMachine:
         return []
 
     def _resume(self, value: object) -> None:
-        self._results, self._begun = {}, 0
+        self._results = {}
+        self._begun = 0
         try:
             self._step = self._script.send(value)  # type: ignore[union-attr]
         except StopIteration as end:
-            self._script, self._state, self.result = None, DONE, end.value
+            self._script = None
+            self._state = DONE
+            self.result = end.value
 
     def _work(self, step: Work) -> list[Effect]:
         places = range(self._begun, min(len(step.tasks), self._begun + MAX_WORK - self._working))

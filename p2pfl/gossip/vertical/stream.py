@@ -14,7 +14,9 @@ class Outgoing:
     """What a member has written. It stays until it is confirmed, so that a retry sends the same bytes."""
 
     def __init__(self) -> None:
-        self.written, self.confirmed, self._limit = 0, 0, AHEAD
+        self.written = 0
+        self.confirmed = 0
+        self._limit = AHEAD
         self._waiting: deque[tuple[int, memoryview]] = deque()
         self._sent: deque[tuple[int, memoryview]] = deque()
 
@@ -54,7 +56,9 @@ class Incoming:
     """
 
     def __init__(self) -> None:
-        self.received, self.limit, self._unread = 0, AHEAD, bytearray()
+        self.received = 0
+        self.limit = AHEAD
+        self._unread = bytearray()
 
     def takes(self, offset: int, size: int) -> bool:
         """Return whether this piece is the next one, and there is room for it."""

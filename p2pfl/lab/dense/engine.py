@@ -222,10 +222,13 @@ class Engine:
 
     def step(self) -> RoundMetrics:
         """Run the next round."""
-        experiment, space, number = self._experiment, self.space, self.round
+        experiment = self._experiment
+        space = self.space
+        number = self.round
         working = None if experiment.working is None else experiment.working(number).to(space.device)
         local = RoundLocal(self._kernel, space, experiment, number, overwrite=working is None)
-        before, algorithm = self.state, experiment.algorithm
+        before = self.state
+        algorithm = experiment.algorithm
         with seeded(derived(experiment.seed, "torch", number), space.device):
             with called(algorithm, "propose"):
                 state, request = algorithm.propose(before, local, space)

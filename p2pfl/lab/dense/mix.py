@@ -52,23 +52,29 @@ class Mixer:
     """
 
     def __init__(self, matrix: Rows, device: torch.device = CPU, dtype: torch.dtype = torch.float32) -> None:
-        indices, weights = matrix.indices, matrix.weights
+        indices = matrix.indices
+        weights = matrix.weights
         self.n = len(indices)
         used = weights != 0.0
         counts = used.sum(1)
         ends = np.cumsum(counts)
-        columns, values = torch.from_numpy(indices[used]), torch.from_numpy(weights[used]).to(dtype)
+        columns = torch.from_numpy(indices[used])
+        values = torch.from_numpy(weights[used]).to(dtype)
         starts = torch.from_numpy(ends - counts)
         self._same = bool((indices == indices[0]).all() and (weights == weights[0]).all())
         self._dense: Tensor | None = None
         if self._same:
-            columns, values, starts = columns[: counts[0]], values[: counts[0]], starts[:1]
+            columns = columns[: counts[0]]
+            values = values[: counts[0]]
+            starts = starts[:1]
             ends = ends[:1]
         elif len(columns) > max(DENSE_SHARE * self.n, DENSE_ROW) * self.n:
             dense = torch.zeros(self.n, self.n, dtype=dtype)
             rows = torch.from_numpy(np.repeat(np.arange(self.n), counts))
             self._dense = dense.index_put_((rows, columns), values, accumulate=True).to(device)
-        self._columns, self._values, self._starts = columns.to(device), values.to(device), starts.to(device)
+        self._columns = columns.to(device)
+        self._values = values.to(device)
+        self._starts = starts.to(device)
         self._ends = ends.tolist()
 
     def mix(self, flat: Tensor, space: Space, out: Tensor | None = None) -> Tensor:

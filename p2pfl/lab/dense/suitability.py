@@ -106,7 +106,8 @@ def _are_same(old: object, new: object) -> bool:
 
 def _gradients_agree(task: Task, few: Examples) -> bool:
     """Return whether the kernel's gradient is autograd's. With dropout it is only tried."""
-    model, kernel = make_model(task).train(), kernel_for(task, few)
+    model = make_model(task).train()
+    kernel = kernel_for(task, few)
     rows = torch.from_numpy(flatten(model))
     space = Space(2, kernel.blocks, few.inputs.dtype if few.inputs.is_floating_point() else torch.float32)
     rows = rows.to(space.dtype)

@@ -28,7 +28,9 @@ class Blocks:
     def of(cls, matrices: Sequence[Rows]) -> "Blocks":
         """Return the matrix with these blocks, in their order. Rows are padded to the longest."""
         width = max(matrix.indices.shape[1] for matrix in matrices)
-        indices, weights, first = [], [], 0
+        indices = []
+        weights = []
+        first = 0
         for matrix in matrices:
             count, own = matrix.indices.shape
             padding = np.broadcast_to(np.arange(count)[:, None], (count, width - own))

@@ -53,10 +53,15 @@ class Bill:
     def __init__(
         self, cost: Cost, schedule: Present, *, summed: bool, announced: bool, steps: int, global_every: int
     ) -> None:
-        self._cost, self._schedule, self._steps, self._global_every = cost, schedule, steps, global_every
-        self._summed, self._announced = summed, announced
+        self._cost = cost
+        self._schedule = schedule
+        self._steps = steps
+        self._global_every = global_every
+        self._summed = summed
+        self._announced = announced
         self._loads: dict[int, Load] = {}
-        self.bytes, self.seconds = 0.0, 0.0
+        self.bytes = 0.0
+        self.seconds = 0.0
 
     def add(self, round: int, size: int) -> None:
         """Add a round in which a peer sends `size` bytes to each peer that it sends to."""

@@ -45,7 +45,9 @@ class Counted:
     """
 
     def __init__(self, exchange: Exchange, compress: Compressor, values: int) -> None:
-        self._exchange, self._compress, self._values = exchange, compress, values
+        self._exchange = exchange
+        self._compress = compress
+        self._values = values
         self.size = 0
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
@@ -62,7 +64,8 @@ class Masked:
     """
 
     def __init__(self, mixing: Exchange, ring: Ring) -> None:
-        self._mixing, self._ring = mixing, ring
+        self._mixing = mixing
+        self._ring = ring
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`.
@@ -74,7 +77,8 @@ class Masked:
         return self._mixing(round, dataclasses.replace(request, vectors=vectors), space, spare)
 
     def _rounded(self, vector: Tensor) -> Tensor:
-        factor, largest = float(self._ring.factor(WEIGHT_ONE)), float(self._ring.largest)
+        factor = float(self._ring.factor(WEIGHT_ONE))
+        largest = float(self._ring.largest)
         words = torch.round(vector * factor)
         clipped = int((words.abs() > largest).sum())
         if clipped > MAX_CLIPPED * len(vector):
@@ -88,7 +92,9 @@ class Robust:
     """An exchange in which each peer combines vectors by a robust rule. Scalars are mixed by the weighted mean."""
 
     def __init__(self, schedule: Schedule, rule: Rule, n: int) -> None:
-        self._schedule, self._rule, self._n = schedule, rule, n
+        self._schedule = schedule
+        self._rule = rule
+        self._n = n
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
@@ -174,10 +180,15 @@ class Compressed:
         self, exchange: Exchange, compress: Compressor, schedule: Schedule, seeds: Sequence[int], initial: Floats, *,
         feedback: bool, gamma: float, columns: NDArray[np.int64] | None = None,
     ) -> None:  # fmt: skip
-        self._exchange, self._compress, self._schedule, self._seeds = exchange, compress, schedule, seeds
-        self._feedback, self._gamma = feedback, gamma
+        self._exchange = exchange
+        self._compress = compress
+        self._schedule = schedule
+        self._seeds = seeds
+        self._feedback = feedback
+        self._gamma = gamma
         self._columns = slice(None) if columns is None else columns
-        self._initial, self.kept = initial[:, self._columns], list[Floats]()
+        self._initial = initial[:, self._columns]
+        self.kept = list[Floats]()
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
@@ -215,7 +226,8 @@ class Compressed:
         reply = self._exchange(round, request, space, spare)
         vectors = []
         for place, (mine, vector) in enumerate(zip(request.vectors, reply.vectors, strict=True)):
-            rows, mixed = _rows(space, mine), _rows(space, vector)
+            rows = _rows(space, mine)
+            mixed = _rows(space, vector)
             shared = np.arange(rows.shape[1])[self._columns]
             for seed, part in zip(self._seeds, seed_slices(len(rows), len(self._seeds)), strict=True):
                 random = np.random.Generator(np.random.PCG64(derived(seed, "compression", round, place)))
@@ -269,8 +281,13 @@ class Attacked:
         self, exchange: Exchange, lie: Lie, strength: float, seeds: Sequence[int], attackers: int, initial: Floats, *,
         limit: float | None = None, longest: float = math.inf,
     ) -> None:  # fmt: skip
-        self._exchange, self._lie, self._strength, self._seeds = exchange, lie, strength, seeds
-        self._attackers, self._limit, self._longest = attackers, limit, longest
+        self._exchange = exchange
+        self._lie = lie
+        self._strength = strength
+        self._seeds = seeds
+        self._attackers = attackers
+        self._limit = limit
+        self._longest = longest
         self.kept = list(initial)
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:

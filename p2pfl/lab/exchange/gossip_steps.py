@@ -19,7 +19,8 @@ class Repeated:
     """
 
     def __init__(self, exchange: Exchange, steps: int) -> None:
-        self._exchange, self._steps = exchange, steps
+        self._exchange = exchange
+        self._steps = steps
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
@@ -52,11 +53,13 @@ class Global:
             return self.exchange(round, request, space, spare)
         if step:  # All have the mean already.
             return request
-        groups, first = [], 0
+        groups = []
+        first = 0
         for schedule in self.schedules:
             groups += [torch.from_numpy(first + group).to(space.device) for group in schedule.presence.parts(number)]
             first += schedule.presence.peers
-        vectors, scalars = [vector.clone() for vector in request.vectors], [each.clone() for each in request.scalars]
+        vectors = [vector.clone() for vector in request.vectors]
+        scalars = [each.clone() for each in request.scalars]
         for group in groups:
             for vector in vectors:
                 space.put_rows(vector, group, space.mean(vector, group).expand(len(group), -1))

@@ -43,7 +43,8 @@ def diagonal(matrix: Rows, n: int) -> Iterator[tuple[slice, NDArray[np.float64]]
         InvalidConfig: a weight is negative, which robust rules do not support.
     """
     for part in seed_slices(len(matrix.indices), len(matrix.indices) // n):
-        indices, weights = matrix.indices[part] - part.start, matrix.weights[part]
+        indices = matrix.indices[part] - part.start
+        weights = matrix.weights[part]
         if (weights < 0).any():
             raise InvalidConfig("a defense needs weights that are not negative; choose other averaging.options.weights")
         dense = np.zeros((n, n))

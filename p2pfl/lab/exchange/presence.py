@@ -35,11 +35,16 @@ class Presence:
         self, peers: int, seed: int, *, participation: float = 1.0, missed: float = 0.0, leave: float = 0.0,
         rejoin: float = 1.0, parts: int = 1, split: int = 0, heal: int = 0,
     ) -> None:  # fmt: skip
-        self.peers, self._seed = peers, seed
+        self.peers = peers
+        self._seed = seed
         self._split = range(split, heal) if parts > 1 else range(0)
         self._sides = np.argsort(self._draw("parts", 0), kind="stable") % parts
-        self._participation, self._missed, self._leave, self._rejoin = participation, missed, leave, rejoin
-        self._round, self._here = -1, np.ones(peers, bool)
+        self._participation = participation
+        self._missed = missed
+        self._leave = leave
+        self._rejoin = rejoin
+        self._round = -1
+        self._here = np.ones(peers, bool)
 
     @property
     def complete(self) -> bool:
@@ -74,7 +79,8 @@ class Presence:
 
         A peer that is away is a group of its own.
         """
-        there, sides = self.reached(round), self.sides(round)
+        there = self.reached(round)
+        sides = self.sides(round)
         labels = np.where(there, -1 if sides is None else -1 - sides, np.arange(self.peers))
         return [np.flatnonzero(labels == label) for label in np.unique(labels)]
 
@@ -121,7 +127,8 @@ class Present:
 
     def at(self, round: int) -> Rows:
         """Return the matrix of a round; with several steps in a round, that of the step with this number."""
-        matrix, round = self.schedule.at(round), round // self.steps
+        matrix = self.schedule.at(round)
+        round = round // self.steps
         sides = self.presence.sides(round)
         if self.presence.complete and sides is None:
             return matrix

@@ -41,7 +41,9 @@ class Reached:
     """
 
     def __init__(self, exchange: Exchange, reaches: Sequence[Reach], graph: Schedule | None = None) -> None:
-        self._exchange, self._reaches, self._graph = exchange, reaches, graph
+        self._exchange = exchange
+        self._reaches = reaches
+        self._graph = graph
         self.kept: list[NDArray[np.float32]] = []
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
@@ -52,7 +54,8 @@ class Reached:
         before, ages = self.kept or (sent, np.ones(len(rows), np.float32))
         if round == 0 and self._graph is None:  # The members of a group measure from the same model.
             before = np.repeat([reach.initial for reach in self._reaches], len(rows) // len(self._reaches), axis=0)
-        limited, is_alone = rows.copy(), (rows == sent).all(axis=1)
+        limited = rows.copy()
+        is_alone = (rows == sent).all(axis=1)
         for part, reach in zip(seed_slices(len(rows), len(self._reaches)), self._reaches, strict=True):
             size = rows.shape[1]
             radii = ages * StepLimit(reach.step + (reach.noise + reach.rounding) * size**0.5, size).radius(1)
@@ -86,11 +89,15 @@ def reaches_of(scenario: Scenario, initial: NDArray[np.float32], *, grouped: boo
         grouped: whether the topology has groups.
         median: whether peers take the median over the groups' averages.
     """
-    terms, noise = scenario.averaging, noise_of_scenario(scenario)
-    survivors, rounding, clip = min(terms.colluders + 2, scenario.peers), 0.0, np.inf
+    terms = scenario.averaging
+    noise = noise_of_scenario(scenario)
+    survivors = min(terms.colluders + 2, scenario.peers)
+    rounding = 0.0
+    clip = np.inf
     if terms.masks == "on":
         survivors = max(min_masked(terms.colluders), scenario.privacy.survivors or 0)
-        rounding, clip = Ring(32, min(scenario.peers, MAX_GROUP), terms.clip).step, terms.clip
+        rounding = Ring(32, min(scenario.peers, MAX_GROUP), terms.clip).step
+        clip = terms.clip
     return [
         Reach(
             first, scenario.training.clip_norm, scenario.training.rounds,

@@ -55,7 +55,8 @@ class Comparison:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the table. If it is wider than the terminal, yield several tables, each with the names of the runs."""
-        columns, lone = self._columns(), len(self.runs) == 1
+        columns = self._columns()
+        lone = len(self.runs) == 1
         spread_out = (self.table["seeds"] > 1).any()
         yield Text(f"{metric_words(self.metric)}, at the end{'' if spread_out else ', one seed'}".capitalize())
         widths = {
@@ -190,7 +191,8 @@ def draw_run(run: Results, *, pdf: bool = True) -> tuple[Path, ...]:
 
 
 def _row(run: Results, label: str, metric: str, level: float) -> dict[str, Any]:
-    curve, final = spread(run, metric), run.summary["final"]
+    curve = spread(run, metric)
+    final = run.summary["final"]
 
     def end(key: str) -> float:
         value = final.get(key, {}).get("median")

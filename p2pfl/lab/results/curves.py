@@ -28,7 +28,8 @@ class StoppingRule:
     def __init__(self, terms: Stopping, lower: Collection[str] = ()) -> None:
         self._terms = terms
         self._sign = -1.0 if less_is_better(terms.metric, lower) else 1.0
-        self._best, self._since = -math.inf, 0
+        self._best = -math.inf
+        self._since = 0
 
     def reason(self, row: Mapping[str, float]) -> str:
         """Return why to stop after an evaluation: "reached" or "stopped"; an empty string to go on.
@@ -46,7 +47,8 @@ class StoppingRule:
         if terms.target is not None and value >= self._sign * terms.target:
             return "reached"
         if value > self._best + terms.improvement:
-            self._best, self._since = value, 0
+            self._best = value
+            self._since = 0
         else:
             self._since += 1
         return "stopped" if terms.patience and self._since >= terms.patience else ""
@@ -91,5 +93,6 @@ class Curve:
 
 def evaluated_rounds(scenario: Scenario) -> set[int]:
     """Return the numbers of completed rounds after which models are evaluated; 0 is before the first round."""
-    rounds, times = scenario.training.rounds, scenario.evaluation.times
+    rounds = scenario.training.rounds
+    times = scenario.evaluation.times
     return {int(number) for number in np.linspace(0, rounds, min(times, rounds + 1)).round()}

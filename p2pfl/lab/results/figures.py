@@ -26,7 +26,9 @@ from p2pfl.lab.results.results import Results
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 STYLES = ("-", "--", "-.", ":")
 MARKERS = "osD^vP*X<>"
-WIDTH, HEIGHT, DPI = 10.0, 3.4, 200
+WIDTH = 10.0
+HEIGHT = 3.4
+DPI = 200
 MIN_CONSENSUS = 1e-12
 """The smallest consensus distance that is drawn. Smaller ones are rounding errors of float32 models that agree."""
 MAX_BANDS = 8
@@ -51,7 +53,8 @@ def spread(run: Results, column: str, x: str = "round") -> Spread:
     """Return a column's median and quartiles over seeds, for rounds in which half of the seeds have a value."""
     rows = run.frame[[*dict.fromkeys(["round", x, column])]]
     seeds = len(run.scenario.seeds)
-    places, found = [], []
+    places = []
+    found = []
     for _, part in rows.groupby("round"):
         values = part[column].to_numpy(np.float64)
         values = values[np.isfinite(values)]
@@ -104,7 +107,8 @@ def comparison_figure(runs: Sequence[Results], labels: Sequence[str], metric: st
     )  # fmt: skip
     for place, number in enumerate(order):
         color, style, marker = _look(place)
-        run, height = runs[number], len(order) - place
+        run = runs[number]
+        height = len(order) - place
         curve = spread(run, metric)
         _band(first, curve, color, style, names[number], band=bands)
         _band(second, spread(run, "consensus"), color, style, "", band=bands, floor=MIN_CONSENSUS)

@@ -41,7 +41,8 @@ def differences(runs: Sequence[Results]) -> list[dict[str, Any]]:
 
 def unused_keys(scenario: Scenario) -> set[str]:
     """Return the dotted keys that do not matter, given what a scenario chose for compression, attack, defense, ..."""
-    compression, defense = scenario.compression, scenario.defense
+    compression = scenario.compression
+    defense = scenario.defense
     keys = {f"defense.{key}" for key in ("share", "radius") if key not in _fields(RULES.get(defense.rule))}
     compressor = COMPRESSORS.get(compression.name)
     keys |= {f"compression.{key}" for key in ("ratio", "bits", "rank") if key not in _fields(compressor)}

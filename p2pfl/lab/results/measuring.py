@@ -34,9 +34,11 @@ class Backdoor:
     """
 
     def __init__(self, setup: Setup, blocks: Sequence[Block], device: torch.device) -> None:
-        test, brightest = setup.data.test, float(setup.data.train.inputs.max())
+        test = setup.data.test
+        brightest = float(setup.data.train.inputs.max())
         patched = Examples(triggered(test.inputs, brightest).to(device), test.targets)
-        self._evaluator, self._targets = Evaluator(setup.task, blocks, patched), test.targets
+        self._evaluator = Evaluator(setup.task, blocks, patched)
+        self._targets = test.targets
 
     def measure(self, mean: Tensor, rows: Tensor) -> dict[str, float]:
         """Return the backdoor's success by column of `Run.frame`.
@@ -63,7 +65,8 @@ class _OneByOne:
     """Evaluates models as a real peer does, which works for every task."""
 
     def __init__(self, scenario: Scenario, setup: Setup) -> None:
-        steps, size = setup.steps, scenario.training.batch_size
+        steps = setup.steps
+        size = scenario.training.batch_size
         task = copy_of(setup.task if setup.own else with_learning_rate(setup.task, setup.lr))
         self._meter = Trainer(task, setup.data, local_steps=steps, batch_size=size, clip_norm=0.0, seed=0)
 
@@ -103,7 +106,8 @@ class ModelEvaluator:
         Returns:
             the values for the row of the round, by column of `Run.frame`.
         """
-        n, honest = len(models), models[: self.honest]
+        n = len(models)
+        honest = models[: self.honest]
         mean = torch.from_numpy(honest.mean(axis=0, dtype=np.float64).astype(np.float32))
         rows = torch.from_numpy(models[self._sample])
         found = {name: values.numpy() for name, values in self._evaluator.rows(rows).items()} if len(rows) else {}

@@ -71,7 +71,9 @@ class Gradients:
     """
 
     def __init__(self, setup: Setup, sampler: Callable[[], Sampler], device: torch.device) -> None:
-        self._setup, self._sampler, self._device = setup, sampler, device
+        self._setup = setup
+        self._sampler = sampler
+        self._device = device
 
     @cached_property
     def _tools(self) -> tuple[Sampler, Kernel]:
@@ -105,7 +107,9 @@ class Observer:
         self, observe: Observe | None, seed: int, setup: Setup, sampler: Callable[[], Sampler],
         device: torch.device = CPU,
     ) -> None:  # fmt: skip
-        self._observe, self._seed, self._gradients = observe, seed, Gradients(setup, sampler, device)
+        self._observe = observe
+        self._seed = seed
+        self._gradients = Gradients(setup, sampler, device)
 
     def add_to(self, row: dict[str, Any], models: Callable[[], Tensor], losses: Tensor) -> None:
         """Add the numbers of a round to its row.

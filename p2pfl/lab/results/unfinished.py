@@ -37,7 +37,8 @@ class Unfinished:
     """
 
     def __init__(self, folder: Path | None, device: str = "cpu", *, observed: bool = False) -> None:
-        self._folder, self._written = folder, time.monotonic()
+        self._folder = folder
+        self._written = time.monotonic()
         self._made_by = {"device": device, "torch": torch.__version__, "callback": "yes" if observed else "no"}
 
     def read(self) -> dict[str, Any] | None:
@@ -94,7 +95,8 @@ def packed(curves: Sequence[Curve]) -> list[dict[str, object]]:
 def unpack(state: Sequence[Mapping[str, Any]], curves: Sequence[Curve]) -> None:
     """Give curves the content of those that were packed."""
     for curve, kept in zip(curves, state, strict=True):
-        curve.rows[:], curve.outcome = json.loads(kept["rows"]), kept["outcome"]
+        curve.rows[:] = json.loads(kept["rows"])
+        curve.outcome = kept["outcome"]
         curve.peers[:] = [pd.DataFrame({name: column.numpy() for name, column in kept["peers"].items()})]
         curve.rule.restore(kept["rule"])
 

@@ -156,7 +156,8 @@ def _privacy(scenario: Scenario) -> dict[str, Any] | None:
     Raises:
         InvalidConfig: privacy.survivors is too small.
     """
-    noise, terms = noise_of_scenario(scenario), scenario.privacy
+    noise = noise_of_scenario(scenario)
+    terms = scenario.privacy
     if noise is None:
         return None
     table: dict[str, Any] = {"noise": noise.multiplier, "epsilon": terms.epsilon, "delta": terms.delta}

@@ -59,7 +59,8 @@ def noise_of_scenario(scenario: Scenario) -> Noise | None:
     Raises:
         InvalidConfig: privacy.survivors is too small for averaging.colluders.
     """
-    terms, colluders = scenario.privacy, scenario.averaging.colluders
+    terms = scenario.privacy
+    colluders = scenario.averaging.colluders
     if not terms.epsilon:
         return None
     survivors = terms.survivors or min_masked(colluders)

@@ -23,7 +23,8 @@ def table_of(settings: Mapping[str, object]) -> TableTerms:
     Raises:
         InvalidConfig: `path` or `target` is missing, or the table cannot be read.
     """
-    path, target = settings.get("path"), settings.get(TARGET)
+    path = settings.get("path")
+    target = settings.get(TARGET)
     if not isinstance(path, str) or not isinstance(target, str):
         raise InvalidConfig(
             "data.settings: the task tabular needs path, a table, and target, its column to predict; add them"

@@ -46,7 +46,8 @@ def load_own(scenario: Scenario, key: str, kind: type, more: Mapping[str, object
         InvalidConfig: there is no such class, or it has other options.
     """
     table, _, name = key.partition(".")
-    terms, what = getattr(scenario, table), re.sub(r"(?<=.)(?=[A-Z])", " ", kind.__name__).lower()
+    terms = getattr(scenario, table)
+    what = re.sub(r"(?<=.)(?=[A-Z])", " ", kind.__name__).lower()
     file = ClassFile.read(getattr(terms, name), Path(), what)
     found = file.load(kind, f"p2pfl.lab.{kind.__name__}", what)
     found.name = found.__name__
@@ -94,11 +95,13 @@ class OwnRule(Rule):
     def aggregate(self, own: Floats, received: Floats, weights: Weights) -> Floats:
         """Return the combined vectors, [m, P]; see `Rule`."""
         # The engine also lists the peer's own vector among the received ones, with the weight 0.
-        used, combined = weights != 0, own.copy()
+        used = weights != 0
+        combined = own.copy()
         counts = used.sum(1)
         for count in np.unique(counts[counts > 0]):
             these = counts == count
-            each, others = own[these], received[these][used[these]].reshape(-1, count, own.shape[1])
+            each = own[these]
+            others = received[these][used[these]].reshape(-1, count, own.shape[1])
             given = weights[these][used[these]].reshape(-1, count)
             with called(self._own, "aggregate"):
                 made = self._own.aggregate(_fixed(each), _fixed(others), _fixed(given))
@@ -128,7 +131,9 @@ class OwnAttack(Attack):
 
     def __init__(self, own: Attack) -> None:
         self._own = own
-        self.name, self.strength, self.alone = own.name, own.strength, own.alone
+        self.name = own.name
+        self.strength = own.strength
+        self.alone = own.alone
 
     @property
     def lies(self) -> bool:
@@ -151,7 +156,8 @@ class OwnAttack(Attack):
         """Return what an attacker trains on; see `Attack`."""
         with called(self._own, "poison"):
             made = self._own.poison(examples, classes, random)
-        name, given = f"{type(self._own).__name__}.poison", examples.inputs
+        name = f"{type(self._own).__name__}.poison"
+        given = examples.inputs
         if not isinstance(made, Examples) or made.inputs.shape != given.shape or made.inputs.dtype != given.dtype:
             raise InvalidConfig(f"{name} must return Examples with inputs of shape {list(given.shape)}, {given.dtype}")
         if made.targets.dtype != examples.targets.dtype or not bool(made.inputs.isfinite().all()):
@@ -187,7 +193,9 @@ def schedule_of(topology: Topology, peers: int, seed: int) -> Schedule:
     Raises:
         InvalidConfig: its attributes, or later its matrices, are not what `Topology` says.
     """
-    name, sums, period = type(topology).__name__, topology.sums, topology.period
+    name = type(topology).__name__
+    sums = topology.sums
+    period = topology.period
     if sums not in get_args(Stochastic):
         raise InvalidConfig(f"{name}.sums is {sums!r}; choose one of {', '.join(get_args(Stochastic))}")
     if period is not None and (not isinstance(period, int) or period < 1):
@@ -237,7 +245,8 @@ def shares_of(partition: Partition, data: Data, peers: int, seed: int) -> Shares
     random = np.random.Generator(np.random.PCG64(seed))
     with called(partition, "divide"):
         parts = partition.divide(data, peers, random)
-    name, count = f"{type(partition).__name__}.divide", len(data.train)
+    name = f"{type(partition).__name__}.divide"
+    count = len(data.train)
     if not isinstance(parts, Sequence | np.ndarray) or len(parts) != peers:
         raise InvalidConfig(f"{name} must return a list of {peers} arrays, one for each peer")
     arrays = [np.asarray(part) for part in parts]

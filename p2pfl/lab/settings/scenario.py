@@ -507,7 +507,8 @@ class Scenario(Settings):
 
     @model_validator(mode="after")
     def _fits_together(self) -> "Scenario":
-        masks, compression = self.averaging.masks == "on", self.compression.name
+        masks = self.averaging.masks == "on"
+        compression = self.compression.name
         if masks and not self.compression.linear:
             raise ValueError(
                 f"masks are on, and vectors compressed by {compression} cannot be summed, so they cannot be masked; "
@@ -541,7 +542,8 @@ class Scenario(Settings):
 
     @model_validator(mode="after")
     def _has_possible_steps(self) -> "Scenario":
-        averaging, training = self.averaging, self.training
+        averaging = self.averaging
+        training = self.training
         if averaging.gossip_steps == 1 and not averaging.global_every:
             return self
         if training.clip_norm or training.algorithm == "choco-sgd":
@@ -588,7 +590,8 @@ class Scenario(Settings):
         Raises:
             InvalidConfig: there is no such file.
         """
-        values, usual = self.settings(), Scenario().settings()
+        values = self.settings()
+        usual = Scenario().settings()
         for key in ("name", "description", "sweep"):
             values.pop(key)
         for key in LATER:

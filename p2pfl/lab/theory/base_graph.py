@@ -127,7 +127,8 @@ def _hypercube(blocks: Nodes, degree: int) -> list[Nodes]:
 
 def _parts(nodes: Nodes, base: int) -> list[Nodes]:
     """Divide nodes by the digits of their number: digit a at place p gives a part [a, base^p], largest first."""
-    parts, start = [], 0
+    parts = []
+    start = 0
     for place in range(_places(len(nodes), base) - 1, -1, -1):
         digit = len(nodes) // base**place % base
         if digit:
@@ -141,7 +142,8 @@ def _places(number: int, base: int) -> int:
     """Return the number of digits of a number in the given base."""
     places = 0
     while number:
-        number, places = number // base, places + 1
+        number = number // base
+        places = places + 1
     return places
 
 

@@ -273,7 +273,8 @@ class TopK(_Some):
         return _placed(parts[0], parts[1], values)
 
     def _pack(self, parts: Parts, values: int) -> bytes:
-        kept, places = parts[0], parts[1][0]
+        kept = parts[0]
+        places = parts[1][0]
         width = bits_for(values)
         if len(places) * width < values:
             return kept.astype(FLOAT).tobytes() + pack(places, width)
@@ -283,7 +284,8 @@ class TopK(_Some):
 
     def _unpack(self, payload: bytes, values: int, random: np.random.Generator) -> Parts:
         del random
-        count, width = self.count(values), bits_for(values)
+        count = self.count(values)
+        width = bits_for(values)
         split = FLOAT.itemsize * count
         kept = np.frombuffer(payload[:split], FLOAT)
         if count * width < values:
@@ -495,7 +497,9 @@ class LowRank(Codec):
 
     def _unpack(self, payload: bytes, values: int, random: np.random.Generator) -> Parts:
         del values, random
-        numbers, start, parts = np.frombuffer(payload, FLOAT), 0, []
+        numbers = np.frombuffer(payload, FLOAT)
+        start = 0
+        parts = []
         for place, sides in self._tensors():
             shapes = [(side, self.rank) for side in sides] if sides else [(place.stop - place.start,)]
             for shape in shapes:

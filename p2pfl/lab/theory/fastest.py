@@ -38,7 +38,8 @@ def fastest_weights(graph: nx.Graph, tolerance: float = 1e-4) -> NDArray[np.floa
     ends = np.array(graph.edges, dtype=np.int64)
     matrix = metropolis_hastings(graph)
     weights = matrix[ends[:, 0], ends[:, 1]]
-    best, smallest = weights, 1.0 - spectral_gap(matrix)
+    best = weights
+    smallest = 1.0 - spectral_gap(matrix)
     smoothing = last = tolerance / (4 * np.log(2 * n))
     while smoothing < 0.05:
         smoothing *= 4
@@ -46,7 +47,8 @@ def fastest_weights(graph: nx.Graph, tolerance: float = 1e-4) -> NDArray[np.floa
         weights = _descend(_Smoothed(n, ends, smoothing), weights, tolerance / 100)
         norm = _Smoothed(n, ends, last).norm(weights)
         if norm < smallest:
-            best, smallest = weights, norm
+            best = weights
+            smallest = norm
         smoothing /= 4
     return best
 

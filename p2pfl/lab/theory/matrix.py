@@ -62,7 +62,8 @@ def from_links(n: int, parts: list[Links]) -> MixingMatrix:
     used = np.arange(width) < counts[:, None]
     indices = np.repeat(np.arange(n, dtype=np.int64)[:, None], width, axis=1)
     weights = np.zeros((n, width))
-    indices[used], weights[used] = senders[order], values[order]
+    indices[used] = senders[order]
+    weights[used] = values[order]
     return MixingMatrix(indices, weights)
 
 

@@ -88,7 +88,8 @@ def rule_of(graph: nx.Graph, weights: str | None, option: str = "averaging.optio
 
 def _from_file(graph: nx.Graph) -> tuple[MixingMatrix, Stochastic]:
     """Return the matrix whose links have the weights of the graph's file."""
-    n, found = len(graph), nx.get_edge_attributes(graph, "weight")
+    n = len(graph)
+    found = nx.get_edge_attributes(graph, "weight")
     without = next((edge for edge in graph.edges if edge not in found), None)
     if without is not None:
         raise InvalidConfig(
@@ -119,10 +120,12 @@ def _directed(n: int, ends: NDArray[np.int64], weights: str) -> tuple[MixingMatr
     everybody = np.arange(n, dtype=np.int64)
     kind: Stochastic
     if weights == "push":
-        share, kind = 1.0 / (1 + sent), "column"
+        share = 1.0 / (1 + sent)
+        kind = "column"
         links = [Links(receivers, senders, share[senders]), Links(everybody, everybody, share)]
     elif weights == "uniform":
-        share, kind = 1.0 / (1 + received), "row"
+        share = 1.0 / (1 + received)
+        kind = "row"
         links = [Links(receivers, senders, share[receivers]), Links(everybody, everybody, share)]
     else:
         raise InvalidConfig(f"averaging.options.weights: {weights} is for undirected links; choose push or uniform")

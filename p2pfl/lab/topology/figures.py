@@ -46,7 +46,8 @@ def topology_figure(report: TopologyReport) -> Figure:
     for group in drawn:
         graph.add_edges_from(combinations(group, 2))
     *others, victim = (report.names[peer] for peer in min(drawn, key=len))
-    title, places = "groups of round 0", group_places(drawn)
+    title = "groups of round 0"
+    places = group_places(drawn)
     if modes["groups"].refused:
         return leakage_figure(graph, report.names, title, (), None, places)
     return leakage_figure(graph, report.names, title, others, victim, places)
@@ -141,7 +142,8 @@ def rounds_figure(title: str, peers: int, rounds: Sequence[Sequence[tuple[int, i
         draw_links(axes, places, mutual, BLUE, max(0.3, min(1.4, 60.0 / max(1, len(links)))))
         single = np.array([pair for pair in pairs if pair[::-1] not in links], dtype=np.int64).reshape(-1, 2)
         if len(single):
-            start, way = places[single[:, 0]], places[single[:, 1]] - places[single[:, 0]]
+            start = places[single[:, 0]]
+            way = places[single[:, 1]] - places[single[:, 0]]
             axes.quiver(*start.T, *way.T, angles="xy", scale_units="xy", scale=1, color=ORANGE,
                         width=0.004 if len(single) > 2 * peers else 0.008)  # fmt: skip
         met = np.isin(np.arange(peers), np.array(list(links), dtype=np.int64))

@@ -274,7 +274,8 @@ def _neighbors(graph: nx.Graph, names: Sequence[str]) -> Mode:
 def _neighborhoods(graph: nx.Graph, names: Sequence[str], colluders: int) -> Mode:
     degrees = [degree for _, degree in graph.degree]
     sums = neighborhood_sums(graph)
-    found, estimate = isolating_set(sums), best_estimate(sums, colluders)
+    found = isolating_set(sums)
+    estimate = best_estimate(sums, colluders)
     count = 0 if found is None else len(found.colluders)
     return Mode(
         name="neighborhoods",

@@ -114,7 +114,8 @@ class ReceiveBuffer:
 
         The buffer doubles only as data arrives, so that announcing a large record does not make this peer allocate it.
         """
-        capacity, held = len(self._view), self._end - self._start
+        capacity = len(self._view)
+        held = self._end - self._start
         if size > IDLE_BUFFER:
             self._busy = trio.current_time()
             if size + READ_AHEAD > capacity and 2 * held >= capacity:
@@ -128,4 +129,6 @@ class ReceiveBuffer:
         held = self._end - self._start
         view = self._view if capacity == len(self._view) else memoryview(bytearray(capacity))
         view[:held] = self._view[self._start : self._end]
-        self._view, self._start, self._end = view, 0, held
+        self._view = view
+        self._start = 0
+        self._end = held

@@ -12,7 +12,10 @@ HEADER = struct.Struct("!BBHII")
 """Version, kind, flags, stream number, length (spec, "Framing")."""
 
 DATA, WINDOW, PING, GO_AWAY = range(4)
-SYN, ACK, FIN, RST = 1, 2, 4, 8
+SYN = 1
+ACK = 2
+FIN = 4
+RST = 8
 
 NORMAL, PROTOCOL_ERROR = 0, 1
 """Reasons in a GO_AWAY frame, in the field for the length (spec, "Session termination")."""
@@ -136,7 +139,8 @@ class Deframer:
         Raises:
             Violation: a header is invalid.
         """
-        position, end = 0, len(piece)
+        position = 0
+        end = len(piece)
         while position < end:
             if self.left:
                 size = min(self.left, end - position)
@@ -232,7 +236,8 @@ class ReceiveWindow:
         self._read += size
         if 2 * self._read < self.size:
             return 0
-        credit, self._read = self._read, 0
+        credit = self._read
+        self._read = 0
         self._left += credit
         return credit
 

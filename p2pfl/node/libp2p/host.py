@@ -136,7 +136,9 @@ class Libp2pTransport:
         self._suite = None if channel is None else suite(channel.suite, clock=time.perf_counter)
         self._muxer = muxer
         self._offers_relay = relay
-        self._relays, self._needs, self._site = relays, needs, site
+        self._relays = relays
+        self._needs = needs
+        self._site = site
         self._relay: Relay | None = None
         self._announced: Sequence[str] = ()
         self._count = ByteCount()

@@ -117,7 +117,8 @@ class Channel(BaseSession):
         self._rekeyed_at = trio.current_time()
         self._max_plaintext = EARLY_PLAINTEXT
         self._turn = Turn()
-        self._sealed, self._opened = WorkBuffer(), WorkBuffer()
+        self._sealed = WorkBuffer()
+        self._opened = WorkBuffer()
         self._unyielded = 0
         self.unsent = b""
         """What the socket has not taken of a record from `write_now`. The next write begins with it."""
@@ -187,7 +188,8 @@ class Channel(BaseSession):
         """Encrypt and send records, several at a time if they fit into one buffer."""
         self._verify_open()
         if self.unsent:
-            rest, self.unsent = self.unsent, b""
+            rest = self.unsent
+            self.unsent = b""
             await self._send(memoryview(rest))
         plaintexts = [plaintext for part in parts for plaintext in _cut(memoryview(part).cast("B"))]
         now = trio.current_time()

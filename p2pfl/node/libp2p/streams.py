@@ -116,7 +116,8 @@ class YamuxStream(IMuxedStream):
                 self._wake_reader()
 
     def _advance(self, target: memoryview, size: int) -> None:
-        self._target, self.taker = target[size:], None
+        self._target = target[size:]
+        self.taker = None
         self._release(size)
 
     def _keep(self, piece: memoryview) -> None:
@@ -183,7 +184,8 @@ class YamuxStream(IMuxedStream):
         if takes_any and len(left) < len(view):
             return len(view) - len(left)
         if left and not self._received_end and not self._broken:
-            self._target, self._takes_any = left, takes_any
+            self._target = left
+            self._takes_any = takes_any
             try:
                 await self._wait()
             except BaseException:
@@ -191,7 +193,8 @@ class YamuxStream(IMuxedStream):
                     self.abort()
                 raise
             finally:
-                left, self._target = self._target, None
+                left = self._target
+                self._target = None
         if left and not self._received_end and not (takes_any and len(left) < len(view)):
             raise MuxedStreamReset(self._broken)
         return len(view) - len(left)
@@ -233,7 +236,8 @@ class YamuxStream(IMuxedStream):
     def _take(self, view: memoryview) -> int:
         filled = 0
         while self._chunks and filled < len(view):
-            chunk, self.taker = self._chunks[0], None
+            chunk = self._chunks[0]
+            self.taker = None
             size = min(len(chunk) - self._offset, len(view) - filled)
             with memoryview(chunk) as source:
                 view[filled : filled + size] = source[self._offset : self._offset + size]

@@ -119,11 +119,13 @@ class WebSocketStream(trio.abc.Stream):
         async with self._turn:
             for start in range(0, len(view), MESSAGE):
                 if self._ended:
-                    answers, self._answers = self._answers, b""
+                    answers = self._answers
+                    self._answers = b""
                     await self._below.send_all(answers)
                     raise trio.BrokenResourceError("the other end has closed the WebSocket")
                 message = self._protocol.send(BytesMessage(data=bytes(view[start : start + MESSAGE])))
-                answers, self._answers = self._answers, b""
+                answers = self._answers
+                self._answers = b""
                 await self._below.send_all(answers + message)
 
     async def wait_send_all_might_not_block(self) -> None:
@@ -137,7 +139,8 @@ class WebSocketStream(trio.abc.Stream):
                 self._handle(event)
             if self._answers and not self._turn.locked():  # else the running `send_all` may wait for this end to read
                 async with self._turn:
-                    answers, self._answers = self._answers, b""
+                    answers = self._answers
+                    self._answers = b""
                     with suppress(*GONE):  # what has arrived is still read
                         await self._below.send_all(answers)
         size = min(max_bytes or len(self._received), len(self._received))

@@ -15,7 +15,8 @@ class Turn:
 
     def take_now(self) -> bool:
         """Take the turn if it is free; return whether it was."""
-        was_free, self.is_taken = not self.is_taken, True
+        was_free = not self.is_taken
+        self.is_taken = True
         return was_free
 
     async def take(self) -> None:

@@ -65,7 +65,8 @@ class FrameWriter:
         self._records = records_of(channel)
         self._limits = limits
         self._frame_size = limits.plain_frame if self._records is None else limits.frame
-        self._pace, self._top_pace = Pace(), Pace(limits.fastest_frame / limits.fast_frame)
+        self._pace = Pace()
+        self._top_pace = Pace(limits.fastest_frame / limits.fast_frame)
         self._on_broken = on_broken
         self._outbox: list[bytes] = []
         self._posted = trio.Event()

@@ -42,7 +42,8 @@ class YamuxConnection(IMuxedConn):
         self._records = records_of(secured_conn)
         self._streams: dict[int, YamuxStream] = {}
         self._numbers = StreamNumbers(secured_conn.is_initiator)
-        self._spare, self._spare_for_circuits = limits.spare, limits.circuits
+        self._spare = limits.spare
+        self._spare_for_circuits = limits.circuits
         self._accept, self._accepted = trio.open_memory_channel[YamuxStream](limits.incoming)
         # Reading
         self._deframer = Deframer()

@@ -125,7 +125,10 @@ def _parse_host_and_port(text: str) -> Address:
     found = _HOST_PORT.fullmatch(text)
     if found is None or int(found[4]) > 65535:
         raise InvalidConfig(f"{text!r} is not an address; {EXAMPLES}")
-    ip6, zone, host, port = found[1], found[2] or "", found[3], int(found[4])
+    ip6 = found[1]
+    zone = found[2] or ""
+    host = found[3]
+    port = int(found[4])
     try:
         if ip6:
             return Address("ip6", str(ipaddress.IPv6Address(ip6)), port, zone)

@@ -61,8 +61,11 @@ class Allowance:
     """
 
     def __init__(self, rate: float = RATE, burst: float = BURST) -> None:
-        self._rate, self._burst = rate, burst
-        self._left, self._at, self._slice = burst, 0.0, 0.0
+        self._rate = rate
+        self._burst = burst
+        self._left = burst
+        self._at = 0.0
+        self._slice = 0.0
 
     def has_room(self, cost: float) -> bool:
         """Return whether a cost can be added without a rest."""
@@ -77,7 +80,9 @@ class Allowance:
         """Note that other tasks have run, which replaces a `rest` unless the cost is above the limit."""
         left = self._left_at(now)
         if left > 0:
-            self._left, self._at, self._slice = left, now, 0.0
+            self._left = left
+            self._at = now
+            self._slice = 0.0
 
     def _left_at(self, now: float) -> float:
         return min(self._burst, self._left + (now - self._at) * self._rate) - self._slice
@@ -85,7 +90,9 @@ class Allowance:
     async def rest(self) -> None:
         """Let other tasks run; wait if the cost is above the limit."""
         now = trio.current_time()
-        self._left, self._at, self._slice = self._left_at(now), now, 0.0
+        self._left = self._left_at(now)
+        self._at = now
+        self._slice = 0.0
         if self._left > 0:
             await trio.lowlevel.checkpoint()
         else:

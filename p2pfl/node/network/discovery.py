@@ -129,7 +129,8 @@ class Directory:
         if member == self._me:
             # Our own record from before a restart, when the clock was ahead of now.
             return self._supersede(record)
-        self._records[member], self._learned_at[member] = record, now
+        self._records[member] = record
+        self._learned_at[member] = now
         return record
 
     def hint(self, peer: PeerId, address: str) -> bool:

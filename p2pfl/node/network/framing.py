@@ -50,7 +50,8 @@ def first_frame(
         if the sender has to rest: the functions that read from a lane deal with all that.
     """
     length = int.from_bytes(data[:LENGTH_BYTES], "big")
-    begin, cost = LENGTH_BYTES + length, 1 + length / HEADER_BYTES
+    begin = LENGTH_BYTES + length
+    cost = 1 + length / HEADER_BYTES
     if length > max_header or begin > len(data) or not allowance.has_room(cost):
         return None
     try:
@@ -58,7 +59,8 @@ def first_frame(
     except RemoteError:
         return None
     size = payload_length(message)
-    payload, end = data[begin : begin + size], begin + size
+    payload = data[begin : begin + size]
+    end = begin + size
     if size > SMALL_PAYLOAD or end > len(data):
         return None
     if size and has_digest(message, data[LENGTH_BYTES + 1]):

@@ -152,7 +152,8 @@ class LinkWriter:
     """Sends messages on a peer's links."""
 
     def __init__(self, links: Mapping[PeerId, Link], transport: Transport) -> None:
-        self._links, self._transport = links, transport
+        self._links = links
+        self._transport = transport
         self._payload_left = trio.Event()
         self._held: dict[tuple[Link, LaneKind], None] | None = None
         """Between `hold` and `flush`, the lanes that got messages, in order."""
@@ -182,10 +183,13 @@ class LinkWriter:
 
     def flush(self) -> None:
         """Write small messages at once, which takes half the time of waking their lane's task; leave it the others."""
-        held, self._held = self._held, None
+        held = self._held
+        self._held = None
         frames: dict[tuple[int, int], tuple[Message, bytes]] = {}  # Most messages go to several neighbors.
         for link, kind in held or ():
-            queue, version, parts = link.queues[kind], link.version, []
+            queue = link.queues[kind]
+            version = link.version
+            parts = []
             if not queue or not link.idle[kind]:
                 continue
             lane = link.lanes[kind]
@@ -277,8 +281,11 @@ class LinkReader:
         events: LinkEvents,
         versions: Versions,
     ) -> None:
-        self._links, self._writer, self._directory = links, writer, directory
-        self._events, self._versions = events, versions
+        self._links = links
+        self._writer = writer
+        self._directory = directory
+        self._events = events
+        self._versions = versions
         self._credit = ReceiveCredit()
         self._tired: set[Allowance] = set()
         """The allowances that will soon ask for a rest."""
@@ -409,7 +416,8 @@ class LinkReader:
 DIAL_TIMEOUT = Seconds(10.0)
 PATIENCE = Seconds(2.0)
 """How long the peer with the larger id waits to be dialed. A guess: several times the duration of a dial."""
-FIRST_PAUSE, LONGEST_PAUSE = Seconds(0.1), Seconds(30.0)
+FIRST_PAUSE = Seconds(0.1)
+LONGEST_PAUSE = Seconds(30.0)
 MIN_PAUSE = Seconds(0.05)
 """Shortest pause between two attempts, even if the neighbor has just connected."""
 HELLO_PAUSE = Seconds(0.5)
@@ -439,7 +447,10 @@ class Links:
         sought: Collection[PeerId],
         versions: Versions = SPOKEN,
     ) -> None:
-        self._transport, self._directory, self._hello, self._events = transport, directory, hello, events
+        self._transport = transport
+        self._directory = directory
+        self._hello = hello
+        self._events = events
         self._leaving = False
         self._nursery: trio.Nursery | None = None
         self._links = {peer: Link(peer, peer in sought, versions.lowest, events) for peer in directory.members}
@@ -525,7 +536,8 @@ class Links:
             await trio.sleep_until(link.banned_until)
             while not link.sought and LaneKind.CONTROL not in link.incoming:
                 await link.changed.wait()
-            link.came_up, link.retry = False, trio.Event()
+            link.came_up = False
+            link.retry = trio.Event()
             if self._leaving:
                 return
             try:
@@ -550,7 +562,8 @@ class Links:
         try:
             await self._open(link, lanes)
             with trio.CancelScope() as scope:
-                link.outgoing, link.lanes = scope, lanes
+                link.outgoing = scope
+                link.lanes = lanes
                 await self._await_hello(link, lanes[LaneKind.CONTROL])
                 self._mark_up(link)
                 async with trio.open_nursery() as nursery:
@@ -560,7 +573,8 @@ class Links:
             taken_down = False  # this peer leaves: let everything arrive
             raise
         finally:
-            link.outgoing, link.lanes = None, {}
+            link.outgoing = None
+            link.lanes = {}
             await _end(lanes.values(), reset=taken_down and not self._leaving)
 
     async def _open(self, link: Link, lanes: dict[LaneKind, OutgoingLane]) -> None:
@@ -584,7 +598,8 @@ class Links:
             with trio.move_on_after(HELLO_PAUSE):
                 while not link.greeted:
                     await link.changed.wait()
-            was_greeted, hello = link.greeted, self._hello()
+            was_greeted = link.greeted
+            hello = self._hello()
             with trio.move_on_after(send_seconds(hello)) as writing:
                 await write_message(lane, hello)
             if writing.cancelled_caught:

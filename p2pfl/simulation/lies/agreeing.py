@@ -88,8 +88,11 @@ class _SelectsFew(Agree):
 
     def acknowledge(self) -> list[Effect]:
         """See `Agree.acknowledge`."""
-        context, session, members = self.context, self.enrolled.id, self.enrolled.members
-        terms, lists = context.terms, acknowledged(context.statements, session)
+        context = self.context
+        session = self.enrolled.id
+        members = self.enrolled.members
+        terms = context.terms
+        lists = acknowledged(context.statements, session)
         if self.holdings.is_closed or len(lists) < threshold(len(members)) - 1:
             return super().acknowledge()
         super().acknowledge()  # It closes the uploads, and sets the deadlines. What it would say is not sent.
@@ -108,8 +111,11 @@ class _LeavesOutDeputy(Agree):
 
     def acknowledge(self) -> list[Effect]:
         """See `Agree.acknowledge`."""
-        context, session, members = self.context, self.enrolled.id, self.enrolled.members
-        terms, lists = context.terms, acknowledged(context.statements, session)
+        context = self.context
+        session = self.enrolled.id
+        members = self.enrolled.members
+        terms = context.terms
+        lists = acknowledged(context.statements, session)
         if self.holdings.is_closed or len(lists) < len(members) - 2:  # One of the others may be dead.
             return []
         super().acknowledge()
@@ -118,7 +124,8 @@ class _LeavesOutDeputy(Agree):
         context.statements.forget(Acknowledged, session, terms.me)
         _, deputy = self.enrolled.holders(self.enrolled.own_chunks[0])
         lists[terms.me] = set(members) - {deputy}
-        live, survivors = tuple(sorted(lists)), shared(lists, members, self.enrolled.aggregators)
+        live = tuple(sorted(lists))
+        survivors = shared(lists, members, self.enrolled.aggregators)
         said = context.state(Acknowledged(terms.round, session, tuple(sorted(lists[terms.me]))))
         return [*said, *context.state(Proposal(terms.round, session, live, survivors))]
 
@@ -129,7 +136,8 @@ class Selecting(Session):
     stage: type[Agree] = _SelectsFew
 
     def _open(self) -> Holdings | None:
-        holdings, began = super()._open(), self._enroll.began
+        holdings = super()._open()
+        began = self._enroll.began
         if holdings is not None and began is not None and self._agree is None:
             self._agree = self.stage(self._context, holdings, began)
         return holdings
@@ -153,7 +161,8 @@ class Shunning(WithoutDeputy):
         return each_message(super().answer_want(sender, want, now), self._unless_for_deputy)
 
     def _unless_for_deputy(self, effect: Send | SendBulk) -> list[Effect]:
-        message, members = effect.message, self.enrolled
+        message = effect.message
+        members = self.enrolled
         if not isinstance(message, Chunk) or message.part is not Part.UPLOAD:
             return [effect]
         return [] if members[message.chunk - 1] == self.terms.me else [effect]

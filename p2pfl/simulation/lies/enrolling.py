@@ -73,7 +73,8 @@ class _ProposesFew(Enroll):
 
     def propose(self, expected: frozenset[int], lagging: frozenset[int]) -> list[Effect]:
         """See `Enroll.propose`."""
-        context, terms = self.context, self.context.terms
+        context = self.context
+        terms = self.context.terms
         adverts = context.statements.signed(Advert, self.attempt)
         members = tuple(sorted([terms.me, *self._chosen([who for who in adverts if who != terms.me])]))
         has_proposed = terms.me in context.statements.of(Enrollment, self.attempt)
@@ -202,7 +203,9 @@ class _Slanders(Enroll):
 
     def get_ready(self) -> list[Effect]:
         """See `Enroll.get_ready`."""
-        effects, context, enrolled = super().get_ready(), self.context, self.enrolled
+        effects = super().get_ready()
+        context = self.context
+        enrolled = self.enrolled
         deals = {} if enrolled is None else context.statements.signed(Deal, enrolled.id)
         victim = next((who for who in deals if who != context.terms.me), None)
         if enrolled is None or victim is None or self.secrets is None or not context.terms.guards.proves_lies:
@@ -235,7 +238,9 @@ class OutOfTurn(Session):
 
     def advance(self, now: float, expected: frozenset[int], lagging: frozenset[int] = frozenset()) -> list[Effect]:
         """See `Session`."""
-        context, enroll, terms = self._context, self._enroll, self.terms
+        context = self._context
+        enroll = self._enroll
+        terms = self.terms
         if terms.after_training:
             return super().advance(now, expected, lagging)
         context.deadlines.now = now

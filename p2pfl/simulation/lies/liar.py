@@ -35,7 +35,11 @@ class Liar:
     def __init__(
         self, place: int, against: frozenset[PeerId], sign: Sign | None, draw: random.Random, stage: str = ""
     ) -> None:
-        self.place, self.against, self.sign, self.draw, self.stage = place, against, sign, draw, stage
+        self.place = place
+        self.against = against
+        self.sign = sign
+        self.draw = draw
+        self.stage = stage
         self.sent: deque[Effect] = deque(maxlen=OLD_MESSAGES)
         self.silent = False
         self.right: dict[bytes, Payload] = {}

@@ -113,7 +113,8 @@ def forge(liar: Liar, effects: list[Effect]) -> list[Effect]:
         message = effect.message
         if not isinstance(effect, Send) or not isinstance(message, StatementMessage):
             return [effect]
-        statement, content = message.statement, message.statement.content
+        statement = message.statement
+        content = message.statement.content
         if not isinstance(content, Advert):
             return [effect]
         keys = bytes(reversed(content.keys))

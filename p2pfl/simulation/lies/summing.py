@@ -119,10 +119,12 @@ def commit_twice(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign other commitments for each member, which are right only for the uploads that this member holds."""
 
     def change(effect: Send | SendBulk) -> list[Effect]:
-        message, session = effect.message, liar.session
+        message = effect.message
+        session = liar.session
         if not isinstance(effect, Send) or not isinstance(message, StatementMessage) or session is None:
             return [effect]
-        content, receiver = message.statement.content, session.terms.roster.index(effect.peer)
+        content = message.statement.content
+        receiver = session.terms.roster.index(effect.peer)
         if not isinstance(content, Commitments) or message.statement.signer != liar.place:
             return [effect]
         held = {chunk for chunk, who in enumerate(liar.members) if who in (receiver, liar.place)}
@@ -202,7 +204,8 @@ def falsify_and_cover(liar: Liar, effects: list[Effect]) -> list[Effect]:
         suite, layout, chunk, key, result, *_ = work.args
         right = liar.right.get(digest(result))
         if own and right is not None:
-            word, error = f"<u{layout.bits // 8}", np.zeros_like(result)
+            word = f"<u{layout.bits // 8}"
+            error = np.zeros_like(result)
             wrong = result[HEADER_BYTES:].view(word) - np.asarray(right)[HEADER_BYTES:].view(word)
             error[HEADER_BYTES:] = wrong.view(np.uint8)
             own = add_up(layout.bits, [own, *checksums(suite, layout, chunk, key, [words_of(error)])])
@@ -326,7 +329,8 @@ def frame(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Make the right sum of an honest aggregator seem wrong, and sign that it is not the sum of the uploads."""
 
     def change(effect: Send | SendBulk) -> list[Effect]:
-        message, session = effect.message, liar.session
+        message = effect.message
+        session = liar.session
         if not isinstance(effect, Send) or not isinstance(message, StatementMessage) or session is None:
             return [effect]
         result = session._context.statements.signed(Result, session.id).get(_chunk(liar, -1) or 0)

@@ -35,7 +35,8 @@ class MatrixDirector:
     """
 
     def __init__(self, plan: Plan, case: Case) -> None:
-        self.plan, self.case = plan, case
+        self.plan = plan
+        self.case = case
         self.witness = Witness(case)
         self.victims: list[Victim] = []
         self._effects_seen = 0
@@ -91,7 +92,8 @@ class MatrixDirector:
             return min(left, key=lambda place: leader_rank(self.case, round, 0, place))
         if not sessions:
             return None
-        session, members = sessions[0][0], sessions[0][1].members
+        session = sessions[0][0]
+        members = sessions[0][1].members
         present = [place for place in members if place not in hit] or left
         if strike.role == "proposer":
             return min(present, key=lambda place: leader_rank(self.case, round, session, place))

@@ -156,7 +156,8 @@ def chunk_may_be_lost(members: Sequence[int], survivors: Sequence[int], chunk: i
 
     The chunk's aggregator has everybody's upload. Its deputy has that of the aggregator, and asks the others again.
     """
-    aggregator, deputy = members[chunk], members[(chunk + 1) % len(members)]
+    aggregator = members[chunk]
+    deputy = members[(chunk + 1) % len(members)]
     return aggregator in lost and (deputy in lost or any(who in lost for who in survivors if who != aggregator))
 
 

@@ -93,7 +93,8 @@ class Adoption:
 
     def sign(self) -> list[Effect]:
         """Sign what this peer has adopted, once it cannot find out more by itself."""
-        context, holdings = self.context, self.holdings
+        context = self.context
+        holdings = self.holdings
         if self.is_signed:
             return []
         self.is_signed = True
@@ -105,7 +106,9 @@ class Adoption:
 
     def may_end(self) -> bool:
         """Return whether the round may end: enough others have adopted the same, or nobody will say more."""
-        context, deadlines, session = self.context, self.context.deadlines, self.enrolled.id
+        context = self.context
+        deadlines = self.context.deadlines
+        session = self.enrolled.id
         adopted = adopters(context.statements, session, results_digest(self._digests))
         equal = [each for each in adopted if each.signer in self.enrolled.members]
         is_whole = len(self.holdings.results) == len(self.holdings.chunks)

@@ -137,9 +137,12 @@ class Check:
 
     def _take_rivals(self) -> list[Effect]:
         """Give up results that are contradicted. Who is right comes out when the deputy's result is checked."""
-        context, session, effects = self.context, self.enrolled.id, list[Effect]()
+        context = self.context
+        session = self.enrolled.id
+        effects = list[Effect]()
         for chunk, rival in self._rivals.items():
-            said, held = said_as(Result, rival), context.statements.signed(Result, session).get(chunk)
+            said = said_as(Result, rival)
+            held = context.statements.signed(Result, session).get(chunk)
             if held is None or not self._is_rival(said, said_as(Result, held)):
                 continue
             if held.signer != rival.signer == self.enrolled.holders(chunk)[0]:
@@ -156,7 +159,9 @@ class Check:
 
     def _show_rivals(self) -> list[Effect]:
         """Send results to members whose challenge names others, so that all know of both or of none."""
-        context, session, effects = self.context, self.enrolled.id, list[Effect]()
+        context = self.context
+        session = self.enrolled.id
+        effects = list[Effect]()
         results = context.statements.signed(Result, session)
         digests = self.holdings.result_digests()
         for who, challenge in context.statements.of(CHALLENGES[0], session).items():
@@ -164,7 +169,8 @@ class Check:
                 continue
             known = [*results.values(), *(each for evidence in self._evidence.values() for each in evidence)]
             unknown = [each for each in known if not is_named(challenge.digests, said_as(Result, each))]
-            now, stage = context.deadlines.now, context.deadlines.stage
+            now = context.deadlines.now
+            stage = context.deadlines.stage
             # Equivocation: a holder signs different results for different members, so that their challenges differ.
             if who != context.terms.me and unknown and context.traffic.may_answer((who, "rivals"), now, stage):
                 effects += context.pass_on(unknown, [who])
@@ -188,10 +194,13 @@ class Check:
             is_hopeless: tells whether missing results will never come.
             is_in_sum: whether the own vector is in a sum without masks.
         """
-        context, holdings, deadlines = self.context, self.holdings, self.context.deadlines
+        context = self.context
+        holdings = self.holdings
+        deadlines = self.context.deadlines
         if not context.is_checked or holdings.certificate is None or self.is_over:
             return []
-        self._masked, self._is_in_sum = masked, is_in_sum if context.masks is None else masked is not None
+        self._masked = masked
+        self._is_in_sum = is_in_sum if context.masks is None else masked is not None
         self._began_at = deadlines.now if self._began_at is None else self._began_at
         effects = [*self._take_rivals(), *self._show_rivals()]
         if self._pending is None:
@@ -233,7 +242,10 @@ class Check:
 
     def _end_run(self) -> None:
         if self._run + 1 < len(CHALLENGES):
-            self._run, self._pending, self._checksums, self._signers = self._run + 1, None, {}, {}
+            self._run = self._run + 1
+            self._pending = None
+            self._checksums = {}
+            self._signers = {}
             self._began_at = None
 
     @property
@@ -242,7 +254,9 @@ class Check:
 
     def _challenge(self) -> list[Effect]:
         """Sign a nonce, which goes into the random words."""
-        context, session, kind = self.context, self.enrolled.id, CHALLENGES[self._run]
+        context = self.context
+        session = self.enrolled.id
+        kind = CHALLENGES[self._run]
         if not self._is_in_sum or self._has_signed(kind):
             return []
         signed = context.statements.signed(Result, session)
@@ -257,7 +271,8 @@ class Check:
 
     def _multiply(self) -> list[Effect]:
         """Multiply chunks with the random words, as soon as these are known."""
-        context, effects = self.context, list[Effect]()
+        context = self.context
+        effects = list[Effect]()
         for chunk in sorted(self.pending - self._signers.keys()):
             drawn = self._drawn(chunk, self._run)
             if drawn is None and not self._is_in_sum:
@@ -275,7 +290,9 @@ class Check:
 
     def _work(self, chunk: int, key: bytes, signer: int) -> Callable[[], tuple[bytes, bytes, bytes]]:
         """Return the computation of a chunk's checksums."""
-        context, holdings, result = self.context, self.holdings, self.holdings.unchecked[chunk]
+        context = self.context
+        holdings = self.holdings
+        result = self.holdings.unchecked[chunk]
         if context.masks is not None and self._bits is not None:
             layout = Layout(context.terms.parameters, len(holdings.chunks), self._bits)
             parts = self._own_part(chunk, signer), self._vouched(chunk, signer)
@@ -293,16 +310,21 @@ class Check:
 
     def _drawn(self, chunk: int, run: int) -> tuple[bytes, int] | None:
         """Return the key of a chunk's random words and the result's signer; None until they are known."""
-        session, statements = self.enrolled.id, self.context.statements
+        session = self.enrolled.id
+        statements = self.context.statements
         result = statements.of(Result, session).get(chunk)
         if result is None:
             return None
-        suite, holders = None if self.context.masks is None else self.context.masks.suite, self.enrolled.holders(chunk)
+        suite = None if self.context.masks is None else self.context.masks.suite
+        holders = self.enrolled.holders(chunk)
         return challenge_key(suite, session, run, result, self._survivors, holders, statements)
 
     def _own_part(self, chunk: int, signer: int) -> Own | None:
         """Return this peer's part in a chunk; None if it signed the result and the other holder tells its checksum."""
-        me, masked, secrets, survivors = self.context.terms.me, self._masked, self._secrets, self._survivors
+        me = self.context.terms.me
+        masked = self._masked
+        secrets = self._secrets
+        survivors = self._survivors
         bound = is_bound(survivors, signer, self.holdings.other_holder(chunk, signer))
         if masked is None or secrets is None or (bound and me == signer):
             return None
@@ -311,7 +333,8 @@ class Check:
 
     def _vouched(self, chunk: int, signer: int) -> Vouched | None:
         """Return the upload of a result's signer, if this peer is the other holder and tells its checksum."""
-        secrets, certificate = self._secrets, self.holdings.certificate
+        secrets = self._secrets
+        certificate = self.holdings.certificate
         is_mine = self.holdings.other_holder(chunk, signer) == self.context.terms.me and signer in self._survivors
         if not is_mine or not self._is_in_sum or secrets is None or certificate is None:
             return None
@@ -323,11 +346,14 @@ class Check:
     def multiplied(self, step: str, chunk: int, checksums: tuple[bytes, bytes, bytes]) -> None:
         """Take the checksums of a chunk, unless the run that needed them is over."""
         if step == MULTIPLY[self._run] and chunk in self.pending:
-            self._checksums[chunk], self._of_results[self._run, chunk] = checksums, checksums[2]
+            self._checksums[chunk] = checksums
+            self._of_results[self._run, chunk] = checksums[2]
 
     def _tell_checksums(self) -> list[Effect]:
         """Sign the checksums once all are computed, or those that are when the time is over."""
-        kind, deadlines, chunks = CHECKSUMS[self._run], self.context.deadlines, self.holdings.chunks
+        kind = CHECKSUMS[self._run]
+        deadlines = self.context.deadlines
+        chunks = self.holdings.chunks
         if not self._is_in_sum or self._has_signed(kind):
             return []
         is_over = deadlines.is_over(Wait.CHECKSUMS, self._run)
@@ -349,7 +375,8 @@ class Check:
 
         Their stages may be much shorter than this peer's, and they would begin the next session without it.
         """
-        context, terms = self.context, self.context.terms
+        context = self.context
+        terms = self.context.terms
         adopters = context.statements.of(Adopted, self.enrolled.id).keys() & self.enrolled.members
         are_enough = context.is_recounted and terms.guards.keeps_step and len(adopters) > max(1, terms.colluders)
         return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, self._run)
@@ -359,7 +386,8 @@ class Check:
 
         That one may have much shorter stages than this peer, and give up results for which it needs this peer's word.
         """
-        context, session = self.context, self.enrolled.id
+        context = self.context
+        session = self.enrolled.id
         if not context.is_recounted or not context.terms.guards.keeps_step:
             return False
         silent = set(self._survivors) - context.statements.signed(kind, session).keys()
@@ -369,7 +397,10 @@ class Check:
 
     def _judge(self) -> list[Effect]:
         """Compare the checksums, and decide on each chunk as far as possible; on all once the time is over."""
-        context, session, kind, effects = self.context, self.enrolled.id, CHECKSUMS[self._run], list[Effect]()
+        context = self.context
+        session = self.enrolled.id
+        kind = CHECKSUMS[self._run]
+        effects = list[Effect]()
         has_spoken = not self._is_in_sum or self._has_signed(kind)
         is_over = context.deadlines.is_over(Wait.VERDICTS, self._run) or (
             has_spoken
@@ -408,10 +439,8 @@ class Check:
     def passes_late(self, chunk: int) -> bool:
         """Return whether checksums that came after the deadline show that a result in doubt is the sum."""
         signer, run = self.doubts[chunk]
-        said, other = (
-            self.context.statements.of(CHECKSUMS[run], self.enrolled.id),
-            self.holdings.other_holder(chunk, signer),
-        )
+        said = self.context.statements.of(CHECKSUMS[run], self.enrolled.id)
+        other = self.holdings.other_holder(chunk, signer)
         judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, self._of_results.get((run, chunk)))
         return judged == (Verdict.PASSED, True) and chunk in self.holdings.unchecked
 
@@ -496,7 +525,9 @@ class Check:
             is_unchecked: whether nothing contradicts it, and it could not be checked.
             is_first: whether it was checked in the first run, although that is over.
         """
-        context, holdings, session = self.context, self.holdings, self.enrolled.id
+        context = self.context
+        holdings = self.holdings
+        session = self.enrolled.id
         signed = context.statements.signed(Result, session)[chunk]
         signer = signed.signer if rival is not None else self._signers.get(chunk, signed.signer)
         aggregator, deputy = self.enrolled.holders(chunk)
@@ -518,7 +549,9 @@ class Check:
 
     def settle(self, chunk: int, digest: bytes) -> None:
         """Adopt the result that enough others have checked, whatever this peer found."""
-        context, holdings, session = self.context, self.holdings, self.enrolled.id
+        context = self.context
+        holdings = self.holdings
+        session = self.enrolled.id
         holdings.settled[chunk] = digest
         held = context.statements.of(Result, session).get(chunk)
         if held is not None and chunk in self.doubts and chunk in self.contradicted:
@@ -558,7 +591,8 @@ class Check:
     @property
     def refutations(self) -> tuple[tuple[int, Refuted, Verdict | None], ...]:
         """Each chunk whose result was refuted, that result, and the verdict; None if another result took its place."""
-        verdicts, digests = self.holdings.verdicts, self.holdings.result_digests()
+        verdicts = self.holdings.verdicts
+        digests = self.holdings.result_digests()
         return tuple(
             (chunk, each, verdicts.get(chunk) if each.digest == digests[chunk] else None)
             for chunk, each in sorted(self.holdings.refuted.items())

@@ -49,7 +49,9 @@ class HeaderCheck:
         Args:
             masks: to take off the survivors' sum.
         """
-        context, session, survivors = self.context, self.enrolled.id, self.certificate.survivors
+        context = self.context
+        session = self.enrolled.id
+        survivors = self.certificate.survivors
         headers = context.statements.of(Headers, session)
         if self.are_right or not headers.keys() >= set(survivors):
             return []
@@ -66,7 +68,8 @@ class HeaderCheck:
         return effects + self._judge(headers)
 
     def _is_sum_possible(self, headers: Sequence[Headers], masks: Sequence[Mask]) -> bool:
-        terms, members = self.context.terms, len(self.enrolled.members)
+        terms = self.context.terms
+        members = len(self.enrolled.members)
         layout = Layout(terms.parameters, len(self.enrolled.aggregators), self._masks.bits)
         masker = Masker(self._masks.suite, masks)
         # Spoiled sum: a survivor signs too few or too many headers.
@@ -88,10 +91,13 @@ class HeaderCheck:
 
         Everybody waits for all masks, so that all find the same.
         """
-        context, session, survivors = self.context, self.enrolled.id, self.certificate.survivors
+        context = self.context
+        session = self.enrolled.id
+        survivors = self.certificate.survivors
         if context.terms.me in context.statements.of(SecondVote, session):
             return []
-        deals, opened = context.statements.of(Deal, session), dict[tuple[int, int], tuple[bytes, bytes]]()
+        deals = context.statements.of(Deal, session)
+        opened = dict[tuple[int, int], tuple[bytes, bytes]]()
         for who, opening in context.statements.of(Opening, session).items():
             # Framing: an opening counts only from its owner, and only as far as it matches the owner's commitments.
             if opening.owner == who and who in deals:  # others of the group may sign one, too
@@ -101,14 +107,16 @@ class HeaderCheck:
         reveals, returned = context.revealed(self.certificate)
         # Members that are not in the sum may be dead. But the masks that the survivors share with them are known.
         dropped = self._secrets.dropped_keys(survivors, reveals, returned) or {}
-        suite, setting = self._masks.suite, self._secrets.setting
+        suite = self._masks.suite
+        setting = self._secrets.setting
         opened |= {pair: (setting.header_key(key), suite.hash(key)) for pair, key in dropped.items()}
         seeds = {who: self._secrets.seed_of(who, reveals, returned) for who in survivors}
         others = {who: [other for other in self.enrolled.members if other != who] for who in survivors}
         if None in seeds.values() or any((who, other) not in opened for who in survivors for other in others[who]):
             return []
         for who in survivors:
-            keys, seed = {other: opened[who, other][0] for other in others[who]}, seeds[who]
+            keys = {other: opened[who, other][0] for other in others[who]}
+            seed = seeds[who]
             if seed is not None and not is_possible(self.enrolled, self._masks, who, headers[who], seed, keys):
                 pairs = [opened.get((who, other), (b"", b"")) for other in self.enrolled.members]
                 shown = Opening(
@@ -123,7 +131,8 @@ class HeaderCheck:
         return context.vote_again(self.certificate)
 
     def _proof(self, who: int, shown: Statement) -> tuple[Statement, ...]:
-        statements, session = self.context.statements, self.enrolled.id
+        statements = self.context.statements
+        session = self.enrolled.id
         signed = [statements.signed(kind, session)[who] for kind in (Deal, Headers)]
         advert = statements.signed(Advert, self.enrolled.attempt)[who]
         return (self.context.enrollment_of(self.enrolled), advert, *signed, shown)

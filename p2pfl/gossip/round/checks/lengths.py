@@ -122,16 +122,21 @@ class Lengths:
     # The own projection
 
     def _begin(self, secrets: Secrets, base: Vector, masked: MaskedVector | None) -> list[Effect]:
-        context, masks, suite = self.context, self._masks, self._masks.suite
+        context = self.context
+        masks = self._masks
+        suite = self._masks.suite
         revealed = context.revealed(self._certificate)
         seeds = [secrets.seed_of(who, *revealed) or b"" for who in self.survivors]
         drawn = suite.hash(canonical([list(self.survivors), *seeds]))
         self._key = suite.hkdf(drawn, self.enrolled.id, canonical(["p2pfl/lengths/1", suite.name]), suite.key_bytes)
-        ring, pairs = masks.ring(len(self.enrolled.members)), secrets.shared(self.enrolled.members)
+        ring = masks.ring(len(self.enrolled.members))
+        pairs = secrets.shared(self.enrolled.members)
         self._base = plain = MaskedVector(suite, ring, self._layout, base, WEIGHT_ONE, pairs)
         if masked is None:
             return []
-        layout, key, every = self._layout, self._key, self.holdings.chunks
+        layout = self._layout
+        key = self._key
+        every = self.holdings.chunks
 
         def projected() -> tuple[list[Words], bytes]:
             found = list[Words]()
@@ -149,7 +154,9 @@ class Lengths:
         if it is certain that the vector was still the one that was uploaded. If an average was written over it
         meanwhile, nobody knows what was projected.
         """
-        context, session, holdings = self.context, self.enrolled.id, self.holdings
+        context = self.context
+        session = self.enrolled.id
+        holdings = self.holdings
         if not isinstance(found, list):
             if chunk is not None and self._sums.get(chunk, (b"",))[0] == digest:
                 self._sums[chunk] = digest, found
@@ -165,7 +172,9 @@ class Lengths:
 
     def _project_sums(self) -> list[Effect]:
         """Project the results that are here, less the base of each survivor."""
-        effects, digests, base = list[Effect](), self.holdings.result_digests(), self._base
+        effects = list[Effect]()
+        digests = self.holdings.result_digests()
+        base = self._base
         for chunk, payload in self.holdings.unchecked.items():
             if base is not None and self._sums.get(chunk, (b"",))[0] != digests[chunk]:
                 self._sums[chunk] = digests[chunk], None
@@ -181,7 +190,9 @@ class Lengths:
     # The verdict
 
     def _judge(self, kept: Sequence[int]) -> list[Effect]:
-        context, deadlines, session = self.context, self.context.deadlines, self.enrolled.id
+        context = self.context
+        deadlines = self.context.deadlines
+        session = self.enrolled.id
         if not kept:
             return self._fail()
         told = dict[int, Words]()
@@ -217,10 +228,12 @@ class Lengths:
 
     def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
         """Let the members' signatures decide, of which more than may collude must agree."""
-        context, session = self.context, self.enrolled.id
+        context = self.context
+        session = self.enrolled.id
         digests = self.holdings.result_digests()
         # Zeros are what members sign for a chunk that they did not adopt. Its result may still come here.
-        results, kept = results_digest(digests), [chunk for chunk, each in enumerate(digests) if any(each)]
+        results = results_digest(digests)
+        kept = [chunk for chunk, each in enumerate(digests) if any(each)]
         adopted = [each.results == results for each in context.statements.of(Adopted, session).values()]
         # False witnesses: colluders alone cannot vouch for the lengths in a sum.
         if kept and sum(adopted) > context.terms.colluders:
@@ -242,6 +255,7 @@ class Lengths:
     def _fail(self) -> list[Effect]:
         """Give up all results. Only what enough others have checked and adopted can still count."""
         self.is_open = self.holdings.are_held_back = False
-        self.holdings.unchecked, self.holdings.arrived = {}, {}
+        self.holdings.unchecked = {}
+        self.holdings.arrived = {}
         self.holdings.verdicts.update(dict.fromkeys(self.holdings.chunks, Verdict.LOST))
         return []

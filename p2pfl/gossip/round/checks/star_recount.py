@@ -35,17 +35,23 @@ class StarRecount:
     """Decides on a center's result that `Check` could not settle. It stands in for `recount.Recount`."""
 
     def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
-        self.context, self.holdings, self.certificate = context, holdings, certificate
+        self.context = context
+        self.holdings = holdings
+        self.certificate = certificate
         self.enrolled = certificate.enrolled
-        self._check, self._center = check, self.enrolled.aggregators[CHUNK]
+        self._check = check
+        self._center = self.enrolled.aggregators[CHUNK]
         self._others = [who for who in certificate.survivors if who != context.terms.me]
         self._has_compared = False
         self._is_right: bool | None = None
 
     def advance(self, masks: tuple[Mask, ...] | None, _own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
         """Compare the result with the uploads, or as the center wait until the leaves have."""
-        context, statements, session = self.context, self.context.statements, self.enrolled.id
-        is_center, digests = context.terms.me == self._center, self.holdings.result_digests()
+        context = self.context
+        statements = self.context.statements
+        session = self.enrolled.id
+        is_center = context.terms.me == self._center
+        digests = self.holdings.result_digests()
         effects = [] if masks is None or is_center or self._has_compared else self._compare(masks)
         effects += self._tell() + self._show_checksums()
         agree = {who for who, each in statements.of(Recount, session).items() if each.digests == digests}
@@ -91,7 +97,8 @@ class StarRecount:
         return 2 * len({*leaves, self._center}.intersection(survivors)) - len(survivors) > self.context.terms.colluders
 
     def _awaits_leaves(self, agree: set[int]) -> bool:
-        context, deadlines = self.context, self.context.deadlines
+        context = self.context
+        deadlines = self.context.deadlines
         shown = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)
         # Only the center sees that a leaf is gone. The others first wait 9 stages for its checksums.
         deadlines.set(Wait.RECOUNTED, (9 + 4) * deadlines.stage + usual_seconds(shown))
@@ -101,23 +108,30 @@ class StarRecount:
         return (len(busy) > context.terms.colluders or are_needed) and not is_over
 
     def _awaits_center(self) -> bool:
-        context, deadlines = self.context, self.context.deadlines
+        context = self.context
+        deadlines = self.context.deadlines
         context.set_for_transfer(Wait.RECOUNTED, self.enrolled, 4 * deadlines.stage, len(self._others))
         return not deadlines.is_over(Wait.RECOUNTED) and not context.are_gone([self._center], Wait.RECOUNTERS_GONE)
 
     def _compare(self, masks: tuple[Mask, ...]) -> list[Effect]:
-        context, holdings, enrolled = self.context, self.holdings, self.enrolled
+        context = self.context
+        holdings = self.holdings
+        enrolled = self.enrolled
         if missing := [who for who in self._others if who not in holdings.shown]:
             return self._request(enrolled.members.index(missing[0]))
         committed = context.statements.of(Commitments, enrolled.id)
         if context.masks is None or not committed.keys() >= set(self.certificate.survivors):
             return []
-        self._has_compared, shown, holdings.shown = True, holdings.shown, {}
+        self._has_compared = True
+        shown = holdings.shown
+        holdings.shown = {}
         # Substitution: the center shows invented uploads that add up to its false sum.
         if any(committed[who].digests != (commitment,) for who, (_, commitment) in shown.items()):
             return context.show((Commitments,), enrolled.id, [self._center])  # A leaf may have signed two.
-        terms, own = context.masks.of(enrolled.base), committed[context.terms.me].digests[CHUNK]
-        ring, layout = terms.ring(len(enrolled.members)), Layout(context.terms.parameters, 1, terms.bits)
+        terms = context.masks.of(enrolled.base)
+        own = committed[context.terms.me].digests[CHUNK]
+        ring = terms.ring(len(enrolled.members))
+        layout = Layout(context.terms.parameters, 1, terms.bits)
         result = np.asarray(holdings.unchecked[CHUNK], np.uint8)
         uploads = [np.asarray(upload, np.uint8) for upload, _ in shown.values()]
         task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own)
@@ -125,7 +139,10 @@ class StarRecount:
 
     def _request(self, number: int) -> list[Effect]:
         """Request the upload of the session's member with this number, unless it is under way."""
-        context, terms, deadlines, center = self.context, self.context.terms, self.context.deadlines, self._center
+        context = self.context
+        terms = self.context.terms
+        deadlines = self.context.deadlines
+        center = self._center
         if center in context.traffic.coming or (number, center) in self.holdings.answered:
             return []
         if not context.traffic.may_answer((center, "ask", number), deadlines.now, deadlines.patience.seconds):
@@ -135,14 +152,17 @@ class StarRecount:
 
     def _show_checksums(self) -> list[Effect]:
         """Show the center what the check was made of: a leaf may have told it something else than other leaves."""
-        context, deadlines = self.context, self.context.deadlines
+        context = self.context
+        deadlines = self.context.deadlines
         if not context.traffic.may_answer((self._center, "products"), deadlines.now, deadlines.stage):
             return []
         return context.show((Challenge, Products), self.enrolled.id, [self._center])
 
     def _tell(self) -> list[Effect]:
         """Sign what the comparison found, once."""
-        context, is_right, self._is_right = self.context, self._is_right, None
+        context = self.context
+        is_right = self._is_right
+        self._is_right = None
         if is_right:
             return context.state(Recount(context.terms.round, self.enrolled.id, self.holdings.result_digests(), 0))
         # After a second vote, an honest center may have summed the first survivors.

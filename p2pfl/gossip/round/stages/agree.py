@@ -39,10 +39,13 @@ class Agree:
 
     def acknowledge(self) -> list[Effect]:
         """Sign whose chunks are here, once all are, or once the slowest member should have sent them."""
-        context, deadlines, members = self.context, self.context.deadlines, self.enrolled.members
+        context = self.context
+        deadlines = self.context.deadlines
+        members = self.enrolled.members
         if self.holdings.is_closed:
             return []
-        missing, is_over = set[int](), deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
+        missing = set[int]()
+        is_over = deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
         for chunk, who in self.holdings.wanted():
             if not self.holdings.is_whole(chunk, who):
                 if not is_over:
@@ -81,7 +84,9 @@ class Agree:
 
     def propose(self) -> list[Effect]:
         """Propose who survives, when it is this peer's turn."""
-        context, terms, session = self.context, self.context.terms, self.enrolled.id
+        context = self.context
+        terms = self.context.terms
+        session = self.enrolled.id
         if not self.holdings.is_closed or self.holdings.certificate is not None:
             return []
         proposals = context.statements.of(Proposal, session)
@@ -93,7 +98,8 @@ class Agree:
         voted = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
         is_drawn = terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
         for proposal in proposals.values():
-            votes, is_small = voted[proposal.survivors], len(proposal.survivors) < len(survivors)
+            votes = voted[proposal.survivors]
+            is_small = len(proposal.survivors) < len(survivors)
             # Of two sets that are equally large the lot chooses, and not whoever votes first.
             is_small |= is_drawn and len(proposal.survivors) == len(survivors) and proposal.survivors != survivors
             is_small |= self._is_unfair(proposal.survivors, survivors)
@@ -110,7 +116,9 @@ class Agree:
         with too few acknowledgements. A peer that was cut off must not take members for dead that it just has not
         heard.
         """
-        context, members, aggregators = self.context, self.enrolled.members, self.enrolled.aggregators
+        context = self.context
+        members = self.enrolled.members
+        aggregators = self.enrolled.aggregators
         place = sorted(members, key=lambda who: context.rank(self.enrolled.id, who)).index(context.terms.me)
         are_enough = len(lists) >= threshold(len(aggregators))
         are_all = len(lists) == len(aggregators)
@@ -144,7 +152,8 @@ class Agree:
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
         # Not drawn from the session's id, which the last member to advert can choose.
         lot = partial(self.context.rank, b"acknowledged") if self.context.terms.guards.draws_lots else None
-        members, aggregators = self.enrolled.members, self.enrolled.aggregators
+        members = self.enrolled.members
+        aggregators = self.enrolled.aggregators
         return largest(lists, members, aggregators, here, self._alike, lot=lot, withholders=self.holdings.withholders)
 
     def _justified(self) -> list[tuple[int, ...]]:
@@ -162,7 +171,8 @@ class Agree:
 
     def _is_justified(self, proposal: Proposal) -> bool:
         """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
-        members, aggregators = self.enrolled.members, self.enrolled.aggregators
+        members = self.enrolled.members
+        aggregators = self.enrolled.aggregators
         lists = acknowledged(self.context.statements, self.enrolled.id)
         # Hand-picked survivors: with few acknowledgements, a leader could choose whose updates are summed.
         if not set(proposal.live) <= set(lists) & set(aggregators) or len(proposal.live) < threshold(len(aggregators)):
@@ -180,7 +190,9 @@ class Agree:
         `averaging.protection`, these stages begin only when that leader has stopped waiting for acknowledgements: a
         liar can delay one by withholding its upload.
         """
-        context, terms, session = self.context, self.context.terms, self.enrolled.id
+        context = self.context
+        terms = self.context.terms
+        session = self.enrolled.id
         # Double vote: two votes of one member could certify two sums, whose difference is somebody's update.
         if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
             return []
@@ -208,7 +220,8 @@ class Agree:
 
     def compare(self) -> list[Effect]:
         """Show members that voted for other survivors what this peer was told: somebody may have told them else."""
-        context, session = self.context, self.enrolled.id
+        context = self.context
+        session = self.enrolled.id
         if self.voted is None or not context.terms.guards.proves_lies:
             return []
         votes = context.statements.of(Vote, session).items()
@@ -218,7 +231,8 @@ class Agree:
 
     def are_votes_missing(self) -> bool:
         """Return whether too few members for a certificate are left, and have been for as long as a vote takes."""
-        context, members = self.context, self.enrolled.members
+        context = self.context
+        members = self.enrolled.members
         voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
         seconds = (min(len(members), 4) + 3) * context.deadlines.stage

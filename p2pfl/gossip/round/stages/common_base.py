@@ -34,7 +34,9 @@ class CommonBase:
         Args:
             expected: members of the group that are linked and keep step.
         """
-        context, terms, deadlines = self.context, self.context.terms, self.context.deadlines
+        context = self.context
+        terms = self.context.terms
+        deadlines = self.context.deadlines
         if self._is_given_up:
             return []
         bases = self._bases()
@@ -47,7 +49,8 @@ class CommonBase:
             return []
         deadlines.set(Wait.ADOPTED, 3 * deadlines.stage)
         if deadlines.is_due(Wait.ADOPTED) and not self.is_released:
-            self.digest, self._is_given_up = None, True
+            self.digest = None
+            self._is_given_up = True
             deadlines.cancel(Wait.ADOPTED)
             return []
         # Members that say their base now are named in the record of the round.

@@ -96,13 +96,16 @@ class Enroll:
 
     def advertise(self) -> list[Effect]:
         """Sign this peer's advert, once it is known when local training ends and what the base's digest is."""
-        context, base, effects = self.context, self.context.named, list[Effect]()
+        context = self.context
+        base = self.context.named
+        effects = list[Effect]()
         if base is not None and not self._is_hashing:
             self._is_hashing = True
             effects.append(Compute(context.key(Step.BASE), lambda: digest(base), base.nbytes))
         if self.training_ends is None or context.base_digest is None or self._has_adverted:
             return effects
-        terms, deadlines = context.terms, context.deadlines
+        terms = context.terms
+        deadlines = context.deadlines
         seconds = min(max(0.0, self.training_ends - deadlines.now), terms.patience)
         keys = b""
         if context.masks is not None:
@@ -128,7 +131,9 @@ class Enroll:
         Raises:
             WrongKeys: they are none.
         """
-        signer, content, masks = statement.signer, statement.content, self.context.masks
+        signer = statement.signer
+        content = statement.content
+        masks = self.context.masks
         if isinstance(content, Advert) and masks is not None:
             try:
                 verify_keys(masks.suite, content.keys, self.context.terms.roster[signer])
@@ -145,10 +150,12 @@ class Enroll:
         This way all see two of them, and go on without it. That convicts nobody: who restarts also signs again.
         """
         context = self.context
-        grounds, context.grounds = context.grounds, []
+        grounds = context.grounds
+        context.grounds = []
         if self.began is not None or not context.terms.guards.proves_lies:
             return []
-        adverts, doubted = context.statements.signed(Advert, self.attempt), set[int]()
+        adverts = context.statements.signed(Advert, self.attempt)
+        doubted = set[int]()
         for enrollment in context.statements.of(Enrollment, self.attempt).values() if self.enrolled is None else ():
             named = zip(enrollment.members, enrollment.adverts, strict=False)
             doubted |= {who for who, each in named if who in adverts and adverts[who].digest() != each}
@@ -165,7 +172,9 @@ class Enroll:
             expected: members of the group that are linked and keep step.
             lagging: those of them that are in an earlier round, together with their group.
         """
-        context, terms, deadlines = self.context, self.context.terms, self.context.deadlines
+        context = self.context
+        terms = self.context.terms
+        deadlines = self.context.deadlines
         if self.attempt == 0:
             # Members that were not late into this round are waited for as long as their training takes, not longer.
             self._late = self._late & expected if deadlines.is_due(Wait.LATE) else lagging
@@ -189,7 +198,8 @@ class Enroll:
         if not (are_all_here or self._is_closed) or not self._are_enough or self._awaits_more:
             return []
         if self._gathered_at is None:
-            self._gathered_at, self._gathered = deadlines.now, frozenset(adverts)
+            self._gathered_at = deadlines.now
+            self._gathered = frozenset(adverts)
             self._has_gathered_first |= self.attempt == 0
         aside = self._suspended()
         self._await_leaders(len(adverts))
@@ -211,7 +221,8 @@ class Enroll:
 
     def _await_leaders(self, leaders: int) -> None:
         """Set the time by which each of so many leaders has had its turn."""
-        terms, deadlines = self.context.terms, self.context.deadlines
+        terms = self.context.terms
+        deadlines = self.context.deadlines
         seconds = (leaders + 1) * deadlines.stage
         if self._is_strict and leaders > self._leaders:
             # Others may wait for a member that this peer does not expect. Their turns begin when that wait ends.
@@ -222,7 +233,8 @@ class Enroll:
 
     def _wait_while_suspended(self) -> list[Effect]:
         """Give up the attempt if the others find no session: some of them may think that they stand aside, too."""
-        deadlines, proposed = self.context.deadlines, self.context.statements.of(Enrollment, self.attempt).values()
+        deadlines = self.context.deadlines
+        proposed = self.context.statements.of(Enrollment, self.attempt).values()
         is_joined = any(len(self._joined(each)) > self._few for each in proposed)
         return self._try_again() if deadlines.is_due(Wait.ENROLLMENT) and not is_joined else []
 
@@ -241,9 +253,18 @@ class Enroll:
         self._note_failures()
         if self.context.terms.guards.enrolls_all and self.enrolled is not None and self.is_member:
             self.given_up.append((self.enrolled, self.secrets))
-        self.attempt, self.enrolled, self.is_member, self.began = attempt, None, False, None
-        self.secrets, self._late, self._joined_at, self._came_at = None, frozenset(), None, {}
-        self._are_deals_shown, self._is_enrollment_shown, self._gathered_at, self._leaders = False, False, None, 0
+        self.attempt = attempt
+        self.enrolled = None
+        self.is_member = False
+        self.began = None
+        self.secrets = None
+        self._late = frozenset()
+        self._joined_at = None
+        self._came_at = {}
+        self._are_deals_shown = False
+        self._is_enrollment_shown = False
+        self._gathered_at = None
+        self._leaders = 0
         self.context.deadlines.keep_only(Wait.SKIP)
 
     def _try_again(self) -> list[Effect]:
@@ -262,14 +283,17 @@ class Enroll:
         no other session, which cannot begin without it. With its own upload there are two, and the rest follow.
         But who has uploaded enrolls no more. If it did, it could call some back to one session, and some to another.
         """
-        context, statements = self.context, self.context.statements
+        context = self.context
+        statements = self.context.statements
         if self.began is not None or (self.enrolled is not None and not self.is_member):
             return []
         for enrolled, secrets in self.given_up:
             if self.enrolled is None and context.terms.me not in statements.of(Ready, enrolled.id):
                 # Otherwise the others would blame this peer for a deal that came late.
-                current, self.secrets = self.secrets, secrets
-                deals, self.secrets = self._take_deals(enrolled), current
+                current = self.secrets
+                self.secrets = secrets
+                deals = self._take_deals(enrolled)
+                self.secrets = current
                 if deals is not None:
                     return context.state(Ready(context.terms.round, enrolled.id, deals))
             uploaders = statements.signed(Commitments, enrolled.id).keys() & enrolled.members
@@ -277,14 +301,21 @@ class Enroll:
             are_enough = len(uploaders) >= self._few + (self.is_member or uploaders <= later)
             if are_enough and self._find_began(enrolled) is not None:
                 self.follow(enrolled)
-                self.is_member, self.secrets, self._joined_at, self.given_up = True, secrets, None, []
+                self.is_member = True
+                self.secrets = secrets
+                self._joined_at = None
+                self.given_up = []
                 return context.show((Ready, Commitments), enrolled.id, enrolled.members)
         return []
 
     def follow(self, enrolled: Enrolled) -> None:
         """Follow a session that this peer is not in, for its average."""
-        self.attempt, self.enrolled, self.is_member, self.began = enrolled.attempt, enrolled, False, None
-        self.secrets, self._late = None, frozenset()
+        self.attempt = enrolled.attempt
+        self.enrolled = enrolled
+        self.is_member = False
+        self.began = None
+        self.secrets = None
+        self._late = frozenset()
         self.context.deadlines.keep_only()
         self.context.deadlines.restart(Wait.REPEAT)
 
@@ -305,14 +336,18 @@ class Enroll:
         return []
 
     def _join(self, enrolled: Enrolled) -> list[Effect]:
-        context, deadlines, effects = self.context, self.context.deadlines, list[Effect]()
+        context = self.context
+        deadlines = self.context.deadlines
+        effects = list[Effect]()
         if context.masks is not None:
             adverts = context.statements.of(Advert, self.attempt)
             keys = {member: adverts[member].keys for member in enrolled.members}
             if self.secrets is None:
                 return []
             effects += context.state(self.secrets.begin(enrolled.id, enrolled.members, keys))
-        self.enrolled, self.is_member, self._joined_at = enrolled, True, deadlines.now
+        self.enrolled = enrolled
+        self.is_member = True
+        self._joined_at = deadlines.now
         deadlines.set(Wait.DEALS, 2 * deadlines.stage)
         deadlines.set(Wait.READY, 3 * deadlines.stage)
         deadlines.set(Wait.READY_ANYWAY, (3 if context.masks is None else 5) * deadlines.stage)
@@ -343,7 +378,8 @@ class Enroll:
         Returns:
             Whether this peer did; then it never gets ready for this session.
         """
-        context, adverts = self.context, self.context.statements.signed(Advert, enrolled.attempt)
+        context = self.context
+        adverts = self.context.statements.signed(Advert, enrolled.attempt)
         if not context.terms.guards.proves_lies or self.secrets is None:
             return False
         complaint = context.sign(self.secrets.complain(deal.digest()))
@@ -369,7 +405,8 @@ class Enroll:
         Its leader may have signed another one for them. Then they would never ask for this one. And a liar may have
         hidden its advert from a member that asks only at long intervals. This leaves a stage until a deal is overdue.
         """
-        context, signed = self.context, self.context.statements.signed
+        context = self.context
+        signed = self.context.statements.signed
         if self._is_enrollment_shown or not self._is_strict or not context.deadlines.is_near(Wait.DEALS):
             return []
         self._is_enrollment_shown = True
@@ -385,7 +422,8 @@ class Enroll:
 
     def _find_began(self, enrolled: Enrolled) -> Began | None:
         """Return the proof that a session began. Make room for the `Ready` that a suspect has signed for others."""
-        context, ready = self.context, self.context.statements.of(Ready, enrolled.id)
+        context = self.context
+        ready = self.context.statements.of(Ready, enrolled.id)
         # Equivocation: a false `Ready` for this peer alone would keep it out of a session that has begun.
         if context.terms.me in ready and context.statements.signed(Commitments, enrolled.id):
             for who in context.suspects & ready.keys():
@@ -394,7 +432,10 @@ class Enroll:
         return Began.find(enrolled, ready)
 
     def _await_ready(self, enrolled: Enrolled) -> list[Effect]:
-        context, terms, deadlines, effects = self.context, self.context.terms, self.context.deadlines, list[Effect]()
+        context = self.context
+        terms = self.context.terms
+        deadlines = self.context.deadlines
+        effects = list[Effect]()
         if terms.me not in context.statements.of(Ready, enrolled.id):
             deals = self._take_deals(enrolled)
             if deals is not None:
@@ -464,7 +505,8 @@ class Enroll:
 
         A liar could hold one of them in the round before, and so be needed whenever it is its turn.
         """
-        context, may_begin = self.context, self.context.terms.may_begin
+        context = self.context
+        may_begin = self.context.terms.may_begin
         if context.suspended.for_standstill is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
             return False
         here = set(context.statements.signed(Advert, 0))
@@ -499,14 +541,16 @@ class Enroll:
     @property
     def _is_closed(self) -> bool:
         """Whether no more adverts are waited for."""
-        deadlines, late = self.context.deadlines, self._late.difference(self.context.statements.signed(Advert, 0))
+        deadlines = self.context.deadlines
+        late = self._late.difference(self.context.statements.signed(Advert, 0))
         return deadlines.is_due(Wait.CLOSE) and (not late or deadlines.is_due(Wait.CLOSE_FOR_LATE))
 
     # Who has no part
 
     def _suspended(self) -> frozenset[int]:
         """Return who has no part in the session, and does not lead."""
-        context, unfit = self.context, self._unfit(self.context.suspended.for_mismatch)
+        context = self.context
+        unfit = self._unfit(self.context.suspended.for_mismatch)
         if context.suspended.for_standstill is None:
             return unfit
         # Members that are about to advert count, or a liar could propose a session with itself before they do.
@@ -521,8 +565,10 @@ class Enroll:
         then have it, too. Nobody is set aside if too few members for a sum would be left. A leader that lies could
         propose a session with such members, so no honest one joins it.
         """
-        context, adverts = self.context, self.context.statements.of(Advert, self.attempt)
-        resting, odd = resting & adverts.keys(), frozenset[int]()
+        context = self.context
+        adverts = self.context.statements.of(Advert, self.attempt)
+        resting = resting & adverts.keys()
+        odd = frozenset[int]()
         if context.terms.max_update:
             odd = _with_another_base({who: each.base for who, each in adverts.items()})
         here = adverts.keys() - context.suspects
@@ -542,9 +588,11 @@ class Enroll:
 
     def _to_propose(self, came: Collection[int]) -> set[int]:
         """Return whom to propose of these members: at first not one that failed earlier rounds, if T are left."""
-        context, aside = self.context, self._suspended()
+        context = self.context
+        aside = self._suspended()
         members = {who for who in came if not self._is_left_out(who)} - context.suspects - aside - self._outvoted
-        rest, here = members - {context.suspended.unready}, self._expected.union(members) - aside
+        rest = members - {context.suspended.unready}
+        here = self._expected.union(members) - aside
         are_enough = context.terms.may_begin(rest) and len(rest) >= threshold(len(here))
         return rest if self.attempt == 0 and are_enough else members
 
@@ -569,7 +617,8 @@ class Enroll:
 
     def _joined(self, enrollment: Enrollment) -> set[int]:
         """Return which of the proposed members have joined."""
-        statements, session = self.context.statements, self.context.enrolled(enrollment).id
+        statements = self.context.statements
+        session = self.context.enrolled(enrollment).id
         signers = {*statements.signed(Deal, session), *statements.signed(Ready, session)}
         return signers.intersection(enrollment.members)
 
@@ -592,12 +641,15 @@ class Enroll:
         Members can differ about who is here. So an enrollment counts, too, once more members than may collude back it:
         one of these is honest, and has found nothing wrong.
         """
-        context, terms, deadlines = self.context, self.context.terms, self.context.deadlines
+        context = self.context
+        terms = self.context.terms
+        deadlines = self.context.deadlines
         is_trusted = leader in enrollment.members and context.suspects.isdisjoint(enrollment.members)
         # Small session: a leader proposes a few victims and colluders, or brings in a suspect.
         if not is_trusted or not terms.may_begin(enrollment.members):
             return False
-        is_own, is_backed = leader == terms.me, len(self._backers(enrollment)) > self._few
+        is_own = leader == terms.me
+        is_backed = len(self._backers(enrollment)) > self._few
         # A member that made an attempt fail could lure another one away, which would then seem to have done the same.
         has_failed = leader in self._silent if self._is_strict else self._is_left_out(leader)
         # Leading out of turn: rival sessions would split the members, so that none begins.
@@ -624,7 +676,8 @@ class Enroll:
 
     def _misses_nobody(self, leader: int, enrollment: Enrollment, since: float) -> bool:
         """Return whether this peer, as the leader, would have left out the members that an enrollment lacks."""
-        context, deadlines = self.context, self.context.deadlines
+        context = self.context
+        deadlines = self.context.deadlines
         # Isolation: a liar holds most members back, to sum with the few that are left.
         if self._leaves_many_behind(enrollment.members):
             return False
@@ -648,7 +701,8 @@ class Enroll:
         patience is over, it may leave out a few members that have not adverted: those that did not take part in its
         last round. Other members may not know that, so T of those that are here are enough.
         """
-        context, deadlines = self.context, self.context.deadlines
+        context = self.context
+        deadlines = self.context.deadlines
         adverts = {who for kind, who in self._came_at if kind == Advert.kind}
         left_out = (self._expected | adverts).difference(
             enrollment.members, context.suspects, self._outvoted, self._silent, self._suspended()
@@ -666,7 +720,8 @@ class Enroll:
 
         Until then it stays free to join the session of a later leader: each member joins only one in an attempt.
         """
-        terms, backers = self.context.terms, self._backers(enrollment)
+        terms = self.context.terms
+        backers = self._backers(enrollment)
         if terms.me not in backers or len(enrollment.members) == len(terms.group):
             return False
         return len(backers) <= self._few + 1 and len(backers) < len(enrollment.members)
@@ -677,7 +732,8 @@ class Enroll:
         Otherwise a liar could propose in every attempt before the first leader does. Whoever joined its session would
         be missing in that leader's, so that neither would begin.
         """
-        context, deadlines = self.context, self.context.deadlines
+        context = self.context
+        deadlines = self.context.deadlines
         if context.terms.center is not None:
             return leader == context.terms.center
         came = self._came_at.get((Enrollment.kind, leader), deadlines.now)
@@ -692,7 +748,8 @@ class Enroll:
 
     def _closes_at(self, leader: int) -> float:
         """Return when a leader may have stopped waiting for adverts, with a stage to spare; see `_is_closed`."""
-        terms, stage = self.context.terms, self.context.deadlines.stage
+        terms = self.context.terms
+        stage = self.context.deadlines.stage
         came = sorted(at for (kind, _), at in self._came_at.items() if kind == Advert.kind)
         began = max(self._came_at[Advert.kind, leader], came[min(terms.colluders, len(came) - 1)])
         if self.attempt > 0:
@@ -707,7 +764,8 @@ class Enroll:
 
         That follows from what is signed, not from how things look to this peer, so that all members find the same.
         """
-        proposed, suspects = self.context.statements.of(Enrollment, self.attempt), self.context.suspects
+        proposed = self.context.statements.of(Enrollment, self.attempt)
+        suspects = self.context.suspects
         if self.context.terms.guards.proves_lies and any(
             suspects.intersection(each.members) for each in proposed.values()
         ):
@@ -741,7 +799,8 @@ class Enroll:
         """Return the members that a liar may have kept from the session that most have joined."""
         if not self._is_strict:
             return set()
-        proposed, found = self.context.statements.of(Enrollment, self.attempt), set[int]()
+        proposed = self.context.statements.of(Enrollment, self.attempt)
+        found = set[int]()
         may_excuse = self.attempt == 0 or self._few == 1  # Two liars could excuse each other in every attempt.
         for leader, enrollment in proposed.items():
             if enrollment != first and may_excuse:

@@ -62,7 +62,10 @@ class Forward:
     # What this peer lacks
 
     def _ask(self, *, is_repeated: bool) -> list[Effect]:
-        context, holdings, deadlines, effects = self.context, self.holdings, self.context.deadlines, list[Effect]()
+        context = self.context
+        holdings = self.holdings
+        deadlines = self.context.deadlines
+        effects = list[Effect]()
         is_over = not holdings.is_closed and deadlines.is_over(Wait.COLLECT)
         if not (is_repeated or is_over or self._asked):
             return []
@@ -89,7 +92,8 @@ class Forward:
 
     def _is_overdue(self, chunk: int, uploader: int) -> bool:
         """Return whether an upload cannot come, or has been requested in vain for a stage."""
-        context, now = self.context, self.context.deadlines.now
+        context = self.context
+        now = self.context.deadlines.now
         if uploader not in context.linked:
             return True
         if not self.holdings.has_signed(uploader) or uploader in context.traffic.coming:
@@ -119,7 +123,8 @@ class Forward:
 
     def take_request(self, asker: int, chunk: int, uploader: int, now: float) -> list[Effect]:
         """Take the request for an upload of a chunk that the asker sums, or is the deputy for."""
-        context, holdings = self.context, self.holdings
+        context = self.context
+        holdings = self.holdings
         is_third = uploader in self.enrolled.members and uploader not in (asker, context.terms.me)
         # Amplification: only a chunk's holders may make this peer fetch and send uploads.
         if not is_third or chunk not in holdings.chunks or asker not in self.enrolled.holders(chunk):
@@ -136,8 +141,12 @@ class Forward:
         return []
 
     def _fetch(self, asker: int, chunk: int, uploader: int, *, is_repeated: bool) -> list[Effect]:
-        context, holdings, terms, session = self.context, self.holdings, self.context.terms, self.enrolled.id
-        since, now = self._fetches[asker, chunk, uploader], context.deadlines.now
+        context = self.context
+        holdings = self.holdings
+        terms = self.context.terms
+        session = self.enrolled.id
+        since = self._fetches[asker, chunk, uploader]
+        now = context.deadlines.now
         if (uploader, chunk, uploader) in self._hashing:
             return []
         if uploader in holdings.withholders or self._is_withheld(chunk, uploader, since):
@@ -158,7 +167,8 @@ class Forward:
 
     def _is_withheld(self, chunk: int, uploader: int, since: float | None) -> bool:
         """Return whether an uploader has had its time. Until it has signed for its chunks, it may still be training."""
-        context, deadlines = self.context, self.context.deadlines
+        context = self.context
+        deadlines = self.context.deadlines
         if uploader not in context.linked:
             return True
         if since is None:
@@ -171,7 +181,8 @@ class Forward:
 
     def awaits(self, sender: int, offered: Chunk) -> bool:
         """Return whether this peer has asked for an offered chunk. No member's copy stands in the way of another's."""
-        chunk, uploader = offered.chunk, sender if offered.uploader is None else offered.uploader
+        chunk = offered.chunk
+        uploader = sender if offered.uploader is None else offered.uploader
         if offered.session != self.enrolled.id or (sender, chunk, uploader) in self._hashing:
             return False
         if offered.part is Part.UPLOAD:
@@ -186,14 +197,17 @@ class Forward:
     def receive(self, sender: int, offered: Chunk, payload: Block) -> list[Effect]:
         """Take a copy that this peer `awaits`, and have it hashed."""
         uploader = sender if offered.uploader is None else offered.uploader
-        data, commit = self.enrolled.format.read(payload), self.holdings.commitment_to
+        data = self.enrolled.format.read(payload)
+        commit = self.holdings.commitment_to
         self._hashing.add((sender, offered.chunk, uploader))
         key = self.context.key(Step.FORWARD, offered.chunk, sender)
         return [Compute(key, lambda: (uploader, data, commit(data)), data.nbytes)]
 
     def hashed(self, sender: int, chunk: int, uploader: int, data: Payload, commitment: bytes | None) -> list[Effect]:
         """Send an uploader's copy on, or keep that of a third member, if it is what the uploader has committed to."""
-        context, holdings, terms = self.context, self.holdings, self.context.terms
+        context = self.context
+        holdings = self.holdings
+        terms = self.context.terms
         self._hashing.discard((sender, chunk, uploader))
         # Substitution, and framing: a forwarder's false copy neither enters the sum nor counts against the uploader.
         if commitment is None or not holdings.is_committed(chunk, uploader, data, commitment):

@@ -33,7 +33,9 @@ class Pull:
             holdings: of the session; None if there is none.
             began: whether this peer is in the session and it has begun, so that uploads are due.
         """
-        context, terms, deadlines = self.context, self.context.terms, self.context.deadlines
+        context = self.context
+        terms = self.context.terms
+        deadlines = self.context.deadlines
         if not deadlines.is_due(Wait.REPEAT):
             return []
         deadlines.restart(Wait.REPEAT, deadlines.patience.seconds)
@@ -64,7 +66,8 @@ class Pull:
 
     def _missing_results(self, holdings: Holdings) -> Iterable[tuple[int, Part, int]]:
         """Yield (whom to ask, what) for each result that is signed, not here and not under way."""
-        context, results = self.context, self.context.statements.signed(Result, holdings.enrolled.id)
+        context = self.context
+        results = self.context.statements.signed(Result, holdings.enrolled.id)
         coming = {each.chunk for each in context.traffic.coming.values() if each.part is Part.RESULT}
         for chunk in results:
             is_here = holdings.has_result(chunk) or holdings.is_result_coming(chunk)
@@ -75,7 +78,8 @@ class Pull:
 
     def _missing_uploads(self, holdings: Holdings) -> Iterable[tuple[int, Part, int]]:
         """Yield the same for each upload that this peer is to sum."""
-        context, committed = self.context, self.context.statements.signed(Commitments, holdings.enrolled.id)
+        context = self.context
+        committed = self.context.statements.signed(Commitments, holdings.enrolled.id)
         for chunk, who in holdings.wanted():
             # A member that has not signed its commitments is still cutting chunks, and sends one after the other.
             is_idle = who in context.linked and who in committed and who not in context.traffic.coming
@@ -85,7 +89,9 @@ class Pull:
 
     def _whom_to_ask(self, holdings: Holdings, chunk: int, signer: int) -> int | None:
         """Return whom to ask for a result: its signer first, and after some time all that may have it, in turn."""
-        context, traffic, enrolled = self.context, self.context.traffic, holdings.enrolled
+        context = self.context
+        traffic = self.context.traffic
+        enrolled = holdings.enrolled
         since = traffic.signed_at.setdefault(chunk, context.deadlines.now)
         usual = 2 * context.deadlines.patience.seconds + usual_seconds(enrolled.format.size(chunk))
         if signer != context.terms.me and signer in context.linked and context.deadlines.now < since + usual:
@@ -99,7 +105,8 @@ class Pull:
 
     def answer_have(self, sender: int, have: Have, now: float, attempt: int, session: bytes) -> list[Effect]:
         """Send a member of the group the statements that it does not have."""
-        context, effects = self.context, list[Effect]()
+        context = self.context
+        effects = list[Effect]()
         is_member = sender in context.terms.group
         # Amplification: one short request is answered with many statements.
         if not is_member or not context.traffic.may_answer((sender, "have"), now, ANSWER_PAUSE):
@@ -121,7 +128,8 @@ class Pull:
         With `protection = 4` the same holds for a `Deal`. A liar can hide its own from this peer alone. The others
         would give the attempt up before this peer is ready, and count that against it.
         """
-        terms, ready = self.context.terms, self.context.statements.of(Ready, session)
+        terms = self.context.terms
+        ready = self.context.statements.of(Ready, session)
         kind: type[Content] = Ready if terms.me in ready else Deal
         if have.session != session or not (terms.guards.awaits_slow if kind is Ready else terms.guards.keeps_step):
             return []

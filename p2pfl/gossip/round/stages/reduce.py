@@ -56,7 +56,9 @@ class Reduce:
             masks: to take off the sums; None until they are known, and without masks.
             own_chunk: puts this peer's own chunk of this number among the uploads, for the deputy's sum.
         """
-        holdings, context, chunks = self.holdings, self.context, self.enrolled.own_chunks
+        holdings = self.holdings
+        context = self.context
+        chunks = self.enrolled.own_chunks
         effects = self._show_summands() + (self._sum(chunks[0], masks) if chunks else [])
         if len(chunks) < 2:
             return effects
@@ -76,8 +78,10 @@ class Reduce:
 
     def _show_summands(self) -> list[Effect]:
         """Show members that summed other uploads what the survivors signed for this peer: one may have signed twice."""
-        context, deadlines = self.context, self.context.deadlines
-        differing, self.holdings.differing = sorted(self.holdings.differing), set()
+        context = self.context
+        deadlines = self.context.deadlines
+        differing = sorted(self.holdings.differing)
+        self.holdings.differing = set()
         due = [
             who for who in differing if context.traffic.may_answer((who, "summands"), deadlines.now, deadlines.stage)
         ]
@@ -85,7 +89,10 @@ class Reduce:
 
     def _sum(self, chunk: int, masks: tuple[Mask, ...] | None) -> list[Effect]:
         """Sum a chunk, if this peer has not yet and holds all that it takes."""
-        context, holdings, enrolled, survivors = self.context, self.holdings, self.enrolled, self.certificate.survivors
+        context = self.context
+        holdings = self.holdings
+        enrolled = self.enrolled
+        survivors = self.certificate.survivors
         # Substitution: only uploads that match their signed commitments enter a sum.
         if holdings.is_summed(chunk) or not all(holdings.is_whole(chunk, who) for who in survivors):
             return []
@@ -99,7 +106,9 @@ class Reduce:
         order = survivors if terms is None else sorted(survivors, key=kept.__contains__)
         parts: list[Any] = [holdings.uploads[chunk, who][0] for who in order]
         holdings.forget_uploads(chunk)
-        members, parameters, chunks = len(enrolled.members), context.terms.parameters, len(enrolled.aggregators)
+        members = len(enrolled.members)
+        parameters = context.terms.parameters
+        chunks = len(enrolled.aggregators)
 
         def summed() -> tuple[Payload, bytes] | None:
             if terms is None or masks is None:
@@ -118,7 +127,8 @@ class Reduce:
 
     def release(self, chunk: int, result: Payload, commitment: bytes) -> list[Effect]:
         """Sign a result that this peer made, and send it to the group."""
-        context, session = self.context, self.enrolled.id
+        context = self.context
+        session = self.enrolled.id
         signed = context.statements.of(Result, session).get(chunk)
         if signed is not None and signed.digest != commitment:
             if not context.is_recounted or self.holdings.has_result(chunk) or chunk in self.holdings.verdicts:
@@ -143,14 +153,18 @@ class Reduce:
             own: what this peer uploaded. The average is written over it, unless it is a change: then what did not fit
                 into the words that were summed is left there.
         """
-        context, holdings, enrolled = self.context, self.holdings, self.enrolled
-        effects, survivors = list[Effect](), self.certificate.survivors
+        context = self.context
+        holdings = self.holdings
+        enrolled = self.enrolled
+        effects = list[Effect]()
+        survivors = self.certificate.survivors
         if context.base_digest is None or context.lacks_base(enrolled):
             return []
         is_summed = own.is_change and own.is_sent and context.terms.me in survivors and context.noise is None
         weight = own.weight if is_summed else None
         is_comparable = context.noise is None and own.is_change == bool(enrolled.base)
-        base, compared = context.base if enrolled.base else None, own.vector if is_comparable else None
+        base = context.base if enrolled.base else None
+        compared = own.vector if is_comparable else None
         for chunk, result in context.statements.of(Result, enrolled.id).items():
             if chunk not in holdings.arrived or chunk in holdings.decoding or chunk in holdings.results:
                 continue
@@ -189,11 +203,13 @@ class Reduce:
 
     def decoded(self, chunk: int, found: object) -> None:
         """Keep a result that was decoded. One that cannot be a sum counts as not received, and its signer as a liar."""
-        holdings, session = self.holdings, self.enrolled.id
+        holdings = self.holdings
+        session = self.enrolled.id
         holdings.decoding.discard(chunk)
         if isinstance(found, tuple):
             result, totals, distance = found
-            holdings.results[chunk], self._decoded[chunk] = result, (totals, distance)
+            holdings.results[chunk] = result
+            self._decoded[chunk] = (totals, distance)
             holdings.forget(chunk)
             return
         signed = self.context.statements.signed(Result, session).get(chunk)
@@ -215,7 +231,8 @@ class Reduce:
 
     def patch(self, base: Vector, own: Contribution) -> Vector:
         """Return a copy of the base, float32 [parameters], with the parts of the average that are here."""
-        patched, average = base.copy(), self._take_place(own)
+        patched = base.copy()
+        average = self._take_place(own)
         for part in self._parts():
             patched[part] = average[part]
         return patched
@@ -269,11 +286,16 @@ class Reduce:
 
     def is_hopeless(self) -> bool:
         """Return whether nobody could make the missing results, and nobody could for as long as making them takes."""
-        context, holdings, deadlines = self.context, self.holdings, self.context.deadlines
+        context = self.context
+        holdings = self.holdings
+        deadlines = self.context.deadlines
         if deadlines.now < context.traffic.quiet_at + deadlines.stage:
             return deadlines.lasts(Wait.HOPELESS, False, 0.0)
-        members, survivors, session = self.enrolled.members, self.certificate.survivors, self.enrolled.id
-        lists, results = acknowledged(context.statements, session), context.statements.signed(Result, session)
+        members = self.enrolled.members
+        survivors = self.certificate.survivors
+        session = self.enrolled.id
+        lists = acknowledged(context.statements, session)
+        results = context.statements.signed(Result, session)
         # Members in a later round still send results, but sum nothing any more.
         able = frozenset(who for who in context.reached if who == context.terms.me or context.heard_at(who) > -np.inf)
         aggregators = self.enrolled.aggregators

@@ -41,7 +41,8 @@ class Unmask:
             voted: the survivors that this peer voted for. If it voted for others than were certified, it reveals
                 nothing: then its own secrets serve neither set, whatever the other members did.
         """
-        context, certificate = self.context, self.certificate
+        context = self.context
+        certificate = self.certificate
         if self.masks is not None and not context.deadlines.is_due(Wait.REVEALS):
             return []
         # Split view: with reveals for two sets of survivors, colluders would get both secrets of one member.
@@ -83,7 +84,8 @@ class Unmask:
 
     def _accuse_dealers(self) -> list[Effect]:
         """Prove that silent members dealt false shares, and vote to go on without those of them that are in the sum."""
-        context, enrolled = self.context, self.certificate.enrolled
+        context = self.context
+        enrolled = self.certificate.enrolled
         if not context.terms.guards.proves_lies:
             return []
         returned = context.statements.signed(ReturnedShares, enrolled.id).values()

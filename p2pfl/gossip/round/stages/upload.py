@@ -69,11 +69,15 @@ class Upload:
 
     def take(self, vector: Vector, metrics: Metrics) -> None:
         """Take what local training gave: float32 [parameters], and its loss and steps."""
-        self.vector, self._metrics = vector, metrics
+        self.vector = vector
+        self._metrics = metrics
 
     def stop(self) -> None:
         """Send no more: this peer follows another session from now on. What was spent stays spent."""
-        self.is_sent, self.masked, self._roots, self._again = False, None, {}, {}
+        self.is_sent = False
+        self.masked = None
+        self._roots = {}
+        self._again = {}
 
     # Once
 
@@ -89,23 +93,28 @@ class Upload:
             holdings: of that session.
             secrets: this peer's; None without masks.
         """
-        context, enrolled, vector = self.context, began.enrolled, self.vector
+        context = self.context
+        enrolled = began.enrolled
+        vector = self.vector
         is_late = context.deadlines.is_over(Wait.COLLECT) or holdings.certificate is not None
         # Differencing: an update in two sums of different members shows in their difference.
         if self.is_spent or vector is None or is_late:
             return []
-        self.is_spent, self.is_change = True, bool(enrolled.base)
+        self.is_spent = True
+        self.is_change = bool(enrolled.base)
         if secrets is None:
             return [self._persist(enrolled.id)]
         base = context.base if enrolled.base else self._public_base
         chunks = len(enrolled.aggregators)
-        common, longest = context.named, self.longest
+        common = context.named
+        longest = self.longest
         if context.terms.may_stop and common is not None:
             adverts = context.statements.of(Advert, enrolled.attempt)
             alike = [who for who in enrolled.members if adverts[who].base == context.base_digest]
             # Known summands: the others may upload models that the attacker knows, and subtracts.
             if len(alike) < context.terms.min_survivors:
-                vector, self._metrics = common.copy(), Metrics()
+                vector = common.copy()
+                self._metrics = Metrics()
 
         def hide() -> MaskedVector:
             sent = shortened(vector, common, longest) if longest and common is not None else vector
@@ -115,7 +124,8 @@ class Upload:
 
     def hide(self, masked: MaskedVector, session: bytes) -> list[Effect]:
         """Take the vector under its masks."""
-        self.masked, self.clipped = masked, masked.clipped
+        self.masked = masked
+        self.clipped = masked.clipped
         self.vector = masked.values.view(np.float32)
         return [self._persist(session)]
 
@@ -127,13 +137,18 @@ class Upload:
 
     def cut_next(self, holdings: Holdings) -> list[Effect]:
         """Cut the next chunk. Members begin with different chunks, so that no aggregator gets all at once."""
-        context, enrolled, vector, masked = self.context, holdings.enrolled, self.vector, self.masked
-        me, certificate = context.terms.me, holdings.certificate
+        context = self.context
+        enrolled = holdings.enrolled
+        vector = self.vector
+        masked = self.masked
+        me = context.terms.me
+        certificate = holdings.certificate
         if vector is None or (certificate is not None and me not in certificate.survivors):
             return []  # nobody waits for the rest
         chunks = len(enrolled.aggregators)
         chunk = (enrolled.members.index(me) + 1 + len(self._roots)) % chunks
-        weight, metrics = self._weight, self._metrics
+        weight = self._weight
+        metrics = self._metrics
 
         def cut_one() -> tuple[Payload, bytes]:
             part: Payload = (
@@ -145,7 +160,8 @@ class Upload:
 
     def send(self, holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> list[Effect]:
         """Send a chunk that was cut, and cut the next one; after the last, sign the commitments to all."""
-        context, enrolled = self.context, holdings.enrolled
+        context = self.context
+        enrolled = holdings.enrolled
         self._roots[chunk] = commitment
         self._headers[chunk] = payload.data.cast("B")[:HEADER_BYTES].tobytes()
         if not context.is_checked or self.masked is None:
@@ -160,7 +176,8 @@ class Upload:
         self.is_sent = True
         if not context.is_checked:
             self.masked = None
-        round, chunks = context.terms.round, holdings.chunks
+        round = context.terms.round
+        chunks = holdings.chunks
         if context.are_headers_signed:
             effects += context.state(Headers(round, enrolled.id, tuple(self._headers[chunk] for chunk in chunks)))
         return effects + context.state(Commitments(round, enrolled.id, tuple(self._roots[chunk] for chunk in chunks)))
@@ -212,7 +229,8 @@ class Upload:
             return []
         if chunk in holdings.enrolled.own_chunks or chunk in holdings.recounting:
             holdings.sent[chunk] = payload
-        session, effects = holdings.enrolled.id, list[Effect]()
+        session = holdings.enrolled.id
+        effects = list[Effect]()
         for who in sorted(receivers):
             effects += self.context.send_chunk(who, session, Part.UPLOAD, chunk, payload)
         return effects

@@ -34,7 +34,8 @@ def fits(task: Task, model: nn.Module, pool: Examples) -> bool:
     """Return whether this tier supports a task: a perceptron with cross entropy, float32 inputs, and valid classes."""
     if type(task).loss is not Task.loss or pool.inputs.dtype != torch.float32:
         return False
-    found, targets = _widths(model), pool.targets
+    found = _widths(model)
+    targets = pool.targets
     classes = targets.dtype == torch.int64 and targets.ndim == 1
     is_flat = bool(found) and (pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten)
     return is_flat and classes and int(targets.min()) >= 0 and int(targets.max()) < found[-1]
@@ -59,7 +60,8 @@ class FusedKernel(Kernel):
                 f"{type(task).__name__}: the tier fused supports only nn.Sequential of Linear and ReLU, cross entropy, "
                 "float32 inputs and valid classes; use the tier stacked or vmap"
             )
-        found, order = _widths(model), layout(model)
+        found = _widths(model)
+        order = layout(model)
         classes = found[-1]
         self._classes = -(-classes // LANES) * LANES
         self.blocks = tuple(
@@ -101,7 +103,9 @@ class FusedKernel(Kernel):
         """
         peers, steps, batch = chosen.shape
         room = self._room(peers, batch)
-        values, deltas, line = room.values, room.deltas, room.line
+        values = room.values
+        deltas = room.deltas
+        line = room.line
         last = len(deltas) - 1
         # Making a view takes as long as a small product, so all views are made before the steps.
         by_step = chosen.transpose(0, 1).reshape(steps, -1)
@@ -109,7 +113,8 @@ class FusedKernel(Kernel):
         probabilities = torch.empty_like(by_step, dtype=torch.float32)
         biases = [bias.unsqueeze(1) for bias in params[1::2]]
         forward = list(zip(biases[:-1], values, params[:-2:2], values[1:], strict=False))
-        head, logits = params[-2].transpose(1, 2), deltas[last]
+        head = params[-2].transpose(1, 2)
+        logits = deltas[last]
         backward = [self._layer(i, params, out, room) for i in range(last, -1, -1)]
         for step in range(steps):
             torch.index_select(self._inputs, 0, by_step[step], out=room.inputs)
@@ -131,7 +136,8 @@ class FusedKernel(Kernel):
 
     def _layer(self, i: int, params: Sequence[Tensor], out: Sequence[Tensor], room: "_Room") -> "_Layer":
         head = i == len(room.deltas) - 1
-        delta, entering = room.deltas[i], room.values[i]
+        delta = room.deltas[i]
+        entering = room.values[i]
         left, right = (delta, entering) if head else (entering, delta)
         return _Layer(
             delta=delta,

@@ -92,7 +92,8 @@ class OwnOptimizer:
             self._held[part.start] = held, optimizer
         held, optimizer = self._held[part.start]
         for i, own in zip(self._moved, held, strict=True):
-            own.data, own.grad = params[i], gradients[i]
+            own.data = params[i]
+            own.grad = gradients[i]
         optimizer.step()
 
     def state(self) -> dict[str, Tensor]:
@@ -108,7 +109,8 @@ class OwnOptimizer:
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Go on from what `state` returned, which may be that of another instance for the same task and chunks."""
-        self._held, self._saved = {}, {}
+        self._held = {}
+        self._saved = {}
         for key, value in state.items():
             part, place, name = key.removeprefix(OWN).split("/")
             self._saved.setdefault(int(part), {}).setdefault(int(place), {})[name] = value.clone()

@@ -41,7 +41,8 @@ def layers(model: nn.Module, inputs: Tensor) -> list[Layer] | None:
     """Return a model's layers for inputs of this shape, [n, ...]; None if this tier does not support the model."""
     if inputs.ndim not in (2, 4) or not inputs.is_floating_point() or has_hooks(model):
         return None
-    planes, found = inputs.ndim == 4, []
+    planes = inputs.ndim == 4
+    found = []
     for module in _leaves(model):
         step = _on_planes(module) if planes else _on_rows(module)
         if step is None:

@@ -82,8 +82,10 @@ def verify_pure(task: Task, model: nn.Module) -> None:
 def _draws(task: Task, pool: Examples) -> bool:
     """Return whether a training step takes numbers from torch's global generator."""
     with torch.random.fork_rng([]), torch.no_grad(), suppress(Exception):  # the steps will say what is wrong
-        model, inputs = make_model(task).train(), pool.inputs[:2].cpu().clone()
-        model, state = model.to(inputs.dtype) if inputs.is_floating_point() else model, torch.get_rng_state()
+        model = make_model(task).train()
+        inputs = pool.inputs[:2].cpu().clone()
+        model = model.to(inputs.dtype) if inputs.is_floating_point() else model
+        state = torch.get_rng_state()
         task.loss(model(inputs), pool.targets[:2].cpu())
         return not torch.equal(state, torch.get_rng_state())
     return True
@@ -95,7 +97,8 @@ def verify_mapped(task: Task, pool: Examples) -> None:
     Raises:
         InvalidConfig: it cannot, as for recurrent layers.
     """
-    model, inputs = make_model(task).to(pool.inputs.device), pool.inputs[:2]
+    model = make_model(task).to(pool.inputs.device)
+    inputs = pool.inputs[:2]
     if inputs.is_floating_point():
         model = model.to(inputs.dtype)
     tensors = {name: value.detach()[None] for name, value in (*model.named_parameters(), *model.named_buffers())}
