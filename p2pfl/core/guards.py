@@ -19,7 +19,7 @@ class Guards(NamedTuple):
     checks_all: bool  # Sums in stars and in the clear are checked, and different last averages end in their median.
     forwards: bool  # Third members fetch an upload that an aggregator lacks.
     enrolls_all: bool  # Members refuse a session that leaves anybody out without cause.
-    suspends_for_failures: bool  # Members stand aside after a standstill, or after they kept sessions from beginning.
+    suspends_for_failures: bool  # Members are suspended after a standstill, or for keeping sessions from beginning.
     keeps_step: bool  # Members whose stages a liar has made longer than the others' still take part in time.
 
 

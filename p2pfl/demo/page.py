@@ -50,7 +50,10 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
     say(f"Four banks have {sum(BANKS.values()):,} made-up loans. {CARELESS} has mixed up its outcomes.")
     say(f"$ p2pfl serve {you.name} --page    # and p2pfl serve for each of the others")
     with ExitStack() as stack, suppress(KeyboardInterrupt):
-        peers = [stack.enter_context(serving(path / name, *["--page"] * (name == you.name))) for name in BANKS]
+        peers = []
+        for name in BANKS:
+            options = ["--page"] if name == you.name else []
+            peers.append(stack.enter_context(serving(path / name, *options)))
         until = partial(wait_until, path, peers)
         until(lambda: len(you.peer.linked) == len(others) and is_held(access.folder))
         others[0].propose(STUDY, tell=lambda _: None)

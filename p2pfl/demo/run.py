@@ -151,8 +151,8 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
     if settings.topology != "groups":
         graph = overlay(settings.topology, settings.peers, settings.seed)
         averaging = AveragingTerms.model_validate(_averaging(settings))
-        for fault in averaging_faults(settings.peers, averaging, graph):
-            raise InvalidConfig(fault)
+        if faults := list(averaging_faults(settings.peers, averaging, graph)):
+            raise InvalidConfig(faults[0])
     path.parent.mkdir(parents=True, exist_ok=True)
     if numbered:
         path = first_free(path)
@@ -210,13 +210,19 @@ def _make(path: Path) -> bool:
     return True
 
 
+def _clip_norm(settings: DemoSettings) -> float:
+    if settings.noise or settings.epsilon:
+        return CLIP_NORM
+    return LIARS_CLIP_NORM if settings.liar else 0.0
+
+
 def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     source = _bring_task(path, settings.task)
     terms = {
         "training": {
             "rounds": settings.rounds,
             **({} if settings.target else {"local_steps": settings.local_steps, "batch_size": settings.batch_size}),
-            "clip_norm": CLIP_NORM if settings.noise or settings.epsilon else LIARS_CLIP_NORM if settings.liar else 0.0,
+            "clip_norm": _clip_norm(settings),
             **_patience(settings),
         },
         "averaging": _averaging(settings),

@@ -171,7 +171,7 @@ class DenseRun:
         }
 
     def _restore(self, state: Mapping[str, Any]) -> None:
-        # Older states lack the first part, the last averages. Then the step limit begins at the peers' own models.
+        # Older states lack the first part, the last averages. Then the norm bound begins at the peers' own models.
         for part, kept in zip(reversed(self._memories), reversed(state["exchange"]), strict=False):
             part.kept = [rows.numpy() for rows in kept]
         for bill, (size, seconds) in zip(self._bills, state["bills"], strict=True):

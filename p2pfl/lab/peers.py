@@ -21,7 +21,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.contribution import noise_of, weight_for
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -198,9 +198,9 @@ class SimulatedPeer:
         """The trainer's state that belongs to the last checkpoint."""
         self._machine: Callable[[Resume | None], Machine]
         weight = weight_for(averaging, samples)
-        limit = StepLimit.of(charter, step, min(self._trainer.size, self._width))
+        limit = NormBound.of(charter, step, min(self._trainer.size, self._width))
         if averaging.topology != "groups":
-            plan = replace(Plan.for_peer(charter, peer), parameters=len(begun), max_step=max_step, step_limit=limit)
+            plan = replace(Plan.for_peer(charter, peer), parameters=len(begun), max_step=max_step, norm_bound=limit)
             self._neighbors = tuple(plan.weights)
             self._machine = lambda known: PeerMachine(plan, begun, known, weight)
             return
@@ -209,7 +209,7 @@ class SimulatedPeer:
             parameters=len(begun),
             fixed=self._trainer.fixed,
             max_step=max_step,
-            step_limit=limit,
+            norm_bound=limit,
         )
         keyring = SimulatedKeyring(SECRET, group.me, len(charter.members))
         entropy = random.Random(f"{seed}/entropy/{place}")  # noqa: S311 - a simulation must be repeatable

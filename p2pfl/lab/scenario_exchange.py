@@ -19,8 +19,8 @@ from p2pfl.lab.exchange.costs import Bill
 from p2pfl.lab.exchange.exchanges import Attacked, Compressed, Counted, Masked, Robust
 from p2pfl.lab.exchange.gossip_steps import Global, Repeated
 from p2pfl.lab.exchange.matrices import diagonal, groups_of
+from p2pfl.lab.exchange.norm_bound import Bounded, total_bounds_of
 from p2pfl.lab.exchange.presence import Present
-from p2pfl.lab.exchange.reaching import Reached, reaches_of
 from p2pfl.lab.settings.plugins import OwnPool, OwnRule, load_own
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
@@ -59,7 +59,7 @@ class ScenarioExchange:
         self._setup = setup
         self._schedules = schedules
         self._schedule = SideBySide(schedules)
-        self.memories: list[Reached | Compressed | Attacked] = []
+        self.memories: list[Bounded | Compressed | Attacked] = []
         self._rule = _rule_of(scenario)
         for schedule in schedules:
             self._verify(schedule)
@@ -79,7 +79,7 @@ class ScenarioExchange:
             made = Global(made, terms.global_every, self._schedules)
         if scenario.training.clip_norm:
             graph = schedule if isinstance(made, Mixing) and not self._grouped and terms.masks == "off" else None
-            made = Reached(made, reaches_of(scenario, start, grouped=self._grouped, median=is_median), graph)
+            made = Bounded(made, total_bounds_of(scenario, start, grouped=self._grouped, median=is_median), graph)
             self.memories.append(made)
         limit = None
         if terms.masks == "on":

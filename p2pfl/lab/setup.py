@@ -84,22 +84,12 @@ class Setup:
             verify_copies(self.task, self.data)
         if scenario.attackers.among(scenario.peers) and not (self.data.train.is_plain or _only_lies(scenario)):
             raise InvalidConfig("attackers poison only examples that are two tensors; take an attack on the updates")
-        order = layout(make_model(self.task))
-        terms = scenario.compression
         training = scenario.training
-        algorithm: Algorithm
-        if is_own(training.algorithm):
-            algorithm = load_own(scenario, "training.algorithm", Algorithm)
-        else:
-            algorithm = make_algorithm(training.algorithm, training.options, ChocoSgd(Identity(), terms.gamma))
+        algorithm = _algorithm_of(scenario)
+        order = layout(make_model(self.task))
         stays = [isinstance(algorithm, PartialSharing) and algorithm.stays(name) for name in order.names]
-        shapes = [shape for shape, own in zip(order.shapes, stays, strict=True) if not own]
-        self.compress: Compressor
-        if is_own(terms.name):
-            own_compressor = load_own(scenario, "compression.name", Compressor, {"shapes": tuple(shapes)})
-            self.compress = OwnCompressor(own_compressor)
-        else:
-            self.compress = compressor(terms.name, shapes, **terms.model_dump(exclude={"name", "options"}))
+        shared_shapes = [shape for shape, is_own_tensor in zip(order.shapes, stays, strict=True) if not is_own_tensor]
+        self.compress = _compressor_of(scenario, shared_shapes)
         self.shared: NDArray[np.int64] | None = None
         if any(stays):
             sizes = [math.prod(shape) for shape in order.shapes]
@@ -262,6 +252,21 @@ def _hold_constants(task: Task, data: Data) -> None:
     """Leave out of vectors what training does not change. All seeds then have the same frozen parameters."""
     model = untrained(task, 0)
     hold(task, model, constant_buffers(task, data) if float_buffers(model) else ())
+
+
+def _algorithm_of(scenario: Scenario) -> Algorithm:
+    training = scenario.training
+    if is_own(training.algorithm):
+        algorithm: Algorithm = load_own(scenario, "training.algorithm", Algorithm)
+        return algorithm
+    return make_algorithm(training.algorithm, training.options, ChocoSgd(Identity(), scenario.compression.gamma))
+
+
+def _compressor_of(scenario: Scenario, shapes: list[tuple[int, ...]]) -> Compressor:
+    terms = scenario.compression
+    if is_own(terms.name):
+        return OwnCompressor(load_own(scenario, "compression.name", Compressor, {"shapes": tuple(shapes)}))
+    return compressor(terms.name, shapes, **terms.model_dump(exclude={"name", "options"}))
 
 
 def _verify_simulable(scenario: Scenario, task: Task) -> None:

@@ -1,6 +1,6 @@
 """Whether a member's held-out examples clearly reject a model, beside another one. Nothing here leaves the member.
 
-The step limit bounds how far a liar moves the model, and not how much harm that does: turning the last layer round is a
+The norm bound bounds how far a liar moves the model, and not how much harm that does: turning the last layer round is a
 short step. So each member judges for itself. Losses are those of `p2pfl.learning.trainers.validation_curve`, which
 forgives a model that it does not know the member's shares of the classes.
 """

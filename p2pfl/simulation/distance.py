@@ -1,7 +1,7 @@
 """The invariant that no adopted average is farther from the honest members' mean than the charter promises.
 
 The bounds are those of docs/design/secure-averaging.md, computed a second time, independently of
-`p2pfl.gossip.limits.total_limit`:
+`p2pfl.gossip.norm_bound`:
 
 | setting | an average is |
 |---|---|
@@ -134,7 +134,7 @@ class NearHonestMean(Check):
         self._released.pop(peer.place, None)
 
     def _verify_step(self, peer: PeerView, checkpoint: Checkpoint, before: Vector) -> None:
-        """Check the step limit. A restarted peer may not have the checkpoint that it asked for last."""
+        """Check the norm bound. A restarted peer may not have the checkpoint that it asked for last."""
         promise = self._promise
         known = self._released.get(peer.place, -1)
         self._released[peer.place] = checkpoint.released

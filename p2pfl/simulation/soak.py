@@ -97,8 +97,11 @@ class Failure:
             for name in ("group", "peers", "topology", "bits", "protection")
             if (value := getattr(self.case, name)) != getattr(usual, name)
         ]
-        flags = " --no-masks" * (not self.case.masked) + " --weighted" * self.case.weighted
-        return f"p2pfl replay --seed {self.case.seed} --mix {self.case.mix}{''.join(options)}{flags}"
+        if not self.case.masked:
+            options.append(" --no-masks")
+        if self.case.weighted:
+            options.append(" --weighted")
+        return f"p2pfl replay --seed {self.case.seed} --mix {self.case.mix}{''.join(options)}"
 
 
 def run_cases(cases: Sequence[Case]) -> list[Failure]:

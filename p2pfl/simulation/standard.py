@@ -28,7 +28,7 @@ from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -151,9 +151,9 @@ def _plans(case: Case) -> tuple[tuple[GroupPlan, ...], tuple[Plan, ...], tuple[i
     settling = () if case.topology == "groups" else tuple(Plan.for_peer(charter, peer) for peer in charter.roster())
     weights = tuple(weight_for(charter.averaging, place + 1) for place in range(case.peers))
     plans = (GroupPlan.for_peer(charter, peer) for peer in charter.roster())
-    limit = StepLimit.of(charter, case.clip_norm, case.words)
+    limit = NormBound.of(charter, case.clip_norm, case.words)
     changed = (
-        replace(plan, max_step=case.clip_norm, has_median=case.median, are_measured=case.measured, step_limit=limit)
+        replace(plan, max_step=case.clip_norm, has_median=case.median, are_measured=case.measured, norm_bound=limit)
         for plan in plans
     )
     return tuple(changed), settling, weights
@@ -201,9 +201,12 @@ def standard_network(
     last = case.rounds if settling else math.inf
     promise = _promise(case, plans[0], initial)
     initial.flags.writeable = False
-    averages = (MediansComputed if case.median else MeansComputed if plans[0].combines else AveragesComputed)(
-        initial, bounds, FixedPoint(CLIP), last, FixedPoint(CHANGE_CLIP, 16), promise.radius
-    )
+    kind = AveragesComputed
+    if case.median:
+        kind = MediansComputed
+    elif plans[0].combines:
+        kind = MeansComputed
+    averages = kind(initial, bounds, FixedPoint(CLIP), last, FixedPoint(CHANGE_CLIP, 16), promise.radius)
     averages.medians_from = case.rounds if guards_of(case.protection).checks_all else math.inf
     if isinstance(averages, MediansComputed):
         averages.groups = len(plans[0].groups(Round(0)))

@@ -19,7 +19,7 @@ from tests.lab.test_simulate import scenario
 from tests.lab.test_sweep import swept
 
 REMEMBERING = {
-    "a liar under the step limit": {
+    "a liar under the norm bound": {
         "training": {"clip_norm": 0.05}, "attackers": {"attack": "sign-flip", "count": 1, "strength": 100.0},
     },
     "compressed, with liars and absences": {
@@ -61,7 +61,7 @@ def test_a_stopped_run_ends_with_the_same_bits(values, tmp_path):
 
 
 @pytest.mark.parametrize("values", [{}, {"attackers": {"attack": "sign-flip", "count": 1, "strength": 1.0}}], ids=str)
-def test_a_state_from_before_the_step_limit_goes_on(values, tmp_path):
+def test_a_state_from_before_the_norm_bound_goes_on(values, tmp_path):
     """It lacks the last averages. What else the exchange kept must not take their place."""
     asked, seen = scenario(training={"clip_norm": 0.5}, **values), []
     with pytest.raises(KeyboardInterrupt):

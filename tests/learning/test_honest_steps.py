@@ -1,4 +1,4 @@
-"""The step limit covers all kinds of charters, and leaves room for what honest members do under them."""
+"""The norm bound covers all kinds of charters, and leaves room for what honest members do under them."""
 
 import numpy as np
 import pytest
@@ -27,7 +27,7 @@ from tests.pump import charter_for
 def test_a_peer_limits_its_model_and_nothing_behind_it(tmp_path, settings, step):
     federation = prepare_demo(tmp_path / "run", DemoSettings(peers=4, liar="none", **settings))
     peer = Peer.prepare(federation.homes[0])
-    limit = peer.plan.step_limit
+    limit = peer.plan.norm_bound
     assert limit.step == pytest.approx(step, rel=0.02)
     assert limit.values == peer.federation.charter.model.parameters
     assert limit.has_statistics == ("task" in settings)

@@ -18,7 +18,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.proven import verify_average
 from p2pfl.gossip.group.training import LocalTraining
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.node.charter.change import with_settings
@@ -169,10 +169,10 @@ def test_a_member_that_lacks_one_link_begins_with_its_group():
 
 
 @pytest.mark.parametrize("median", [False, True])
-def test_a_false_update_in_another_group_is_held_by_the_step_limit(median, monkeypatch):
+def test_a_false_update_in_another_group_is_held_by_the_norm_bound(median, monkeypatch):
     """Without `clip_norm`, the limit follows the own steps. That the own group's average is near does not suffice."""
     plans, *others = plans_of(Case(1, peers=20, rounds=1, masked=False, median=median))
-    limited = tuple(replace(plan, step_limit=StepLimit(0.0, 64, local_steps=10)) for plan in plans)
+    limited = tuple(replace(plan, norm_bound=NormBound(0.0, 64, local_steps=10)) for plan in plans)
     monkeypatch.setattr(standard, "plans_of", lambda _: (limited, *others))
     lies = tuple(Lie(0.0, group[0], "clip") for group in plans[0].groups(Round(0))[: 3 if median else 1])
     network = standard_network(Case(1, "none", Schedule(lies), peers=20, rounds=1, masked=False, median=median))

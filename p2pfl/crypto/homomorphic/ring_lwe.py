@@ -104,7 +104,8 @@ class MatrixHolder:
     """
 
     def __init__(self, suite: Suite, salt: bytes, matrix: Any, entropy: Entropy) -> None:
-        self._random, self._is_sparse = _Random(suite, entropy), scipy.sparse.issparse(matrix)
+        self._random = _Random(suite, entropy)
+        self._is_sparse = scipy.sparse.issparse(matrix)
         self._by_output = scipy.sparse.csr_array(matrix) if self._is_sparse else matrix
         self._by_row = scipy.sparse.csc_array(matrix).astype(np.uint32) if self._is_sparse else None
         self._pieces = [slice(at, at + PIECE) for at in range(0, matrix.shape[0], PIECE)]
@@ -126,11 +127,15 @@ class MatrixHolder:
         if piece.start in self._hinted:  # The mean of many hints would have no error, and so reveal M.
             raise ValueError("each hint is made once")
         self._hinted.add(piece.start)
-        r, some, blocks = self._r[piece], self._by_output[piece], self._a.shape[1]
+        r = self._r[piece]
+        some = self._by_output[piece]
+        blocks = self._a.shape[1]
         total = np.zeros((3, len(r), N), np.int64)
         for first in range(0, blocks, 32):  # Sums over 32 blocks stay exact in 53 bits.
-            a, part = self._a[:, first : first + 32], some[:, max(first - 1, 0) * N : (first + 31) * N]
-            x, begin = np.zeros((len(r), a.shape[1] * N)), 0 if first else N
+            a = self._a[:, first : first + 32]
+            part = some[:, max(first - 1, 0) * N : (first + 31) * N]
+            x = np.zeros((len(r), a.shape[1] * N))
+            begin = 0 if first else N
             x[:, :begin] = r[:, :begin]
             x[:, begin : begin + part.shape[1]] = part.toarray() if self._is_sparse else part
             total += _backward((_forward(x.reshape(len(r), -1, N)).transpose(2, 0, 1).copy() @ a).T.copy())
@@ -154,7 +159,8 @@ class VectorHolder:
     """The label holder. One query serves all partners."""
 
     def __init__(self, suite: Suite, salt: bytes, rows: int, entropy: Entropy) -> None:
-        self._random, self._rows = _Random(suite, entropy), rows
+        self._random = _Random(suite, entropy)
+        self._rows = rows
         self._a = _forward(public_polynomials(suite, salt, rows))
 
     def encrypt(self, vector: Array) -> tuple[Array, Array]:
@@ -165,8 +171,10 @@ class VectorHolder:
         """
         if not np.abs(vector).max() < 2**31 - 1:
             raise ValueError("the vector has an entry that is too large, or is no number")
-        secret, blocks = self._random.ternary(N), self._a.shape[1]
-        s, query = _forward(secret), np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
+        secret = self._random.ternary(N)
+        blocks = self._a.shape[1]
+        s = _forward(secret)
+        query = np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
         plain = np.zeros(blocks * N, np.int64)
         plain[N : N + self._rows] = (vector * WORD).astype(np.int64) + WORD // 2
         for first in range(0, blocks, 4):  # Pieces that stay in the cache.

@@ -73,13 +73,12 @@ def charter_values(
     Raises:
         InvalidConfig: the terms have a key that only the consortium may set.
     """
-    for key in sorted(terms.keys() & BaseCharter.model_fields.keys()):
-        raise InvalidConfig(f"the job's terms set {key}, which only the consortium's charter may set")
-    entries = [
-        member.model_dump() | {"salt_commitment": None if approval is None else approval.commitment}
-        for member in sorted(version.members, key=lambda each: each.name)
-        if member.name in members
-        for approval in [members[member.name]]
-    ]
+    if reserved := terms.keys() & BaseCharter.model_fields.keys():
+        raise InvalidConfig(f"the job's terms set {min(reserved)}, which only the consortium's charter may set")
+    entries = []
+    for member in sorted(version.members, key=lambda each: each.name):
+        if member.name in members:
+            approval = members[member.name]
+            entries.append(member.model_dump() | {"salt_commitment": None if approval is None else approval.commitment})
     shared = version.model_dump(include={"security", "relays"})
     return {**terms, **shared, "name": charter_name(job), "members": entries}

@@ -45,7 +45,8 @@ class JobEntries:
         by_author = self._by_type.setdefault(type(content), {})
         insort(by_author.setdefault(entry.author, []), entry, key=lambda each: (each.body.at, each.id))
         if isinstance(content, Propose):
-            self.proposal, self.proposer = content, entry.author
+            self.proposal = content
+            self.proposer = entry.author
 
     def of(self, kind: type[C], author: str | None = None) -> Iterator[tuple[Entry, C]]:
         """Yield the entries of one type with their contents, of one author or of all: by author, its time, and id."""
@@ -85,18 +86,12 @@ class Ledger:
         self.last: dict[tuple[str, str], str] = {}
         self._places: dict[str, int] = {}
 
-    def add_version(self, version: Version) -> None:
-        """Note a version."""
-        digest = version.charter.hash().hex()
-        self.versions.setdefault(digest, version)
-        if not self.present or version.charter.version > self.versions[self.present].charter.version:
-            self.present = digest
-
     def add(self, entry: Entry) -> None:
         """Add an entry that has been verified, unless it is here."""
         if entry.id in self._places:
             return
-        body, job = entry.body, entry.job
+        body = entry.body
+        job = entry.job
         self._places[entry.id] = len(self.entries)
         self.entries.append(entry)
         self.counts[body.version, body.author] += 1

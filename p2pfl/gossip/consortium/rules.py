@@ -103,7 +103,8 @@ def proposal_of(job: JobEntries) -> Propose:
 
 def lineups(ledger: Ledger, job: JobEntries) -> list[Participants]:
     """Return the valid starts of a job. Only a proposer that lies, or whose backup was restored, writes two."""
-    proposal, valid = proposal_of(job), []
+    proposal = proposal_of(job)
+    valid = []
     invited = set(proposal.invited)
     approvals = {entry.id: (entry.author, content) for entry, content in job.of(Approve)}
     # Grouped once, so that a dishonest member's many starts and signatures cost their sum, and not their product.
@@ -122,7 +123,8 @@ def _signs(
     ledger: Ledger, job: JobEntries, signs: Iterable[tuple[str, Sign]], members: Mapping[str, Approve]
 ) -> dict[str, Sign]:
     """Return the signatures of the charter that most members have signed. An honest member signs only the right one."""
-    version, name = ledger.versions[job.version].charter, charter_name(job.id)
+    version = ledger.versions[job.version].charter
+    name = charter_name(job.id)
     by_charter: dict[str, dict[str, Sign]] = {}
     for author, sign in signs:
         member = version.member(author)
@@ -136,7 +138,8 @@ def _signs(
 
 def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     """Return how far a job is for the member `me`; for an auditor, `me` is empty."""
-    proposal, own_sign = proposal_of(job), job.first(Sign, me)
+    proposal = proposal_of(job)
+    own_sign = job.first(Sign, me)
     ends = job.firsts(End)
     refused = set(job.firsts(Refuse))
     gone = refused | ends.keys()
@@ -146,9 +149,11 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     lineup = max(starts, key=lambda each: (me in each.members, each.is_in_force), default=None)
     waits_for: Iterable[str]
     if lineup is not None and lineup.is_in_force:
-        state, waits_for = _outcome(lineup, ends, me), lineup.members.keys() - ends.keys()
+        state = _outcome(lineup, ends, me)
+        waits_for = lineup.members.keys() - ends.keys()
     elif job.first(Withdraw, job.proposer) is not None:
-        state, waits_for = State.WITHDRAWN, ()
+        state = State.WITHDRAWN
+        waits_for = ()
     elif lineup is not None:
         out = gone & lineup.members.keys()
         state = _dead_state(out, refused) if out else State.SIGNING
@@ -222,7 +227,8 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
     """
     if job.first(Approve, me) is None or job.first(End, me) is not None or has_other_key(ledger, job.version, me):
         return None
-    seen, has_signed = standing(ledger, job, me), job.first(Sign, me) is not None
+    seen = standing(ledger, job, me)
+    has_signed = job.first(Sign, me) is not None
     is_old = is_stale(job, me, now)
     lineup = seen.lineup if seen.lineup is not None and me in seen.lineup.members else None
     if lineup is not None and lineup.is_in_force:
@@ -252,7 +258,8 @@ def start_of(ledger: Ledger, job: JobEntries) -> Start:
     Raises:
         InvalidConfig: they are too few.
     """
-    seen, needed = standing(ledger, job, job.proposer), proposal_of(job).min_members
+    seen = standing(ledger, job, job.proposer)
+    needed = proposal_of(job).min_members
     if len(seen.approved) < needed:
         raise InvalidConfig(
             f"job {job.id[:8]} needs {needed} members, and only {', '.join(seen.approved) or 'nobody'} approved; wait "
@@ -329,7 +336,8 @@ def verify_budget(spent: Iterable[Mapping[str, float]], cost: Mapping[str, float
     Raises:
         InvalidConfig: it does not.
     """
-    earlier, what = list(spent), f"the data set {dataset} has a privacy budget of epsilon {budget:g}"
+    earlier = list(spent)
+    what = f"the data set {dataset} has a privacy budget of epsilon {budget:g}"
     if not cost:
         raise InvalidConfig(f"{what}, and this job adds no noise; refuse it, or choose another data set")
     total = total_epsilon([*earlier, cost])

@@ -1,6 +1,6 @@
 """What a peer does with averages and models that are out of bounds, because somebody contributed a false update.
 
-An average is moved back to within the step limit of the last one, and to where honest members can have taken it. A
+An average is moved back to within the norm bound of the last one, and to where honest members can have taken it. A
 model beyond the range of a masked sum is cut off at the range. Neither ends the run.
 """
 
@@ -18,11 +18,8 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.limits.measured_limit import OwnSteps
-from p2pfl.gossip.limits.statistic_limit import Jumps
-from p2pfl.gossip.limits.step_limit import FAR, STEPS, StepLimit, clipped, step_toward
-from p2pfl.gossip.limits.total_limit import Reach
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.norm_bound import FAR, STEPS, Jumps, NormBound, OwnSteps, TotalBound, clipped, step_toward
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 _INSIDE = 1.0 - 2.0**-20
@@ -39,18 +36,21 @@ class Bounds:
         weight: this peer's in a sum, in units of 1 / WEIGHT_ONE.
 
     Attributes:
-        steps: has the step limit.
+        steps: this peer's own steps, and the norm bound that follows from them.
     """
 
     def __init__(self, plan: GroupPlan, initial: Vector, masks: MaskTerms | None, weight: int) -> None:
-        self._plan, self.steps = plan, OwnSteps(plan.step_limit, initial)
-        self._reach = _reach_of(plan, initial, masks) if plan.max_step else None
+        self._plan = plan
+        self.steps = OwnSteps(plan.norm_bound, initial)
+        self._total_bound = _total_bound_of(plan, initial, masks) if plan.max_step else None
         # A model that never fitted into the sums is the charter's fault, and an error.
         self._clip = math.inf if masks is None or _beyond(initial, masks.clip) else masks.clip
         self._has_noise = masks is not None and masks.noise is not None
-        self._weight, self._ranges = weight, 0 if masks is None else masks.ranges
-        self._unscaled = initial if plan.step_limit is not None and plan.step_limit.has_statistics else None
-        self._statistics = None if plan.step_limit is None else plan.step_limit.statistics
+        self._weight = weight
+        self._ranges = 0 if masks is None else masks.ranges
+        self._unscaled = initial if plan.norm_bound is not None and plan.norm_bound.has_statistics else None
+        """The initial model, if it lacks the statistics of the table's columns that the first average brings."""
+        self._statistics = None if plan.norm_bound is None else plan.norm_bound.statistics
         self._own = None if self._statistics is None else self._statistics.of(initial)
         """The statistics after this peer's last steps."""
         self._jumps = Jumps(0 if self._own is None else len(self._own))
@@ -68,49 +68,59 @@ class Bounds:
         return self.steps.note(trained, start, has_statistics=has_statistics)
 
     def step(self, average: Vector, round: Round, before: Carried, at_most: float = math.inf) -> tuple[Vector, float]:
-        """Return what this peer takes over of an average, float32 [values], and how many step limits that is away.
+        """Return what this peer takes over of an average, float32 [values], and how many norm bounds that is away.
 
-        After training there is no step limit, because all members must end with the same bits, whatever they had.
+        After training there is no norm bound, because all members must end with the same bits, whatever they had.
 
         `at_most` is an upper bound of the average's L2 distance from the base, to three digits. Nothing follows from a
         distance below one honest step. So below that the bound stands for it, which saves a pass over both vectors.
         """
-        plan, limit, distance = self._plan, self.steps.limit, 0.0
-        # Model poisoning: a false update may move the model no farther than the step limit.
-        if limit is not None and round < plan.rounds:
-            part, age = plan.part(round), self._age(round, before)
-            base, radius = part.of(before.base), limit.radius(age + plan.parts - 1)
-            values = part.count_below(limit.values)
-            if limit.has_statistics and clipped(average, base, radius + math.sqrt(values), values)[1] > 1:
-                # No training mends statistics that were moved. First ones are kept if possible: they are sent once.
-                if self._statistics is not None and part.is_whole and self._lacks_statistics(before):
-                    base = self._statistics.first(average, base)
-                return limit.without_tracker(base), math.inf
+        plan = self._plan
+        bound = self.steps.bound
+        distance = 0.0
+        # Model poisoning: a false update may move the model no farther than the norm bound.
+        if bound is not None and round < plan.rounds:
+            part = plan.part(round)
+            age = self._age(round, before)
+            radius = bound.radius(age + plan.parts - 1)
+            if bound.has_statistics and _has_false_moments(average, before.base, part, bound, radius):
+                return bound.without_tracker(self._instead_of(average, part, before)), math.inf
             if at_most < 0.99 * radius / STEPS:
                 distance = at_most / radius
-            elif not self._lacks_statistics(before):
-                average, distance = _step_of_weights(average, before.base, part, limit, radius)
+            elif not self._lacks_statistics(before):  # The first statistics are a long step, and rightly so.
+                average, distance = _step_of_weights(average, before.base, part, bound, radius)
                 self.steps.note_average(distance)
-                average = limit.without_tracker(average) if distance > 1 else average
-            average = self._with_near_statistics(average, round, before, limit, age)
+                if distance > 1:
+                    average = bound.without_tracker(average)
+            average = self._with_near_statistics(average, round, before, bound, age)
         if self._ranges and round < plan.rounds:
-            common = limit if limit is plan.step_limit else None  # All members need the same ranges.
-            average = within(average, self._ranges, math.inf if common is None else common.radius(plan.parts))
+            # All members need the same ranges, so a bound that this peer has measured itself does not count.
+            is_common = bound is plan.norm_bound
+            farthest = bound.radius(plan.parts) if bound is not None and is_common else math.inf
+            average = within(average, self._ranges, farthest)
         self._moved_in = max(self._moved_in, round)
         return self.adopted(average, round), distance
 
+    def _instead_of(self, average: Vector, part: ModelPart, before: Carried) -> Vector:
+        """Return what this peer keeps in place of an average with false moments, which no training would mend."""
+        base = part.of(before.base)
+        # The first statistics are sent only once, so they are taken if they can be right.
+        if self._statistics is not None and part.is_whole and self._lacks_statistics(before):
+            return self._statistics.first(average, base)
+        return base
+
     def _with_near_statistics(
-        self, average: Vector, round: Round, before: Carried, limit: StepLimit, age: int
+        self, average: Vector, round: Round, before: Carried, bound: NormBound, age: int
     ) -> Vector:
         """Stop a liar that adds a little to the coarse place of a statistic, which the L2 norm hardly counts."""
         if self._statistics is None or self._own is None:
             return average
         part = self._plan.part(round)
-        floor = max(limit.radius(age), float(self._lacks_statistics(before)))
+        floor = max(bound.radius(age), float(self._lacks_statistics(before)))
         whole = part.put(before.base, average)
         allowed = self._statistics.allowed(before.base, self._own, age, floor)
         distances = self._statistics.distances(whole, before.base)
-        if limit.has_statistics:  # No training mends a table's moments, so they never follow.
+        if bound.has_statistics:  # No training mends a table's moments, so they never follow.
             allowed = np.where(distances > allowed, 0.0, allowed)
         else:
             allowed = self._jumps.allowed(distances, allowed)
@@ -122,13 +132,17 @@ class Bounds:
 
         An average of a part leaves the other values as old as they were. So an age counts until all had their turn.
         """
-        parts, age = self._plan.parts, max(1, round - max(before.released, self._moved_in))
-        until = round + parts - 1 + (-round % parts if self._plan.draws_parts else 0)
+        parts = self._plan.parts
+        age = max(1, round - max(before.released, self._moved_in))
+        until = round + parts - 1
+        if self._plan.draws_parts:  # Each cycle has another order, so only the next whole cycle reaches all values.
+            until += -round % parts
         self._ages = {last: old for last, old in self._ages.items() if last >= round and parts > 1}
         self._ages[until] = max(age, self._ages.get(until, 0))
         return max(self._ages.values())
 
     def _lacks_statistics(self, held: Carried) -> bool:
+        """Return whether this peer still waits for the first statistics of the table's columns."""
         return self._unscaled is not None and (held.released == NO_ROUND or np.array_equal(held.base, self._unscaled))
 
     def adopted(self, average: Vector, round: Round) -> Vector:
@@ -137,8 +151,8 @@ class Bounds:
         Whichever other average they had before, all members take over the same.
         """
         limited = average
-        if self._reach is not None:
-            limited = self._reach.limit(average, round, self._plan.part(round).of(self._reach.initial))
+        if self._total_bound is not None:
+            limited = self._total_bound.limit(average, round, self._plan.part(round).of(self._total_bound.initial))
         # With noise, what must fit into a sum is the base, and not the model.
         return self._cut(limited, self._clip)[0] if self._has_noise else limited
 
@@ -151,16 +165,25 @@ class Bounds:
 
     @staticmethod
     def _cut(vector: Vector, clip: float) -> tuple[Vector, int]:
+        """Return a vector within the range of a sum, and how many values were cut off; see `_beyond`."""
         beyond = _beyond(vector, clip)
         most = np.float32(clip * _INSIDE)
         return (np.clip(vector, -most, most), beyond) if beyond else (vector, 0)
 
 
+def _has_false_moments(average: Vector, base: Vector, part: ModelPart, bound: NormBound, radius: float) -> bool:
+    """Return whether an average is farther away than steps and the moments of a table, each at most 1, can explain."""
+    values = part.count_below(bound.values)
+    _, distance = clipped(average, part.of(base), radius + math.sqrt(values), values)
+    return distance > 1
+
+
 def _step_of_weights(
-    average: Vector, base: Vector, part: ModelPart, limit: StepLimit, radius: float
+    average: Vector, base: Vector, part: ModelPart, bound: NormBound, radius: float
 ) -> tuple[Vector, float]:
-    """Return `step_toward` for the average of a part of `base`. Running statistics have a limit of their own."""
-    running, values = limit.running, part.count_below(limit.values)
+    """Return `step_toward` for the average of a part of `base`. Running statistics have a bound of their own."""
+    running = bound.running
+    values = part.count_below(bound.values)
     if running is None:
         return step_toward(average, part.of(base), radius, values)
     whole = part.put(base, average)
@@ -181,12 +204,14 @@ def _beyond(vector: Vector, clip: float) -> int:
     return beyond if beyond > MAX_CLIPPED * len(vector) else 0
 
 
-def _reach_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -> Reach:
-    least, members = plan.min_weight / WEIGHT_ONE, len(plan.roster)
+def _total_bound_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -> TotalBound:
+    least = plan.min_weight / WEIGHT_ONE
+    members = len(plan.roster)
     shares = members / (1 + (plan.min_survivors - 1) * least)
     if masks is None:
-        return Reach(initial, plan.max_step, plan.rounds, shares, has_median=plan.has_median)
+        return TotalBound(initial, plan.max_step, plan.rounds, shares, has_median=plan.has_median)
+    # Models and changes are summed in words of different sizes; the coarser one rounds more.
     kinds = [masks] if masks.change_clip is None else [masks, masks.of(b"any base")]
     step = max(kind.ring(min(members, MAX_GROUP)).step for kind in kinds)
     noise = 0.0 if masks.noise is None else masks.noise.deviation / math.sqrt(plan.min_survivors)
-    return Reach(initial, plan.max_step, plan.rounds, shares, noise, step / least, masks.clip, plan.has_median)
+    return TotalBound(initial, plan.max_step, plan.rounds, shares, noise, step / least, masks.clip, plan.has_median)

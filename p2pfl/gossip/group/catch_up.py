@@ -45,19 +45,19 @@ class FallingBehind:
         # A certified sum gets all its time, unless the others are rounds ahead: restarted members never finish it.
         is_certified = session.survivors is not None and session.is_member
         if session.outcome is not None or (is_certified and not self._is_abandoned(session, status)):
-            self.leave_at = None if is_certified else self.leave_at
+            if is_certified:
+                self.leave_at = None
             return
         if not status.is_behind:
             self.leave_at = None
             return
         if self.leave_at is None:
             session.pull()
-        # Members that are in this round together may be finishing it without one that died.
-        until = (
-            now
-            if status.is_forgotten and not is_certified
-            else now + (LONGEST_SUM if status.is_together else 1) * stage
-        )
+        until: float = now + stage
+        if status.is_forgotten and not is_certified:
+            until = now
+        elif status.is_together:  # The members in this round may be finishing it without one that died.
+            until = now + LONGEST_SUM * stage
         self.leave_at = until if self.leave_at is None else min(self.leave_at, until)
         # The wait for votes can last longer than the others stay with the last average.
         awaits_votes = session.spent and session.wakes_at is not None and not status.is_overtaken
@@ -92,8 +92,12 @@ class CatchUp:
         """The members that were asked for the average itself, and until when each has time."""
         self._offered: dict[int, float] = {}
         """Those whose transfer has begun, and from when on it takes longer than usual."""
-        self._may_ask_again = self.is_final = False
-        self._stage = self._proofs_due = self._give_up_at = self.wakes_at = 0.0
+        self._may_ask_again = False
+        self._stage = 0.0
+        self._proofs_due = 0.0
+        self._give_up_at = 0.0
+        self.is_final = False
+        self.wakes_at = 0.0
         self.collected_in = NO_ROUND
 
     @property
@@ -167,9 +171,12 @@ class CatchUp:
         # After a transfer has failed, all are asked at once. Otherwise each liar could take the time for one.
         has_failed = any(now >= self._due[place] for place in self._offered)
         # Transfers share this peer's link, so until then a slow one gets only one other beside it.
-        in_time = proved.keys() - self._slow(now) if has_failed or len(self._offered) == 1 else proved.keys()
-        coming = max((proved[place].round for place in in_time if now < self._due.get(place, now)), default=-1)
-        left = [(place, each) for place, each in proved.items() if place not in self._due and each.round > coming]
+        in_time = set(proved)
+        if has_failed or len(self._offered) == 1:
+            in_time -= self._slow(now)
+        newest_coming = max((proved[place].round for place in in_time if now < self._due.get(place, now)), default=-1)
+        unasked = [(place, each) for place, each in proved.items() if place not in self._due]
+        left = [(place, each) for place, each in unasked if each.round > newest_coming]
         return left if has_failed else sorted(left, key=lambda each: -each[1].round)[:1]
 
     def _is_in_vain(self, wanted: Round, now: Seconds) -> bool:
@@ -200,7 +207,7 @@ class CatchUp:
     def on_proven(self, place: int, released: Released, wanted: Round) -> None:
         """Note the average that a member has proved to hold, unless it is old or the member has had its turn.
 
-        Neither if members combined the groups' averages in its round: a single one may be a liar's.
+        If members combined the groups' averages in its round, it is not asked for: a single one may be a liar's.
         """
         self._answered.add(place)
         if self._plan.collects(released.round):

@@ -32,8 +32,7 @@ def round_ended(
     round_number = session.terms.round
     leader = session.leader()
     totals = session.totals
-    alone = "a committee settles the last average" if plan.has_committee(round_number) else ""
-    alone = alone if plan.graph is None else "in no star this round"
+    reason = _why_alone(plan, round_number) if len(session.terms.group) <= 1 else ""
     return RoundEnded(
         round=round_number,
         seconds=round(seconds, 6),
@@ -48,7 +47,7 @@ def round_ended(
         leader="" if leader is None else names[leader],
         evidence="" if session.id == NO_SESSION else session.id.hex(),
         steps=training.steps,
-        reason="" if len(session.terms.group) > 1 else alone,
+        reason=reason,
         group_loss=None if totals is None else totals.loss,
         group_steps=None if totals is None else totals.steps,
         weight=0.0 if totals is None else totals.weight / WEIGHT_ONE,
@@ -56,6 +55,12 @@ def round_ended(
         distance=session.distance,
         audit=session.audit,
     )
+
+
+def _why_alone(plan: GroupPlan, round: Round) -> str:
+    if plan.graph is not None:
+        return "in no star this round"
+    return "a committee settles the last average" if plan.has_committee(round) else ""
 
 
 def with_mean(plan: GroupPlan, ended: RoundEnded, members: Sequence[int], weight: int) -> RoundEnded:
@@ -71,11 +76,13 @@ def refutations(plan: GroupPlan, session: Session) -> list[Note]:
         Verdict.SETTLED: "; the others checked and adopted it",
     }
     for chunk, refuted, verdict in session.refutations:
-        liar = "" if refuted.is_unchecked else ", so a member signed wrong checksums"
-        same = confirmed[verdict] + liar if verdict in confirmed else ""
-        found = "could not be checked" if refuted.is_unchecked else "was refuted"
-        what = f"the sum of chunk {chunk} that {plan.names[refuted.signer]} signed {found}"
-        notes.append(Note(f"round {session.terms.round}: {what}: {refuted.why}{same}"))
+        finding = "could not be checked" if refuted.is_unchecked else "was refuted"
+        text = f"the sum of chunk {chunk} that {plan.names[refuted.signer]} signed {finding}: {refuted.why}"
+        if verdict in confirmed:
+            text += confirmed[verdict]
+            if not refuted.is_unchecked:
+                text += ", so a member signed wrong checksums"
+        notes.append(Note(f"round {session.terms.round}: {text}"))
     return notes
 
 

@@ -19,7 +19,7 @@ from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders
 
 MIN_MEASURED = 5
-"""The fewest members that can find out who lies about the length of its update. One of them rests, and a liar must not
+"""The fewest members that can find out who lies about the length of its update. One is suspended, and a liar must not
 be able to prevent the sum of the four that are left."""
 MIN_ROOM = 16
 """How many times `training.clip_norm` must fit into `averaging.clip`, so that no projection overflows its words."""

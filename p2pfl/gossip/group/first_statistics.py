@@ -37,12 +37,17 @@ class FirstStatistics:
 
     def base_for(self, terms: Terms, base: Vector) -> Vector:
         """Return the base for a round: the same object, or a marked one if this peer must not measure in it."""
-        plan = self._plan
-        # Later, others may have an average. Only `AnonymitySets` make sure then that enough members measure.
-        is_hidden = terms.round < plan.all_member_rounds or (terms.may_stop and terms.guards.ends_together)
-        is_one_set = len(plan.roster) <= plan.min_survivors
-        if terms.round >= plan.rounds or not self.are_due(base) or (is_hidden and (is_one_set or not self.is_spent)):
+        if terms.round >= self._plan.rounds or not self.are_due(base) or self._may_measure(terms):
             return base
         marked = base.copy()
         marked[0] -= np.float32(MARK) * max(1.0, abs(marked[0]))
         return read_only(marked)
+
+    def _may_measure(self, terms: Terms) -> bool:
+        """Return whether the other members' statistics would hide this peer's in the sum of a round."""
+        plan = self._plan
+        # Later, others may have an average. Only `AnonymitySets` make sure then that enough members measure.
+        do_enough_measure = terms.round < plan.all_member_rounds or (terms.may_stop and terms.guards.ends_together)
+        # If every sum needs all members, a second sum has the same ones and shows nothing new.
+        needs_all = len(plan.roster) <= plan.min_survivors
+        return do_enough_measure and (needs_all or not self.is_spent)

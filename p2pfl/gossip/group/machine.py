@@ -57,8 +57,8 @@ from p2pfl.gossip.group.suspension import Suspensions
 from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.last_average import LastAverage
-from p2pfl.gossip.limits.step_limit import StepLimit
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.conviction import convict
 from p2pfl.gossip.round.deadlines import REPEATS
@@ -178,9 +178,9 @@ class GroupMachine:
         return self._state.carried.base if is_over else None
 
     @property
-    def step_limit(self) -> StepLimit | None:
+    def norm_bound(self) -> NormBound | None:
         """How far an average may move this peer's model now; None for no limit."""
-        return self._bounds.steps.limit
+        return self._bounds.steps.bound
 
     @property
     def contribution(self) -> Vector | None:
@@ -475,7 +475,7 @@ class GroupMachine:
         notes, far = self._own.adopt(session, outcome, average)
         effects += notes + self._suspensions.note(session, far=far)
         effects += [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
-        # Members that found the lengths right know of no mismatch, and would let nobody rest.
+        # Members that found the lengths right know of no mismatch, and would suspend nobody.
         self._elimination.note(self.round, {} if session.is_released else session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._state.convict(convict((session.terms,), self._keyring, None, proof))

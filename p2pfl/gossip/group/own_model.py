@@ -16,7 +16,7 @@ from p2pfl.gossip.group.model_state import SumResult
 from p2pfl.gossip.group.part import after_part
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
-from p2pfl.gossip.limits.step_limit import FAR
+from p2pfl.gossip.norm_bound import FAR
 from p2pfl.gossip.round.session import Outcome, Session
 
 
@@ -28,7 +28,7 @@ class OwnModel:
     """
 
     def __init__(self, state: GroupState, bounds: Bounds, training: LocalTraining, resume: Resume | None) -> None:
-        """Make it while `state` still holds the initial model."""
+        """Begin a run. `state` must still hold the initial model, and not yet that of a checkpoint."""
         self._state = state
         self._plan = state.plan
         self._bounds = bounds
@@ -42,6 +42,7 @@ class OwnModel:
         self._update_length = math.inf
         """How far that model is from the base, as an L2 norm; infinity if that is not known."""
         self._has_measured = False
+        """Whether this peer has measured the statistics of its columns."""
 
     def enter_round(self, now: Seconds) -> list[Effect]:
         """Settle the base of the round that the peer enters."""
@@ -81,9 +82,9 @@ class OwnModel:
         # Statistics count only in their own round: in a later sum, nobody else's might hide them.
         is_first = self._statistics.are_due(start)
         session = state.session
-        is_perishable = plan.stops_together or is_first
+        is_perishable = plan.stops_together or is_first  # Then the update is dropped if it misses its round.
         self._has_measured |= is_first and not trained.steps
-        if session is None or session.is_trained or session.outcome is not None:
+        if session is None or session.is_trained or session.outcome is not None:  # No sum can take it now.
             state.carried = replace(state.carried, update=None if is_perishable else trained.vector - start)
             return []
         if is_perishable and trained.round != state.round:  # Training may have ended since.
@@ -106,8 +107,8 @@ class OwnModel:
         """Let a round's outcome take effect.
 
         Args:
-            session: the round's, which has ended.
-            outcome: of the round.
+            session: the round's session, which has ended.
+            outcome: how the round ended.
             average: what the round gave, float32 [values of the round's part]; None if it gave nothing.
 
         Returns:
@@ -120,12 +121,14 @@ class OwnModel:
         is_first = self._statistics.are_due(state.carried.base)
         self._statistics.is_spent |= has_left
         patched = session.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
-        adopted = patched if average is None else average
+        released = patched if average is None else average
+        adopted = released
         distance = 0.0
-        effects = list[Effect]()
-        if (released := adopted) is not None:
+        effects: list[Effect] = []
+        if released is not None:
             adopted, distance = self._bounds.step(released, round, state.carried, self._at_most(session))
-            effects += [] if adopted is released else [Emit(events.moved_back(round))]
+            if adopted is not released:
+                effects.append(Emit(events.moved_back(round)))
         result = SumResult(
             round=round,
             outcome=outcome,
@@ -143,14 +146,15 @@ class OwnModel:
             state.carried = replace(state.carried, update=None)
         if is_first:  # before the checkpoint, so that a restart does not forget it
             effects += self._close_statistics(Round(round + 1))
-        return effects, released if distance > FAR and self._is_cause(session) else None
+        is_far = distance > FAR and self._is_cause(session)
+        return effects, released if is_far else None
 
     def _is_cause(self, session: Session) -> bool:
         """Return whether this peer's group can be why an average is far; a mean has other groups, too."""
-        limit = self._bounds.steps.limit
-        if limit is None or not self._plan.takes_mean(self._state.round):
+        bound = self._bounds.steps.bound
+        if bound is None or not self._plan.takes_mean(self._state.round):
             return True
-        return (session.distance or 0.0) * math.sqrt(session.terms.parameters) > FAR * limit.radius(1)
+        return (session.distance or 0.0) * math.sqrt(session.terms.parameters) > FAR * bound.radius(1)
 
     def _at_most(self, session: Session) -> float:
         """Return how far the average is from the base at most: the own update, and from there to the average."""

@@ -5,7 +5,7 @@ stays in the peer's update until it is their turn: nothing is lost, and nothing 
 error feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599): each value is in a round's part with probability 1/k.
 
 Unlike `p2pfl.lab.theory.compress.RandK`, it draws without replacement: the k parts of a cycle of k rounds
-cover the vector, so no value waits more than 2k - 1 rounds, which the step limit relies on. And a part has one value of
+cover the vector, so no value waits more than 2k - 1 rounds, which the norm bound relies on. And a part has one value of
 each run of k neighbors, so its values keep their ranges in words of 8 bits (`p2pfl.crypto.masking.scales`).
 
 Everybody knows the part from the beacon and the round's number. So the sum, its masks and its checks are those of a

@@ -27,7 +27,7 @@ from p2pfl.gossip.group.grouping import (
     stops_together,
 )
 from p2pfl.gossip.group.part import ModelPart
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import Terms, max_colluders
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -67,7 +67,7 @@ class GroupPlan:
         parts: in how many rounds each value of the vector is averaged once; see `p2pfl.gossip.group.part`.
         draws_parts: whether the parts are drawn from the beacon.
         are_measured: whether members prove that their updates are not longer than `max_step`.
-        step_limit: how far an average may move this peer's model; None for no limit.
+        norm_bound: how far an average may move this peer's model; None for no limit.
         is_audited: whether the charter asks to check sums.
         stops_together: see `grouping.stops_together`.
         combines: see `grouping.combines_groups`.
@@ -99,7 +99,7 @@ class GroupPlan:
     parts: int = 1
     draws_parts: bool = False
     are_measured: bool = False
-    step_limit: StepLimit | None = None
+    norm_bound: NormBound | None = None
     is_audited: bool = True
     stops_together: bool = False
     combines: bool = False

@@ -3,7 +3,7 @@
     the frame of a `Proof` in version 5 of the wire | what `Session.released` returns
 
 A proof shows that a group released the average. It does not show that members adopted it as it was: a liar can prove
-the far average that it has caused. So the receiver applies its step limit, as in catching up.
+the far average that it has caused. So the receiver applies its norm bound, as in catching up.
 """
 
 import numpy as np

@@ -160,7 +160,7 @@ class StarMachine:
     # Settling
 
     def _settling_from(self, resume: Resume) -> PeerMachine:
-        plan = replace(self._plan, step_limit=self._rounds.step_limit)
+        plan = replace(self._plan, norm_bound=self._rounds.norm_bound)
         return PeerMachine(plan, resume.checkpoint.base, resume, self.weight)
 
     def _hand_over(self, base: Vector, now: Seconds) -> list[Effect]:

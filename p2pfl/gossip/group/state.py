@@ -24,6 +24,9 @@ class GroupState:
     """Where a peer is, and the parts that both rounds and messages change.
 
     Attributes:
+        carried: the model that this peer carries from round to round.
+        places: each member's place in the roster, by its peer id.
+        phase: what this peer is doing, such as training or averaging.
         round: the round this peer is in.
         above: the highest round that it may have taken part in during an earlier run.
         last_training: the last round with training. A peer without its average or a later one is not done.
@@ -68,7 +71,9 @@ class GroupState:
         peer = self.plan.roster[place]
         if isinstance(error, WrongKeys) and error.peer is not None:
             peer = error.peer  # members of older versions pass on such adverts
-        return self.drop(peer, error if error.peer is not None else type(error)(error.reason, peer))
+        if error.peer is None:
+            error = type(error)(error.reason, peer)
+        return self.drop(peer, error)
 
     def drop(self, peer: PeerId, error: RemoteError) -> list[Effect]:
         """Close the link with a peer that sent what it must not send."""
@@ -76,7 +81,7 @@ class GroupState:
         return [Emit(Refused(name, error.reason)), Disconnect(peer, error)]
 
     def enter(self, state: State) -> list[Effect]:
-        """Begin a phase of this peer's life."""
+        """Go to a state such as training or averaging, and note the change in the trace."""
         if state is self.phase:
             return []
         self.phase = state
@@ -94,9 +99,18 @@ class GroupState:
 
     def finish(self, error: P2pflError | None) -> list[Effect]:
         """End the run."""
-        is_behind = error is None and not self.stop_asked and self.carried.released < self.last_training
-        outcome = "failed" if error is not None else "stopped" if self.stop_asked or is_behind else "done"
-        reason = events.left_behind(self.carried.released) if is_behind else "" if error is None else str(error)
+        if error is not None:
+            outcome = "failed"
+            reason = str(error)
+        elif self.stop_asked:
+            outcome = "stopped"
+            reason = ""
+        elif self.carried.released < self.last_training:
+            outcome = "stopped"
+            reason = events.left_behind(self.carried.released)
+        else:
+            outcome = "done"
+            reason = ""
         return [
             *self.enter(State.FAILED if error is not None else State.DONE),
             Emit(PeerFinished(outcome, self.round, self.ending.do_all_agree(), reason)),

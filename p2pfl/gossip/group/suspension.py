@@ -19,14 +19,16 @@ from p2pfl.gossip.round.session import Session
 
 # Finds the member that spoils sums in a way that masks hide, and leaves it out of the next ones.
 #
-# A sum is spoiled if its average is far beyond the step limit, or if checksums contradict it although it is right.
+# A sum is spoiled if its average is far beyond the norm bound, or if checksums contradict it although it is right.
 # Nobody sees whose update or checksums did that. But that member was in every such sum, so each of them clears all
-# others. Where groups change, that is enough. Where they do not, the members that are left take turns to pause. This
-# proves nothing, so nobody is excluded: a member that pauses still adopts the averages, and returns by itself.
+# others. Where groups change, that is enough. Where they do not, the members that are left are suspended in turn. This
+# proves nothing, so nobody is excluded: a suspended member still adopts the averages, and returns by itself.
 
 TURNS = 0, 4, 16, 64
 """For how many sums members take turns after a spoiled one, by how many spoiled sums have cleared nobody. The only
-member that is left pauses for 16 at least. Guesses: a member that always lies ends up spoiling one sum in 65."""
+member that is left is suspended for 16 at least. Guesses: a member that always lies ends up spoiling one sum in 65."""
+_LONG_LEVEL = 2
+"""The first place in `TURNS` that operators are told of."""
 
 
 class CommonCause:
@@ -36,20 +38,22 @@ class CommonCause:
         self._possible: frozenset[int] = frozenset()
         """The other members that were in all spoiled sums."""
         self._level = 0
+        """The place in `TURNS`."""
         self._left = 0
-        """For how many sums one of them still pauses; below zero, how many there were since."""
+        """For how many sums one of them is still suspended; below zero, how many there were since."""
         self._turns_from = 0
         """The first round in which members may take turns again."""
 
     def suspended(self, terms: Terms) -> tuple[int, ...]:
-        """Return who pauses in a round: one member or none. Peers that saw the same sums draw the same one."""
-        present = self._possible.intersection(terms.group) if self._left > 0 else ()
-        if len(self._possible) > 1 and terms.round < self._turns_from:
+        """Return who is suspended in a round: one member or none. Peers that saw the same sums draw the same one."""
+        is_between_turns = len(self._possible) > 1 and terms.round < self._turns_from
+        if self._left <= 0 or is_between_turns:
             return ()
+        present = self._possible.intersection(terms.group)
         return tuple(sorted(present, key=lambda who: terms.leader_rank(b"pause", who))[:1])
 
     def note_void(self, terms: Terms) -> None:
-        """Stop taking turns for a while: if an honest member pauses, a liar can keep the rest from any sum."""
+        """Stop taking turns for a while: if an honest member is suspended, a liar can keep the rest from any sum."""
         if self.suspended(terms):
             self._turns_from = terms.round + FORGIVEN
 
@@ -59,14 +63,16 @@ class CommonCause:
         Args:
             terms: of its round.
             survivors: who was in it.
-            is_spoiled: see the module.
+            is_spoiled: whether its average was far, or checksums contradicted it although it was right.
 
         Returns:
-            The one or two members that are left, and for how many sums one pauses; None if no long pause begins.
+            The one or two members that are left, and for how many sums one is suspended; None unless that is long.
         """
         if not is_spoiled:
-            self._left -= not self._possible.isdisjoint(terms.group)
-            self._possible = self._possible if self._left > -FORGIVEN else frozenset()
+            if not self._possible.isdisjoint(terms.group):
+                self._left -= 1
+            if self._left <= -FORGIVEN:
+                self._possible = frozenset()
             return None
         others = frozenset(survivors) - {terms.me}
         if self._possible.isdisjoint(others):  # A single spoiled sum can be an accident, such as a member's lost disk.
@@ -74,21 +80,21 @@ class CommonCause:
             self._left = 0
             self._level = 0
             return None
-        self._level = min(self._level + (self._possible <= others), len(TURNS) - 1)
+        if self._possible <= others:  # This sum has cleared nobody.
+            self._level = min(self._level + 1, len(TURNS) - 1)
         self._possible &= others
-        self._level = max(self._level, 2) if len(self._possible) == 1 else self._level
+        if len(self._possible) == 1:
+            self._level = max(self._level, _LONG_LEVEL)
         self._left = TURNS[self._level]
-        return (
-            (sorted(self._possible), self._left)
-            if len(self._possible) <= 2 <= self._level and self.suspended(terms)
-            else None
-        )
+        if len(self._possible) <= 2 and self._level >= _LONG_LEVEL and self.suspended(terms):
+            return sorted(self._possible), self._left
+        return None
 
 
-# Ends a standstill without knowing its cause: the members take turns to stand aside, until a round has a sum.
+# Ends a standstill without knowing its cause: the members are suspended in turn, until a round has a sum.
 #
-# Messages with the right timing can make honest members miss each other, and leave nothing to prove. But a member that
-# stands aside neither leads nor joins a session, so nobody waits for what it says. The turn follows from the round's
+# Messages with the right timing can make honest members miss each other, and leave nothing to prove. But a suspended
+# member neither leads nor joins a session, so nobody waits for what it says. The turn follows from the round's
 # number alone. So peers that saw different things agree again once all have seen the standstill.
 #
 # This is for rounds with all members in one group. With several groups, those without the liar go on.
@@ -96,21 +102,23 @@ class CommonCause:
 FAILURES = 3
 """After so many failed rounds in a row, the turns begin. A guess: a death or a restart costs one."""
 FIRST, AGAIN = 4, 16
-"""For how many more rounds the member stays aside whose turn brought a sum: once, and if the standstill returns."""
+"""For how many more rounds the member stays suspended whose turn brought a sum: once, and if the standstill returns."""
 
 
 class Standstill:
-    """Who stands aside, as one peer sees it."""
+    """Who is suspended, as one peer sees it."""
 
     def __init__(self) -> None:
         self._failures = 0.0
         self._next = 0
+        """The round after the last one that was counted."""
         self._kept: int | None = None
+        """The member whose suspension has brought a sum."""
         self._until = -FORGIVEN
-        """The last round in which the member `_kept` stands aside."""
+        """The last round in which the member `_kept` is suspended."""
 
     def suspended(self, terms: Terms) -> int | None:
-        """Return who stands aside in a round. Nobody does for a peer that has missed the round before."""
+        """Return who is suspended in a round. Nobody is, for a peer that has missed the round before."""
         is_all = terms.center is None and len(terms.group) == len(terms.roster) > terms.min_survivors
         if not terms.guards.suspends_for_failures or not is_all or terms.round != self._next:
             return None
@@ -127,25 +135,28 @@ class Standstill:
             terms: of the round.
             averaged: who was in its session, if that gave a whole average; else nobody.
             was_tried: whether enough members were there for a sum.
-            has_cause: whether a pause may mend its failure. Then it counts half, so that pauses are tried first.
+            has_cause: whether a known cause explains its failure. Then it counts half, so that the cause goes first.
 
         Returns:
-            The member that stays aside from now on, and for how many rounds; None if there is no news.
+            The member that stays suspended from now on, and for how many rounds; None if there is no news.
         """
-        aside = self.suspended(terms)
+        suspended = self.suspended(terms)
         # Only a sum ends the count. A liar can make each peer in turn miss some rounds.
         self._next = terms.round + 1
         if not averaged:
-            self._failures = self._failures + was_tried / (1 + has_cause)
+            if was_tried:
+                self._failures += 0.5 if has_cause else 1.0
             self._kept = None
-        elif aside is None or aside in averaged or (self._kept is not None and terms.round >= self._until):
+            return None
+        has_served = self._kept is not None and terms.round >= self._until
+        if suspended is None or suspended in averaged or has_served:
             self._failures = 0
             self._kept = None
-        elif self._kept is None:
+        elif self._kept is None:  # The first sum after the standstill, and it was made without this member.
             rounds = AGAIN if terms.round < self._until + FORGIVEN else FIRST
-            self._kept = aside
+            self._kept = suspended
             self._until = terms.round + rounds
-            return aside, rounds
+            return suspended, rounds
         return None
 
 
@@ -196,13 +207,18 @@ class Unready:
         return max(failures, key=failures.__getitem__, default=None)
 
     def _met(self, terms: Terms) -> list[tuple[Cause, _Record]]:
-        records = self._records.items()
-        return [(of, each) for of, each in records if of.who in ((terms.center,) if of.is_star else terms.group)]
+        """Return the records of the members, or the star, that this peer meets in a round."""
+        met = []
+        for cause, record in self._records.items():
+            is_here = cause.who == terms.center if cause.is_star else cause.who in terms.group
+            if is_here:
+                met.append((cause, record))
+        return met
 
     def note(self, session: Session) -> list[tuple[Cause, int]]:
         """Count a round; return who is left out from now on, and for how many rounds."""
         failed = _failures(session)
-        found = list[tuple[Cause, int]]()
+        suspended: list[tuple[Cause, int]] = []
         for cause, record in self._met(session.terms):
             # A session without the member tolerates less, which a liar could use to spoil each of them.
             is_missed = session.spent and not session.is_released and cause.who not in session.enrolled
@@ -214,8 +230,8 @@ class Unready:
             record.failures = min(record.failures + attempts, math.log2(LONGEST))
             if record.failures > 1:
                 record.left = 2 ** math.ceil(record.failures)
-                found.append((cause, record.left))
-        return found
+                suspended.append((cause, record.left))
+        return suspended
 
 
 def _failures(session: Session) -> dict[Cause, int]:
@@ -227,19 +243,22 @@ def _failures(session: Session) -> dict[Cause, int]:
     # An honest member that is out of step with its star may advert and then pass the round, which costs one attempt.
     least = 1 if terms.center is None else 2
     heard = set(terms.group) - {terms.me} if terms.center in (None, terms.me) else {terms.center}
-    found = {Cause(who): count for who, count in failed.items() if who in heard and count >= least}
-    if found or terms.center is None or terms.center == terms.me or session.spent or session.survivors:
-        return found
-    return {Cause(terms.center, is_star=True): session.attempt} if session.attempt >= least else {}
+    failures = {Cause(who): count for who, count in failed.items() if who in heard and count >= least}
+    if failures or terms.center is None or terms.center == terms.me:
+        return failures
+    # A leaf cannot tell who kept its star from beginning, so it remembers the star.
+    has_begun = session.spent or session.survivors
+    return {Cause(terms.center, is_star=True): session.attempt} if not has_begun and session.attempt >= least else {}
 
 
 # Whom a peer leaves out of sums without a proof: for a while, and without an accusation.
 
 
 class Suspensions:
-    """The pauses after lost chunks (`Losses`), spoiled sums (`CommonCause`) and failed rounds (`Standstill`).
+    """All that one peer suspends members for.
 
-    And those after failed attempts to enroll (`Unready`).
+    That is lost chunks (`Losses`), spoiled sums (`CommonCause`), failed rounds (`Standstill`), and failed attempts to
+    enroll (`Unready`).
     """
 
     def __init__(self, plan: GroupPlan) -> None:
@@ -252,44 +271,69 @@ class Suspensions:
         self._far = b""
         """The digest of the last average, if it was far and members may stop; else empty."""
 
-    def suspended(self, terms: Terms, resting: frozenset[int]) -> Suspended:
-        """Return whom a new session leaves out. Members pause in this order, as far as the sum can spare them."""
-        paused = tuple(dict.fromkeys((*self._lost.suspended, *self._spoiled.suspended(terms))))
+    def suspended(self, terms: Terms, for_mismatch: frozenset[int]) -> Suspended:
+        """Return whom a new session leaves out. `for_losses` counts in order, as far as the sum can spare members."""
         return Suspended(
-            resting, self._standstill.suspended(terms), self.unready.left_out(terms), self._has_failed, paused
+            for_mismatch=for_mismatch,
+            for_standstill=self._standstill.suspended(terms),
+            unready=self.unready.left_out(terms),
+            follows_failure=self._has_failed,
+            for_losses=tuple(dict.fromkeys((*self._lost.suspended, *self._spoiled.suspended(terms)))),
         )
 
     def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
-        """Count a session that has ended, given its average if that was far away; return notes on pauses that begin."""
-        plan = self._plan
-        terms = session.terms
-        notes = list[Effect]()
+        """Count a session that has ended, given its average if that was far away; return notes on new suspensions."""
         self._has_failed = not session.is_released
-        was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
         causes = session.causes_of_loss()
-        averaged = session.enrolled if session.is_released else ()
-        # `AnonymitySets` can forbid to pause a liar whose far averages keep the bases apart, so such rounds count as
-        # failed. But if enough members have adopted the last one as it was, this peer's limit is merely narrower than
-        # theirs.
+        return [
+            *self._note_standstill(session, far, has_cause=bool(causes)),
+            *self._note_unready(session),
+            *self._note_losses(session, causes),
+            *self._note_spoiled(session, is_far=far is not None),
+        ]
+
+    def _note_standstill(self, session: Session, far: Vector | None, *, has_cause: bool) -> list[Effect]:
+        terms = session.terms
+        was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
+        # `AnonymitySets` can forbid to suspend a liar whose far averages keep the bases apart, so such rounds count as
+        # failed. But if enough members have adopted the last one as it was, this peer's norm bound is merely narrower
+        # than theirs.
         is_lost = far is not None and terms.may_stop and not (self._far and session.is_base_of_enough(self._far))
         self._far = digest(far) if far is not None and terms.may_stop else b""
-        averaged = () if is_lost else averaged
-        has_cause = is_lost or bool(causes)
-        if kept := self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause):
-            notes.append(Emit(events.suspended_for_standstill(terms.round, plan.names[kept[0]], kept[1])))
-        for (who, is_star), rounds in self.unready.note(session):
-            notes.append(Emit(events.unready(terms.round, plan.names[who], rounds, is_star=is_star)))
+        averaged = session.enrolled if session.is_released and not is_lost else ()
+        suspension = self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause or is_lost)
+        if suspension is None:
+            return []
+        who, rounds = suspension
+        return [Emit(events.suspended_for_standstill(terms.round, self._plan.names[who], rounds))]
+
+    def _note_unready(self, session: Session) -> list[Effect]:
+        return [
+            Emit(events.unready(session.terms.round, self._plan.names[cause.who], rounds, is_star=cause.is_star))
+            for cause, rounds in self.unready.note(session)
+        ]
+
+    def _note_losses(self, session: Session, causes: set[int]) -> list[Effect]:
         if session.survivors is None:
-            causes = self._lost.turn_after_split(causes) - {plan.me}
-        if session.acknowledged_for and session.survivors is None:
-            self._lost.end()
-            self._spoiled.note_void(terms)
-        if pause := self._lost.note(session.acknowledged_for, causes):
-            notes.append(Emit(events.suspended_for_losses(terms.round, plan.names[pause[0]], pause[1])))
-        if not plan.guards.suspends_for_losses or terms.center not in (None, plan.me) or session.survivors is None:
-            return notes
-        # Without a check, an aggregator that is not in the sum could have led it away.
-        is_spoiled = (far is not None and bool(session.audit) and not plan.has_median) or session.has_wrong_checksums
-        if found := self._spoiled.note(terms, session.survivors, is_spoiled=is_spoiled):
-            notes.append(Emit(events.common_cause(terms.round, [plan.names[who] for who in found[0]], found[1])))
-        return notes
+            causes = self._lost.turn_after_split(causes) - {self._plan.me}
+            if session.acknowledged_for:
+                self._lost.end()
+                self._spoiled.note_void(session.terms)
+        suspension = self._lost.note(session.acknowledged_for, causes)
+        if suspension is None:
+            return []
+        who, sums = suspension
+        return [Emit(events.suspended_for_losses(session.terms.round, self._plan.names[who], sums))]
+
+    def _note_spoiled(self, session: Session, *, is_far: bool) -> list[Effect]:
+        plan = self._plan
+        is_leaf = session.terms.center not in (None, plan.me)
+        if not plan.guards.suspends_for_losses or is_leaf or session.survivors is None:
+            return []
+        # Without a check of the sum, an aggregator that is not in it could have led the average away.
+        is_spoiled = (is_far and bool(session.audit) and not plan.has_median) or session.has_wrong_checksums
+        suspension = self._spoiled.note(session.terms, session.survivors, is_spoiled=is_spoiled)
+        if suspension is None:
+            return []
+        members, sums = suspension
+        return [Emit(events.common_cause(session.terms.round, [plan.names[who] for who in members], sums))]

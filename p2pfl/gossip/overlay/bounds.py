@@ -8,9 +8,7 @@ import numpy as np
 
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Vector
-from p2pfl.gossip.limits.measured_limit import OwnSteps
-from p2pfl.gossip.limits.step_limit import FAR, StepLimit, clipped, step_toward
-from p2pfl.gossip.limits.total_limit import Reach
+from p2pfl.gossip.norm_bound import FAR, NormBound, OwnSteps, TotalBound, clipped, step_toward
 from p2pfl.gossip.overlay.average import Average, average
 from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.plan import Plan
@@ -25,21 +23,24 @@ class Bounds:
 
     Attributes:
         missed: in how many rounds this peer has averaged with nobody, so that the others may be farther away.
-        steps: has the step limit.
+        steps: this peer's own steps, and the norm bound that follows from them.
     """
 
     def __init__(self, plan: Plan, initial: Vector) -> None:
-        self.missed, self.steps = 0, OwnSteps(plan.step_limit, initial)
+        self.missed = 0
+        self.steps = OwnSteps(plan.norm_bound, initial)
         self._plan = plan
         # Steps are in every average from their own round on, so the bound counts one step for each round.
-        self._reach = Reach(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
+        self._total_bound = TotalBound(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
         self._trained: Vector | None = None
+        """This peer's model at the end of training; None before."""
         self._far: set[PeerId] = set()
+        """The neighbors whose vectors were far from it, and count no more."""
         self._skipped = 0.0
-        """The limits of skipped rounds that this peer has not used yet."""
+        """The bounds of skipped rounds that this peer has not used yet."""
 
     def skip(self, rounds: int) -> None:
-        """Count rounds that this peer jumps over. Without their limits, it would draw its neighbors back to itself."""
+        """Count rounds that this peer jumps over. Without their bounds, it would draw its neighbors back to itself."""
         self.missed += rounds
         self._skipped += rounds
 
@@ -47,43 +48,49 @@ class Bounds:
         self, own: Vector, others: Mapping[PeerId, Vector], weights: Mapping[PeerId, float], round: Round
     ) -> Average:
         """Return the average that this peer takes over in a round; see `average` for the arguments."""
-        result, limit = average(own, others, weights), self.steps.limit
+        result = average(own, others, weights)
+        bound = self.steps.bound
         vector = result.vector
-        if limit is not None:
+        if bound is not None:
             limited = self._in_training if round < self._plan.rounds else self._in_settling
-            vector = limited(limit, vector, own, {peer: others[peer] for peer in result.heard}, weights)
-            if limit.statistics is not None:  # Only under masks, so after training, with one limit for all rounds.
-                last, rounds = own if self._trained is None else self._trained, self._mixing + self.missed
-                allowed = limit.statistics.allowed(last, limit.statistics.of(last), rounds, limit.radius(rounds))
-                vector = limit.statistics.limited(vector, last, allowed)
-        return replace(result, vector=vector if self._reach is None else self._reach.limit(vector, round))
+            vector = limited(bound, vector, own, {peer: others[peer] for peer in result.heard}, weights)
+            if bound.statistics is not None:  # Only under masks, so after training, with one bound for all rounds.
+                last = own if self._trained is None else self._trained
+                rounds = self._mixing + self.missed
+                allowed = bound.statistics.allowed(last, bound.statistics.of(last), rounds, bound.radius(rounds))
+                vector = bound.statistics.limited(vector, last, allowed)
+        return replace(result, vector=vector if self._total_bound is None else self._total_bound.limit(vector, round))
 
     def _in_training(
-        self, limit: StepLimit, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
     ) -> Vector:
         """Limit an average. If it is far, limit each neighbor's vector instead, so that the honest ones still count."""
         rounds = 1 + self._skipped
-        radius = limit.radius(rounds)
-        mean, distance = clipped(mean, own, radius, limit.values)
-        if distance:  # What is left expires once this peer has reached its neighbors.
-            self._skipped = rounds * max(0.0, 1 - distance) if distance * rounds > 1 else 0.0
+        radius = bound.radius(rounds)
+        mean, distance = clipped(mean, own, radius, bound.values)
+        if distance * rounds > 1:  # The neighbors are still more than one round's bound away: keep what was not used.
+            self._skipped = rounds * max(0.0, 1 - distance)
+        elif distance:  # This peer has reached its neighbors, so the rest expires.
+            self._skipped = 0.0
         self.steps.note_average(distance)
         if distance > FAR:
-            near = {peer: step_toward(vector, own, radius, limit.values)[0] for peer, vector in others.items()}
+            near = {peer: step_toward(vector, own, radius, bound.values)[0] for peer, vector in others.items()}
             mean = average(own, near, weights).vector
-        return limit.without_tracker(mean) if distance > 1 else mean
+        return bound.without_tracker(mean) if distance > 1 else mean
 
     def _in_settling(
-        self, limit: StepLimit, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
     ) -> Vector:
         """Limit an average after training.
 
         A neighbor that always sends the same vector would draw all models to it, and no steps would undo that. So all
-        these rounds have one limit together. Honest peers still agree if any model is within the limits of all. A far
-        neighbor cannot be reached, so it does not count from then on: on its way back it would use up the limit.
+        these rounds have one bound together. Honest peers still agree if any model is within the bounds of all. A far
+        neighbor cannot be reached, so it does not count from then on: on its way back it would use up the bound.
         """
-        trained = self._trained = own if self._trained is None else self._trained
-        limited = partial(clipped, center=trained, radius=limit.radius(self._mixing + self.missed), values=limit.values)
+        if self._trained is None:
+            self._trained = own
+        radius = bound.radius(self._mixing + self.missed)
+        limited = partial(clipped, center=self._trained, radius=radius, values=bound.values)
         mean, distance = limited(mean)
         if distance <= 1 and not self._far:
             return mean

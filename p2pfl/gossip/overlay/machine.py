@@ -503,7 +503,9 @@ class PeerMachine:
         return [] if here and not self._stop_asked else self._finish(None)
 
     def _finish(self, error: P2pflError | None) -> list[Effect]:
-        outcome = "failed" if error is not None else "stopped" if self._stop_asked else "done"
+        outcome = "stopped" if self._stop_asked else "done"
+        if error is not None:
+            outcome = "failed"
         reason = "" if error is None else str(error)
         return [
             *self._enter(State.FAILED if error is not None else State.DONE),

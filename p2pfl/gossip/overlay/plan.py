@@ -10,7 +10,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.terms import Deadlines
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.contribution import min_weight
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.mixing import mixing_weight
 from p2pfl.gossip.overlay.topology import diameter, overlay_of
 
@@ -35,7 +35,7 @@ class Plan:
         min_weight: the smallest weight in averages that a member may have, in units of 1 / WEIGHT_ONE.
         max_step: the largest L2 norm by which a round's local steps move the vector; 0 if nothing limits it.
         gather: seconds after which this peer begins with those who are there, if `deadlines.start` is longer.
-        step_limit: how far an average may move this peer's model; None for no limit.
+        norm_bound: how far an average may move this peer's model; None for no limit.
     """
 
     me: PeerId
@@ -53,7 +53,7 @@ class Plan:
     min_weight: int = WEIGHT_ONE
     max_step: float = 0.0
     gather: float = float("inf")
-    step_limit: StepLimit | None = None
+    norm_bound: NormBound | None = None
 
     @classmethod
     def for_peer(cls, charter: Charter, me: PeerId) -> "Plan":

@@ -64,7 +64,7 @@ class Suspended:
     Attributes:
         for_mismatch: members that this round goes on without, to find out who lies; see
         `p2pfl.gossip.round.elimination`.
-        for_standstill: who stands aside after a standstill; see `p2pfl.gossip.group.suspension`.
+        for_standstill: who is suspended after a standstill; see `p2pfl.gossip.group.suspension`.
         unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension`.
         follows_failure: whether the last round of this peer gave it no whole average.
         for_losses: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.losses`.

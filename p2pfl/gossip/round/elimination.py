@@ -1,12 +1,13 @@
 """Elimination: find out who lies about the length of its update, from several sessions in which somebody did.
 
 Such a lie voids a round, and nothing shows whose it was. But two members or more have signed who was in the session
-(`Mismatch`), and the liar was. From then on one member rests in each round: it adopts the sum, and adds nothing to it.
-Those that may have lied take turns. So whenever the liar lies again, it clears the member that rests. When all others
-are cleared, these signatures convict it. Among n members that takes it at most n void rounds, however it spreads them.
+(`Mismatch`), and the liar was. From then on one member is suspended in each round: it adopts the sum, and adds
+nothing to it. Those that may have lied take turns. So whenever the liar lies again, it clears the suspended member.
+When all others are cleared, these signatures convict the liar. Among n members that takes at most n void rounds,
+however the liar spreads them.
 
-All of this assumes a single liar. If two lie in turns, no member is left that was in all sessions. Then nobody rests,
-and nobody is convicted.
+All of this assumes a single liar. If two lie in turns, no member is left that was in all sessions. Then nobody is
+suspended or convicted.
 """
 
 from collections.abc import Iterable, Mapping
@@ -30,35 +31,38 @@ class Elimination:
     """What one peer knows of such sessions."""
 
     def __init__(self) -> None:
-        self._found: dict[Round, tuple[frozenset[int], tuple[Statement, ...]]] = {}
+        self._void_rounds: dict[Round, tuple[frozenset[int], tuple[Statement, ...]]] = {}
+        """By round, the members of its session, and the statements that somebody among them lied."""
 
     @property
     def _suspects(self) -> frozenset[int]:
-        return suspects(members for members, _ in self._found.values())
+        return suspects(members for members, _ in self._void_rounds.values())
 
     def note(self, round: Round, signed: Mapping[int, Statement]) -> None:
         """Remember a round if enough members have signed that somebody lied. A round that clears nobody is left out."""
-        equal: dict[tuple[int, ...], list[Statement]] = {}
+        by_members: dict[tuple[int, ...], list[Statement]] = {}
         for statement in signed.values():
             if isinstance(statement.content, Mismatch):
-                equal.setdefault(statement.content.members, []).append(statement)
-        self._found = {known: each for known, each in self._found.items() if known > round - MEMORY}
+                by_members.setdefault(statement.content.members, []).append(statement)
+        self._void_rounds = {known: each for known, each in self._void_rounds.items() if known > round - MEMORY}
         before = self._suspects
-        for members, given in equal.items():
-            if len(given) >= SIGNERS and (not before or not before <= set(members)):
-                self._found[round] = frozenset(members), tuple(given[:SIGNERS])
+        for members, statements in by_members.items():
+            is_news = not before or not before <= set(members)  # the first void round, or one that clears a suspect
+            if len(statements) >= SIGNERS and is_news:
+                self._void_rounds[round] = frozenset(members), tuple(statements[:SIGNERS])
 
     def exclude(self, who: int) -> None:
-        """Forget the void rounds that a convicted member explains, so that nobody rests because of it any more."""
+        """Forget the void rounds that a convicted member explains, so that nobody is suspended for them any more."""
         if who in self._suspects:
-            self._found = {}
+            self._void_rounds = {}
 
     def suspended(self, round: Round) -> frozenset[int]:
-        """Return the member that rests in a round; nobody if nobody is suspected, or one is convicted."""
+        """Return the member that is suspended in a round; nobody unless at least two are suspected."""
         possible = sorted(self._suspects)
         return frozenset([possible[round % len(possible)]]) if len(possible) > 1 else frozenset()
 
     def proof(self) -> tuple[Statement, ...]:
         """Return the statements that convict a member; none while several can have lied."""
-        is_certain = len(self._suspects) == 1
-        return tuple(each for _, given in self._found.values() for each in given) if is_certain else ()
+        if len(self._suspects) != 1:
+            return ()
+        return tuple(each for _, statements in self._void_rounds.values() for each in statements)

@@ -1,4 +1,4 @@
-"""Pauses: leave a member out of some sums if chunks get lost because of it, again and again.
+"""Suspends a member from some sums if chunks get lost because of it, again and again.
 
 A member can be in a sum although an aggregator lacks its upload, or else each aggregator could leave out whom it likes.
 If that member then never sends the upload, the chunk is lost. Silence cannot be proven, and a bad link looks the same.
@@ -15,42 +15,55 @@ from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.survivors import acknowledged
 
 LENGTHS = 0, 4, 16, 64
-"""For how many sums a member pauses after its first loss, its second, and so on. A guess: an accident costs nothing,
-and a member that always withholds costs one round in 65 a chunk."""
+"""For how many sums a member is suspended after its first loss, its second, and so on. A guess: an accident costs
+nothing, and a member that always withholds costs one round in 65 a chunk."""
 FORGIVEN = 64
-"""After so many sums without a loss or a pause, a member's losses are forgotten."""
+"""After so many sums without a loss or a suspension, a member's losses are forgotten."""
 
 
 def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
     """Return the members of which one has cost a session a chunk; nobody if two deaths explain the loss."""
     terms = context.terms
-    enrolled = holdings.enrolled
-    survivors = set(() if holdings.certificate is None else holdings.certificate.survivors)
     lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
     if not terms.guards.suspends_for_losses or not lost or not holdings.is_member:
         return set()
+    survivors = set(() if holdings.certificate is None else holdings.certificate.survivors)
     if terms.center is not None:
         return _causes_in_star(context, holdings, survivors - {terms.me}) if terms.center == terms.me else set()
-    if len(set(enrolled.members) - context.linked) > 1:
+    if len(set(holdings.enrolled.members) - context.linked) > 1:
         return set()
-    lists = acknowledged(context.statements, enrolled.id)
-    found = set[int]()
     if holdings.certificate is None:
-        # Votes are split if members differ on an upload: its sender withheld it, or an aggregator denies it.
-        voted = [set(each.survivors) for each in context.statements.of(Vote, enrolled.id).values()]
-        disputed = {who for each in voted for other in voted for who in each - other if who in enrolled.members}
-        pairs = [(who, lacking) for who, held in lists.items() for lacking in disputed - held]
-        return {lacking for _, lacking in pairs} | {
-            who for who, lacking in pairs if lacking not in holdings.withholders
-        }
+        return _causes_of_split_votes(context, holdings)
+    return _causes_of_lost_chunks(context, holdings, survivors, lost) - {terms.me}
+
+
+def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
+    """Return who can have split the votes. Members differ on an upload if it was withheld, or its receipt is denied."""
+    enrolled = holdings.enrolled
+    voted = [set(vote.survivors) for vote in context.statements.of(Vote, enrolled.id).values()]
+    disputed = {who for who in enrolled.members if 0 < sum(who in survivors for survivors in voted) < len(voted)}
+    causes: set[int] = set()
+    for aggregator, held in acknowledged(context.statements, enrolled.id).items():
+        for uploader in disputed - held:
+            causes.add(uploader)
+            if uploader not in holdings.withholders:
+                causes.add(aggregator)
+    return causes
+
+
+def _causes_of_lost_chunks(context: Context, holdings: Holdings, survivors: set[int], lost: list[int]) -> set[int]:
+    """Return the survivors whose uploads the aggregator or the deputy of a lost chunk lacked."""
+    enrolled = holdings.enrolled
+    held = acknowledged(context.statements, enrolled.id)
     summed = {(chunk, each.signer) for chunk, each in context.statements.signed(Result, enrolled.id).items()}
     summed |= {(chunk, each.signer) for chunk, each in holdings.refuted.items()}
+    causes: set[int] = set()
     for chunk in lost:
         aggregator, deputy = enrolled.holders(chunk)
         if (chunk, aggregator) not in summed:  # Who signs a sum claims to have all uploads, whatever it acknowledged.
-            found |= survivors - lists.get(aggregator, survivors)
-        found |= (survivors & {aggregator}) - lists.get(deputy, survivors)
-    return found - {terms.me}
+            causes |= survivors - held.get(aggregator, survivors)
+        causes |= (survivors & {aggregator}) - held.get(deputy, survivors)
+    return causes
 
 
 def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> set[int]:
@@ -60,45 +73,47 @@ def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> s
     for kind in (Reveal, Challenge, Products):
         if silent := leaves.difference(context.statements.signed(kind, holdings.enrolled.id)):
             return silent
-    return set()  # `p2pfl.gossip.group.suspension` finds whose checksums are wrong.
+    return set()  # `CommonCause` finds whose checksums are wrong.
 
 
 @dataclass
 class _Record:
     losses: int = 0
     left: int = 0
-    """How many sums the pause still lasts; below zero, how many there were since."""
+    """For how many more sums the member is suspended; below zero, how many sums there were since."""
 
 
 class Losses:
-    """Whom one peer leaves out, and for how long."""
+    """Whom one peer suspends because of lost chunks, and for how long."""
 
     def __init__(self) -> None:
         self._records: dict[int, _Record] = {}
         self._splitters: set[int] = set()
         """The members that can have caused all split votes, this peer included."""
         self._splits = 0
+        """How many split votes in a row have cleared none of them."""
 
     @property
     def suspended(self) -> tuple[int, ...]:
-        """The members that pause now, the latest first."""
+        """The members that are suspended now, the latest first."""
         return tuple(who for who, record in reversed(self._records.items()) if record.left > 0)
 
     def end(self) -> None:
-        """End all pauses, because a session found no survivors: a member that pauses cannot have caused that."""
+        """End all suspensions, because a session found no survivors: a suspended member cannot have caused that."""
         for record in self._records.values():
             record.left = min(record.left, 0)
 
     def turn_after_split(self, causes: set[int]) -> set[int]:
         """Return which one of these members answers for split votes; nobody if there are none.
 
-        Peers that pause different members find no survivors, which ends all pauses. So all must choose the same one,
-        and the choice does not depend on who makes it.
+        Peers that suspend different members find no survivors, which ends all suspensions. So all must choose the same
+        one, and the choice does not depend on who makes it.
         """
         if not causes:
             return set()
-        left = self._splitters & causes or causes
-        self._splitters, self._splits = left, self._splits + 1 if left == self._splitters else 0
+        left = (self._splitters & causes) or causes
+        self._splits = self._splits + 1 if left == self._splitters else 0
+        self._splitters = left
         return {sorted(left)[self._splits % len(left)]}
 
     def note(self, members: Collection[int], causes: Collection[int]) -> tuple[int, int] | None:
@@ -109,7 +124,7 @@ class Losses:
             causes: what `causes_of_loss` returned.
 
         Returns:
-            The member whose pause begins, and for how many sums; None if none does.
+            The member whose suspension begins, and for how many sums; None if none does.
         """
         for member in self._records.keys() & members:
             self._records[member].left -= 1

@@ -65,7 +65,9 @@ def tolerates(members: int, colluders: int) -> bool:
 
 @cache
 def _kinds(guards: Guards, *, are_measured: bool) -> tuple[type[Content], ...]:
-    kinds = FIRST_KINDS if not guards.proves_lies else ALL_KINDS if are_measured else KINDS
+    kinds: tuple[type[Content], ...] = FIRST_KINDS
+    if guards.proves_lies:
+        kinds = ALL_KINDS if are_measured else KINDS
     # Complaints are sent only inside proofs. So their place in a `Have` is free, and its format stays the same.
     return tuple(FalseSum if kind is Complaint and guards.proves_false_sums else kind for kind in kinds)
 

@@ -24,6 +24,7 @@ questions about the round. Training, models and other rounds are the business of
 import math
 from collections.abc import Callable, Mapping
 from enum import StrEnum
+from functools import partial
 
 import numpy as np
 
@@ -45,6 +46,7 @@ from p2pfl.core.statements import (
 from p2pfl.core.upload_log import SESSION_BYTES
 from p2pfl.core.wire import Chunk, Have, Part, Want, Withheld
 from p2pfl.crypto.masking.masked_vector import MaskedVector
+from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics, Totals
 from p2pfl.gossip.round.audit import Refuted, Verdict
 from p2pfl.gossip.round.checks.adopt import Adoption
@@ -515,43 +517,60 @@ class Session:
         if self._lengths is None and self._context.masks is not None and self._are_measured(holdings):
             self._lengths = Lengths(self._context, self._context.masks, holdings, certificate, self._enroll.secrets)
         effects = self._decode()
-        upload = self._upload
-        secrets = self._enroll.secrets
         masks = None
         if holdings.is_member:
-            if self._unmask is None and secrets is not None and self._enroll.began is not None:
-                self._unmask = Unmask(self._context, certificate, secrets)
-            if self._unmask is not None:
-                effects += self._unmask.advance(None if self._agree is None else self._agree.voted)
-            masks = None if self._unmask is None else self._unmask.masks
-            if masks is not None and self._context.are_headers_signed and secrets is not None:
-                self._headers = self._headers or HeaderCheck(self._context, certificate, secrets)
-                effects += self._headers.advance(masks)
-                masks = masks if self._headers.are_right else None
-            summed = reduce.sum(masks, lambda chunk: upload.give_to_deputy(holdings, chunk))
-            effects += upload.send_again(holdings, 0, self._witness) if summed and self._witness is not None else []
+            unmasking, masks = self._take_masks_off(certificate)
+            effects += unmasking
+            summed = reduce.sum(masks, partial(self._upload.give_to_deputy, holdings))
+            if summed and self._witness is not None:
+                effects += self._upload.send_again(holdings, 0, self._witness)
             effects += summed
         if self._check is not None:
-            is_in_sum = upload.is_sent and self.terms.me in certificate.survivors
-            masked = upload.masked if is_in_sum else None
-            effects += self._check.advance(masked, self._decode, reduce.is_hopeless, is_in_sum=is_in_sum)
-            if self._check.doubts:
-                kind = Recount if self.terms.center is None else StarRecount
-                self._recount = self._recount or kind(self._context, holdings, certificate, self._check)
-                known = None if not is_in_sum else () if self._context.masks is None else masks
-                effects += self._recount.advance(known, lambda chunk: upload.give_to_deputy(holdings, chunk))
-                effects += self._decode()
-            if self._lengths is not None and self._lengths.is_open:
-                are_final = self._context.deadlines.is_over(Wait.RESULTS) or reduce.is_hopeless()
-                # Results without a verdict would count as lost.
-                are_final = are_final and not self._check.pending and not self._check.doubts
-                are_unmasked = masks is not None
-                effects += self._lengths.advance(masked, are_unmasked=are_unmasked, are_final=are_final)
-                if self._adopt is not None and not self._lengths.is_open:
-                    self._adopt.settle()  # Others may have adopted already what this peer has just given up.
-                effects += self._decode()
-            if self._check.is_over:
-                upload.masked = None
+            effects += self._check_results(self._check, reduce, holdings, masks)
+        return effects
+
+    def _take_masks_off(self, certificate: Certificate) -> tuple[list[Effect], tuple[Mask, ...] | None]:
+        """Reveal secrets, and check the headers. Return the effects, and the masks once the sum may be unmasked."""
+        secrets = self._enroll.secrets
+        if self._unmask is None and secrets is not None and self._enroll.began is not None:
+            self._unmask = Unmask(self._context, certificate, secrets)
+        if self._unmask is None:
+            return [], None
+        effects = self._unmask.advance(None if self._agree is None else self._agree.voted)
+        masks = self._unmask.masks
+        if masks is None or not self._context.are_headers_signed or secrets is None:
+            return effects, masks
+        self._headers = self._headers or HeaderCheck(self._context, certificate, secrets)
+        effects = effects + self._headers.advance(masks)
+        return effects, masks if self._headers.are_right else None
+
+    def _check_results(
+        self, check: Check, reduce: Reduce, holdings: Holdings, masks: tuple[Mask, ...] | None
+    ) -> list[Effect]:
+        """Check the results by checksums, by a recount where that leaves doubts, and the lengths of the updates."""
+        upload = self._upload
+        certificate = reduce.certificate
+        is_in_sum = upload.is_sent and self.terms.me in certificate.survivors
+        masked = upload.masked if is_in_sum else None
+        effects = list(check.advance(masked, self._decode, reduce.is_hopeless, is_in_sum=is_in_sum))
+        if check.doubts:
+            kind = Recount if self.terms.center is None else StarRecount
+            self._recount = self._recount or kind(self._context, holdings, certificate, check)
+            known_masks = () if self._context.masks is None else masks
+            effects += self._recount.advance(
+                known_masks if is_in_sum else None, partial(upload.give_to_deputy, holdings)
+            )
+            effects += self._decode()
+        if self._lengths is not None and self._lengths.is_open:
+            is_over = self._context.deadlines.is_over(Wait.RESULTS) or reduce.is_hopeless()
+            # Results without a verdict would count as lost.
+            are_final = is_over and not check.pending and not check.doubts
+            effects += self._lengths.advance(masked, are_unmasked=masks is not None, are_final=are_final)
+            if self._adopt is not None and not self._lengths.is_open:
+                self._adopt.settle()  # Others may have adopted already what this peer has just given up.
+            effects += self._decode()
+        if check.is_over:
+            upload.masked = None
         return effects
 
     def _are_measured(self, holdings: Holdings) -> bool:

@@ -59,8 +59,12 @@ class Attempt:
         study: Sums[bytes],
     ) -> None:
         self.id = chain[:ID_BYTES]
-        self._chain, self._me, self._secrets = chain, me, dict(secrets)
-        self._suite, self._member, self._study = suite, member, study
+        self._chain = chain
+        self._me = me
+        self._secrets = dict(secrets)
+        self._suite = suite
+        self._member = member
+        self._study = study
         self._asked = np.zeros(0)
 
     def advance(self, total: Array | None) -> Masked | Ended:

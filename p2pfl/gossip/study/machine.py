@@ -101,10 +101,14 @@ class StudyMachine:
         tell: Callable[[str, int, int], None] = lambda *_: None,
     ) -> None:
         self.agreed: Answered | None = None
-        self._party, self._suite, self._study = party, suite, study
-        self._roster, me = tuple(party.names), party.me
+        self._party = party
+        self._suite = suite
+        self._study = study
+        self._roster = tuple(party.names)
+        me = party.me
         self._others = tuple(peer for peer in self._roster if peer != me)
-        place, members = self._roster.index(me), len(self._roster)
+        place = self._roster.index(me)
+        members = len(self._roster)
         self._member = StudyMember(
             party.names[me], place, members, party.min_rows, entropy, partial(_expand, suite), tell
         )
@@ -112,7 +116,9 @@ class StudyMachine:
         self._keys = {me: (party.start, self._pair.public)}
         self._secrets: dict[PeerId, bytes] = {}
         self._attempt: Attempt | None = None
-        self._id, self._tag, self._step = b"", b"", 0
+        self._id = b""
+        self._tag = b""
+        self._step = 0
         self._awaited: Topic | None = Topic.KEY
         """None while this member computes or writes."""
         self._pieces: list[Array] = []
@@ -124,7 +130,9 @@ class StudyMachine:
         self._ends: dict[PeerId, bytes] = {}
         self._done: set[PeerId] = set()
         self._heard: dict[PeerId, float] = {}
-        self._moved_at, self._asked_after, self._has_failed = 0.0, 0.0, False
+        self._moved_at = 0.0
+        self._asked_after = 0.0
+        self._has_failed = False
 
     def handle(self, input: m.Input, now: Seconds) -> list[m.Effect]:
         """See `p2pfl.core.machine.Machine`."""
@@ -136,7 +144,8 @@ class StudyMachine:
             case m.BulkOffered(peer, message):
                 return self._answer_offer(peer, message)
             case m.BulkReceived(peer, JobMessage() as message, payload) if self._is_wanted(message):
-                self._heard[peer], key = now, (peer, message.round, message.topic)
+                self._heard[peer] = now
+                key = (peer, message.round, message.topic)
                 if message.body[:ID_BYTES] == self._id or self._inbox.get(key, (b"?",))[0][:ID_BYTES] != self._id:
                     self._inbox[key] = message.body, payload
                 return self._add_up(now)
@@ -215,14 +224,19 @@ class StudyMachine:
         chain = self._suite.hash(canonical(["p2pfl/study/1", self._party.charter, *map(self._keys.get, self._roster)]))
         study = self._study(self._member)
         self._attempt = Attempt(chain, self._party.me, self._secrets, self._suite, self._member, study)
-        self._id, self._step, self._sent, self._ends = self._attempt.id, 0, {}, {}
+        self._id = self._attempt.id
+        self._step = 0
+        self._sent = {}
+        self._ends = {}
         self._inbox = {key: held for key, held in self._inbox.items() if held[0][:ID_BYTES] == self._id}
         return [*effects, *self._compute(None, now)]
 
     # Sums
 
     def _wait_for(self, topic: Topic | None, now: float) -> None:
-        self._awaited, self._moved_at, self._asked_after = topic, now, 0.0
+        self._awaited = topic
+        self._moved_at = now
+        self._asked_after = 0.0
 
     def _compute(self, total: Array | None, now: float) -> list[m.Effect]:
         self._wait_for(None, now)
@@ -269,7 +283,8 @@ class StudyMachine:
         return self._pieces[self._roster.index(peer) % len(self._pieces)]
 
     def _upload(self, masked: Masked, now: float) -> list[m.Effect]:
-        self._tag, self._pieces = self._id + masked.chain, masked.pieces
+        self._tag = self._id + masked.chain
+        self._pieces = masked.pieces
         self._wait_for(Topic.UPLOAD, now)
         uploads = [self._send(peer, Topic.UPLOAD, self._piece(peer)) for peer in self._others]
         requests = [self._request(peer, Topic.UPLOAD) for peer in self._others if peer in self._postponed]
@@ -293,7 +308,8 @@ class StudyMachine:
         return [peer for peer, part in held.items() if part is None or part[0][:ID_BYTES] != self._id]
 
     def _add_up(self, now: float) -> list[m.Effect]:
-        topic, me = self._awaited, self._party.me
+        topic = self._awaited
+        me = self._party.me
         if topic is None or topic not in (Topic.UPLOAD, Topic.RESULT) or self._missing():
             return []
         parts = {}

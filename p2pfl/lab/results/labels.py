@@ -138,9 +138,12 @@ def _texts(found: Sequence[Mapping[str, Any]]) -> list[str]:
     def text(key: str, value: Any) -> str:
         if value in ("", (), [], {}):
             return f"no {names[key]}"
-        word = (
-            str(value).lower() if isinstance(value, bool) else f"{value:g}" if isinstance(value, float) else str(value)
-        )
+        if isinstance(value, bool):
+            word = str(value).lower()
+        elif isinstance(value, float):
+            word = f"{value:g}"
+        else:
+            word = str(value)
         if is_own(word):
             word = _class_word(word, of(key))
         return word if is_clear(key, value) else f"{names[key]} {word}"

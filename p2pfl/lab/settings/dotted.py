@@ -25,7 +25,9 @@ def get(values: Mapping[str, Any], key: str) -> Any:
     """Return the value of a dotted key, or None if there is none."""
     first, dot, rest = key.partition(".")
     inner = values.get(first)
-    return (get(inner, rest) if isinstance(inner, Mapping) else None) if dot else inner
+    if not dot:
+        return inner
+    return get(inner, rest) if isinstance(inner, Mapping) else None
 
 
 def flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -111,7 +111,9 @@ def _explain_class(name: str, kind: type, source: str, replaced: Mapping[str, st
 
 
 def _value_text(value: object) -> str:
-    return "(left out)" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+    if value is None:
+        return "(left out)"
+    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _explain_table(kind: type[BaseModel], table: str, values: Mapping[str, Any]) -> Iterator[str]:

@@ -61,4 +61,6 @@ def read_matrices(path: Path) -> Matrices:
         raise InvalidConfig(f"{path} has the shape {list(found.shape)}; it must be a square matrix, or several")
     matrices = found[None] if found.ndim == 2 else found
     rows, columns = (bool((np.abs(matrices.sum(axis) - 1) <= NEAR).all()) for axis in (2, 1))
-    return Matrices(matrices, "doubly" if rows and columns else "column" if columns else "row", len(matrices))
+    if rows and columns:
+        return Matrices(matrices, "doubly", len(matrices))
+    return Matrices(matrices, "column" if columns else "row", len(matrices))

@@ -23,7 +23,7 @@ from p2pfl.learning.trainers.trainer import Trained, Trainer, round_seed
 from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
 
 FADING = 0.25
-"""The share by which corrections fade in each round, once an average was beyond the step limit. A single restart would
+"""The share by which corrections fade in each round, once an average was beyond the norm bound. A single restart would
 have to be in the same round for all members, or it leaves a new error in the corrections' sum."""
 ALARM = 2.0**-10
 """The last value of a member's vector once its corrections fade: small beside a step, large beside a sum's rounding."""
@@ -182,9 +182,9 @@ class AlgorithmTrainer(Trainer):
         return {**state, "x": self._shared.merge(state["x"], parts[0])}
 
     def _lacks_tracker(self, vector: Vector) -> bool:
-        """Return whether the step limit has cleared the second vector of an average.
+        """Return whether the norm bound has cleared the second vector of an average.
 
-        See `p2pfl.gossip.limits.step_limit`.
+        See `p2pfl.gossip.norm_bound`.
         """
         proposed, tracker = self._proposed, vector[self._shared.width :]
         if proposed is None or len(proposed.vectors) <= 1:

@@ -115,7 +115,10 @@ def widen(stream: NetStream) -> None:
 def _raw(stream: NetStream, relay: ID, other: ID, *, is_initiator: bool) -> tuple[RawConnection, Multiaddr]:
     # Identify tells the other end this address, and js-libp2p expects it to begin with the relay's IP address.
     place = stream.get_remote_address()
-    start = "" if place is None else f"/ip{6 if ':' in place[0] else 4}/{place[0].partition('%')[0]}/tcp/{place[1]}"
+    start = ""
+    if place is not None:
+        ip_version = 6 if ":" in place[0] else 4
+        start = f"/ip{ip_version}/{place[0].partition('%')[0]}/tcp/{place[1]}"
     address = Multiaddr(f"{start}/p2p/{relay}/p2p-circuit/p2p/{other}")
     kind = ConnectionType.RELAYED
     widen(stream)

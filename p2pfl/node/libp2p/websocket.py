@@ -275,7 +275,8 @@ async def _wrapped(socket: SocketConnection, address: Address, proxy: Proxy | No
 def host_header(host: str, port: int, is_tls: bool) -> str:
     """Return the header `Host` (RFC 6455, 4.1): an IPv6 address in brackets, and any port but the usual one."""
     host = f"[{host}]" if ":" in host else host
-    return host if port == (443 if is_tls else 80) else f"{host}:{port}"
+    usual_port = 443 if is_tls else 80
+    return host if port == usual_port else f"{host}:{port}"
 
 
 def _tls(below: trio.abc.Stream, name: str) -> trio.abc.Stream:

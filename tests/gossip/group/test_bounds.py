@@ -15,7 +15,7 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.limits.total_limit import Reach
+from p2pfl.gossip.norm_bound import TotalBound
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome
@@ -39,13 +39,13 @@ class Bounded(GroupPump):
         return np.full_like(honest, self.lie) if place == self.liar and round == 2 else honest
 
 
-def test_honest_averages_are_within_reach_however_late_members_are() -> None:
+def test_honest_averages_are_within_the_total_bound_however_late_members_are() -> None:
     """All steps have full length and one direction, which is the worst case."""
     draw = random.Random(1)
     for case in range(300):
         members, least = draw.randint(3, 12), draw.choice([3, 3, 4, 5])
         least = min(least, members)
-        reach = Reach(np.zeros(1, np.float32), 1.0, 30, members / least)
+        total_bound = TotalBound(np.zeros(1, np.float32), 1.0, 30, members / least)
         bases, updates = [0.0] * members, [0.0] * members
         patience = draw.random()
         for number in range(40):
@@ -61,22 +61,24 @@ def test_honest_averages_are_within_reach_however_late_members_are() -> None:
                 late = sorted(group, key=lambda who: updates[who] * (case % 2), reverse=True)
                 survivors = late[: draw.randint(least, len(group))]
                 average = sum(bases[who] + updates[who] for who in survivors) / len(survivors)
-                assert average <= reach.radius(Round(number))
+                assert average <= total_bound.radius(Round(number))
                 for who in group:
                     updates[who] = 0.0 if who in survivors else updates[who]
                     bases[who] = average if draw.random() < patience or who in survivors[:1] else bases[who]
 
 
 def test_in_the_first_round_the_bound_is_one_step() -> None:
-    reach = Reach(np.zeros(4, np.float32), 0.5, 10, 8 / 3)
-    assert reach.radius(Round(0)) == pytest.approx(0.5, rel=1e-4)
-    assert reach.radius(Round(9)) == pytest.approx(10 * 0.5 * 8 / 3, rel=1e-3)
-    assert reach.radius(Round(12)) == pytest.approx(reach.radius(Round(9)), rel=1e-3), "nobody trains any more"
+    total_bound = TotalBound(np.zeros(4, np.float32), 0.5, 10, 8 / 3)
+    assert total_bound.radius(Round(0)) == pytest.approx(0.5, rel=1e-4)
+    assert total_bound.radius(Round(9)) == pytest.approx(10 * 0.5 * 8 / 3, rel=1e-3)
+    assert total_bound.radius(Round(12)) == pytest.approx(total_bound.radius(Round(9)), rel=1e-3), (
+        "nobody trains any more"
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("masked", [False, True], ids=["plain", "masked"])
-def test_a_lie_moves_all_members_to_the_same_model_within_reach(masked: bool) -> None:
+def test_a_lie_moves_all_members_to_the_same_model_within_the_total_bound(masked: bool) -> None:
     pump = type("Lied", (Bounded,), {"masked": masked, "liar": 3, "lie": 60_000.0})(8, rounds=4, group_size=8)
     pump.start()
     # One member missed the round before, and has another base.
@@ -87,7 +89,7 @@ def test_a_lie_moves_all_members_to_the_same_model_within_reach(masked: bool) ->
     for other in range(1, 8):
         pump.join(0, other)
     pump.run()
-    radius = Reach(pump.initial, LONGEST, 4, 8 / 3).radius(Round(2))
+    radius = TotalBound(pump.initial, LONGEST, 4, 8 / 3).radius(Round(2))
     for node in pump.nodes.values():
         assert np.linalg.norm(node.adopted[Round(2)]) <= 1.01 * radius < 60_000 / 8
         assert np.array_equal(node.model, pump.nodes[1].model)
@@ -155,7 +157,7 @@ class Neighbors(OverlayPump):
 
 
 @pytest.mark.parametrize("lie", [0.0, 1e20])
-def test_without_masks_neighbors_on_a_graph_keep_within_reach_too(lie: float) -> None:
+def test_without_masks_neighbors_on_a_graph_keep_within_the_total_bound_too(lie: float) -> None:
     charter = charter_for(5, 10, rounds=4, settle_rounds=3)
     roster = charter.roster()
 

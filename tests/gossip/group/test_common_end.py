@@ -9,7 +9,7 @@ from p2pfl.core.statements import SecondVote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.gossip.group.suspension import Suspensions
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.upload import Upload
@@ -100,7 +100,7 @@ def test_steps_that_outlast_the_last_round_with_steps_are_not_in_the_end():
 def test_a_member_that_has_restarted_does_not_clip_the_way_back_to_the_best_average():
     class Measuring(Stopping):
         def plan(self, place):
-            return replace(super().plan(place), step_limit=StepLimit(0.0, 1, local_steps=1))
+            return replace(super().plan(place), norm_bound=NormBound(0.0, 1, local_steps=1))
 
         def report(self, place):
             return 0.5, self.steps[self.nodes[place].asked[-1].round, place]
@@ -276,7 +276,7 @@ class OwnLimits(GroupPump):
         self.run(until=lambda: all(self.round_of(place) >= self.rounds for place in self.nodes))
 
     def plan(self, place):
-        return replace(super().plan(place), stops_together=True, step_limit=StepLimit(0.0, self.size, local_steps=2))
+        return replace(super().plan(place), stops_together=True, norm_bound=NormBound(0.0, self.size, local_steps=2))
 
     def masks(self, place):
         return replace(super().masks(place), clip=64.0)

@@ -16,7 +16,7 @@ from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.group.model_state import Carried, SumResult, after_round
 from p2pfl.gossip.group.part import ModelPart, after_part
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.session import Outcome
 from tests.gossip.group.test_changes import Changing, checkpoint, outcomes
 from tests.pump import Node, charter_for
@@ -220,12 +220,12 @@ def test_drawing_takes_a_byte_for_each_value_of_the_part() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Compressed, Cycling])
-def test_each_step_is_summed_once_and_within_the_step_limit_across_a_restart(kind: type[Compressed]) -> None:
+def test_each_step_is_summed_once_and_within_the_norm_bound_across_a_restart(kind: type[Compressed]) -> None:
     """All steps go into one value, which is the worst case: its part brings those of up to 15 rounds."""
 
     class Straight(kind):
         def plan(self, place: int) -> GroupPlan:
-            return replace(super().plan(place), step_limit=StepLimit(1.0, VALUES))
+            return replace(super().plan(place), norm_bound=NormBound(1.0, VALUES))
 
         def step(self, place: int, round: Round, vector: Vector) -> Vector:
             return vector + np.eye(1, VALUES, 7, np.float32)[0]

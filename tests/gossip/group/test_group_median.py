@@ -14,7 +14,7 @@ from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.gossip.group import group_median
 from p2pfl.gossip.group.group_median import GroupMedian
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.limits.total_limit import Reach
+from p2pfl.gossip.norm_bound import TotalBound
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.vectors import write_median
 from tests.gossip.group.test_group_machine import chain, says
@@ -263,10 +263,10 @@ def test_a_member_that_returns_after_training_adopts_no_single_group_s_average()
     assert len({node.model.tobytes() for node in pump.nodes.values()}) == 1
 
 
-def test_honest_medians_are_within_reach() -> None:
+def test_honest_medians_are_within_the_total_bound() -> None:
     """Whatever single vectors of norm 1 the groups add, and whichever groups count."""
     draw, size = np.random.default_rng(2), 6
-    reach = Reach(np.zeros(size, np.float32), 1.0, 40, 20 / 3, has_median=True)
+    total_bound = TotalBound(np.zeros(size, np.float32), 1.0, 40, 20 / 3, has_median=True)
     for _ in range(30):
         bases = np.zeros((5, size))
         for number in range(40):
@@ -274,7 +274,7 @@ def test_honest_medians_are_within_reach() -> None:
             averages = bases[draw.integers(5, size=5)] + steps / np.linalg.norm(steps, axis=1, keepdims=True)
             counted = [draw.choice(5, draw.integers(3, 6), replace=False) for _ in range(5)]
             bases = np.stack([np.median(averages[chosen], axis=0) for chosen in counted])
-            assert np.linalg.norm(bases, axis=1).max() <= reach.radius(Round(number))
+            assert np.linalg.norm(bases, axis=1).max() <= total_bound.radius(Round(number))
 
 
 def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_its_proof() -> None:

@@ -1,4 +1,4 @@
-"""Without `training.clip_norm`, a peer's own steps give its step limit."""
+"""Without `training.clip_norm`, a peer's own steps give its norm bound."""
 
 from dataclasses import replace
 
@@ -11,8 +11,7 @@ from p2pfl.core.trace import Note
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.demo.run import DemoSettings, prepare_demo
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.limits.measured_limit import OwnSteps
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound, OwnSteps
 from p2pfl.gossip.vectors import rough_distance, squared_distance
 from p2pfl.node.jobs.training.setup import Peer
 from tests.pump import GroupPump, Pump
@@ -25,7 +24,7 @@ class Demo(GroupPump):
 
     def __init__(self, path, lies_from=np.inf, *, is_limited=True, **settings):
         peers = [Peer.prepare(home) for home in prepare_demo(path, DemoSettings(**settings)).homes]
-        peers = peers if is_limited else [replace(each, plan=replace(each.plan, step_limit=None)) for each in peers]
+        peers = peers if is_limited else [replace(each, plan=replace(each.plan, norm_bound=None)) for each in peers]
         self.real, self.lies_from = peers, lies_from
         Pump.__init__(self, peers[0].federation.charter, tuple(range(len(peers))))
         self.start()
@@ -111,7 +110,7 @@ def test_the_bound_that_saves_measuring_an_average_is_never_too_low(tmp_path, mo
     def compared(self, average, round, before, at_most=np.inf):
         if at_most < np.inf:
             part = self._plan.part(round)
-            values = part.count_below(self._plan.step_limit.values)
+            values = part.count_below(self._plan.norm_bound.values)
             assert rough_distance(average[:values], part.of(before.base)[:values]) <= 1.001 * at_most
             bounded.append(round)
         return step(self, average, round, before, at_most)
@@ -125,12 +124,12 @@ def limits(steps, *lengths, made=10, **more):
     found = []
     for length in lengths:
         steps.note(Trained(Round(0), np.float32([length]), 0.0, made), ZERO, **more)
-        found.append(steps.limit and steps.limit.step)
+        found.append(steps.bound and steps.bound.step)
     return found
 
 
 def measuring(initial=ZERO):
-    return OwnSteps(StepLimit(0.0, 1, local_steps=10), initial)
+    return OwnSteps(NormBound(0.0, 1, local_steps=10), initial)
 
 
 def test_the_limit_follows_the_longest_update_in_powers_of_two():
@@ -157,7 +156,7 @@ def test_a_table_s_statistics_do_not_widen_the_limit_for_good():
 def test_a_peer_has_a_limit_right_after_a_restart():
     steps = measuring()
     steps.resume(ZERO, Checkpoint(Round(100), np.float32([20]), None))
-    assert steps.limit.step == 4
+    assert steps.bound.step == 4
 
 
 def test_a_model_that_was_led_far_away_does_not_widen_the_limit_after_a_restart():

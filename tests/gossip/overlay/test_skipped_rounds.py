@@ -1,16 +1,16 @@
-"""The step limit of a peer that jumps to its neighbors' round."""
+"""The norm bound of a peer that jumps to its neighbors' round."""
 
 from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from tests.pump import OverlayPump, charter_for
 
 
 class Limited(OverlayPump):
     def build(self, peer, known):
-        self.plans[peer] = replace(self.plans[peer], step_limit=StepLimit(0.0, 1, local_steps=2))
+        self.plans[peer] = replace(self.plans[peer], norm_bound=NormBound(0.0, 1, local_steps=2))
         return super().build(peer, known)
 
 

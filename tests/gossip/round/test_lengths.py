@@ -30,7 +30,7 @@ from p2pfl.core.wire import Chunk, Message, Part
 from p2pfl.crypto.masking.checksums import words_of
 from p2pfl.crypto.masking.projections import Words, add_up, project
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.conviction import Lie as Found
@@ -205,7 +205,7 @@ class Long(GroupPump):
         super().__init__(5, self.size, group_size=5, rounds=8, patience=patience)
 
     def plan(self, place: int) -> GroupPlan:
-        return replace(super().plan(place), are_measured=True, max_step=1.0, step_limit=StepLimit(1.0, self.size))
+        return replace(super().plan(place), are_measured=True, max_step=1.0, norm_bound=NormBound(1.0, self.size))
 
     def masks(self, place: int) -> MaskTerms:
         return replace(super().masks(place), clip=64.0)

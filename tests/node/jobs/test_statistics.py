@@ -40,7 +40,7 @@ def test_statistics_that_stay_far_are_followed_and_do_not_widen_the_limit_of_the
     def lie(place, round, vector):
         vector[-32:] += 0.001 * (place == 2)
         if place == 0 and round > 0:
-            radii.append(pump.nodes[0].machine.step_limit.radius(1))
+            radii.append(pump.nodes[0].machine.norm_bound.radius(1))
 
     pump = normed(tmp_path, lie, rounds=5)
     pump.finish()
@@ -59,7 +59,7 @@ class Watched(Peers):
     def __init__(self, homes, lie):
         self.sums, self.own = {}, {}
         super().__init__(homes, lie)
-        self.moments = self.prepared[0].plan.step_limit.statistics
+        self.moments = self.prepared[0].plan.norm_bound.statistics
 
     def step(self, place, round, vector):
         super().step(place, round, vector)
@@ -129,7 +129,7 @@ def test_a_member_that_missed_the_first_sum_does_not_add_its_moments_to_a_later_
     assert pump.moments.of(pump.nodes[0].model)[0] > 0.5
 
 
-def test_the_first_round_of_a_later_version_has_a_step_limit(tmp_path):
+def test_the_first_round_of_a_later_version_has_a_norm_bound(tmp_path):
     def lie(place, round, vector):
         if place == LIAR:
             vector[100:] += 2.0

@@ -96,7 +96,8 @@ class Recount:
     def _silent(self, chunk: int, run: int) -> set[int]:
         """Return the survivors but for the signer that took no part in the check of a result."""
         statements, session, (signer, _) = self.context.statements, self.enrolled.id, self._check.doubts[chunk]
-        result, said = statements.of(Result, session)[chunk], statements.of(CHECKSUMS[run], session)
+        result = statements.of(Result, session)[chunk]
+        said = statements.of(CHECKSUMS[run], session)
         challenges = statements.of(CHALLENGES[run], session).items()
         told = {who for who, each in challenges if who in said and is_named(each.digests, result)}
         return set(self.survivors) - told - {signer}
@@ -108,8 +109,10 @@ class Recount:
         somebody has signed no checksums, which is usually a death, one less is enough. Not with `protection = 4`: a
         silent liar could leave the comparison to a single member whose stages it has made too long for the others.
         """
-        signer, silent = self._signed(chunk).signer, self._silent(chunk, run)
-        members, place = self.enrolled.members, self.enrolled.members.index(signer)
+        signer = self._signed(chunk).signer
+        silent = self._silent(chunk, run)
+        members = self.enrolled.members
+        place = self.enrolled.members.index(signer)
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
         told = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
@@ -129,14 +132,17 @@ class Recount:
 
     def _witnesses(self, chunk: int) -> list[Statement]:
         """Return the statements of those who have found a chunk's result false."""
-        result, found = self._signed(chunk), self.context.statements.signed(FalseSum, self.enrolled.id).items()
+        result = self._signed(chunk)
+        found = self.context.statements.signed(FalseSum, self.enrolled.id).items()
         return [
             each for who, each in found if who != result.signer and said_as(FalseSum, each).digest == result.digest()
         ]
 
     def _testify(self, chunk: int, run: int) -> list[Effect]:
         """Sign that a result is false, if this peer has found so; once in a session."""
-        context, session, signed = self.context, self.enrolled.id, self._signed(chunk)
+        context = self.context
+        session = self.enrolled.id
+        signed = self._signed(chunk)
         if (run, chunk) not in self._false or context.terms.me in context.statements.of(FalseSum, session):
             return []
         # Framing: an uploader that gave members different chunks would make an honest sum look false.
@@ -153,7 +159,9 @@ class Recount:
         self, chunk: int, run: int, masks: tuple[Mask, ...], own_chunk: Callable[[int], list[Effect]]
     ) -> list[Effect]:
         """Request the uploads of a chunk, and compare its result with them once they are here."""
-        context, holdings, enrolled = self.context, self.holdings, self.enrolled
+        context = self.context
+        holdings = self.holdings
+        enrolled = self.enrolled
         if (run, chunk) in self._found or self._signed(chunk).signer == context.terms.me:
             return []
         if chunk not in holdings.recounting:
@@ -190,12 +198,17 @@ class Recount:
 
     def _compare_plain(self, chunk: int, run: int) -> list[Effect]:
         """Compute a result in the clear again. Its signer has to show uploads that do not come from their senders."""
-        context, holdings, terms, deadlines = self.context, self.holdings, self.context.terms, self.context.deadlines
+        context = self.context
+        holdings = self.holdings
+        terms = self.context.terms
+        deadlines = self.context.deadlines
         if uploads := holdings.plain_uploads(chunk):
-            self._found[run, chunk], result = None, holdings.unchecked[chunk]
+            self._found[run, chunk] = None
+            result = holdings.unchecked[chunk]
             task = partial(is_result, self.enrolled.format, chunk, result, uploads, takes_median=terms.takes_median)
             return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
-        since, effects = self._since.setdefault((run, chunk), deadlines.now), list[Effect]()
+        since = self._since.setdefault((run, chunk), deadlines.now)
+        effects = list[Effect]()
         if deadlines.now < since + deadlines.patience.seconds:
             return []
         for who in sorted({each.signer for each in (self._signed(chunk), *self._witnesses(chunk)[:1])} - {terms.me}):
@@ -220,7 +233,9 @@ class Recount:
 
     def _tell(self, mine: list[int], run: int) -> list[Effect]:
         """Sign which results are right, once all of this peer's part are compared, or the others wait no longer."""
-        context, session, kind = self.context, self.enrolled.id, RECOUNTS[run]
+        context = self.context
+        session = self.enrolled.id
+        kind = RECOUNTS[run]
         is_done = all(self._found.get((run, chunk)) is not None for chunk in mine)
         is_late = context.deadlines.is_over(Wait.RECOUNT, run) and None not in self._found.values()
         if not mine or not (is_done or is_late) or context.terms.me in context.statements.of(kind, session):
@@ -236,14 +251,17 @@ class Recount:
         If the uploads of two other survivors are gone, nobody can compare it, and a signer that has noticed could make
         it anything. So it is given up, and at once: members of release 0.2.0 adopt it then, and begin the next round.
         """
-        context, session = self.context, self.enrolled.id
-        said, digest = context.statements.of(RECOUNTS[run], session), self.holdings.result_digests()[chunk]
+        context = self.context
+        session = self.enrolled.id
+        said = context.statements.of(RECOUNTS[run], session)
+        digest = self.holdings.result_digests()[chunk]
         # Self-approval: the signer of a result is no judge of it.
         judges = set(self.enrolled.members) - {self._signed(chunk).signer}
         others = {who: each for who, each in said.items() if who in judges}
         agree = {who for who, each in others.items() if each.digests[chunk : chunk + 1] == (digest,)}
         unsure = {who for who, each in others.items() if each.unchecked >> chunk & 1}
-        witnesses, is_over = self._witnesses(chunk), context.deadlines.is_over(Wait.RECOUNTED, run)
+        witnesses = self._witnesses(chunk)
+        is_over = context.deadlines.is_over(Wait.RECOUNTED, run)
         is_unknown = len(agree | unsure) >= self._needed
         is_suspect = run > 0 or chunk in self._check.contradicted | self._check.withheld
         # Framing: colluders alone are too few witnesses to convict a signer.

@@ -201,11 +201,11 @@ class Enroll:
             self._gathered_at = deadlines.now
             self._gathered = frozenset(adverts)
             self._has_gathered_first |= self.attempt == 0
-        aside = self._suspended()
+        suspended = self._suspended()
         self._await_leaders(len(adverts))
-        if terms.me in aside:
+        if terms.me in suspended:
             return self._wait_while_suspended()
-        place = sorted(adverts.keys() - aside, key=lambda who: context.rank(self.attempt, who)).index(terms.me)
+        place = sorted(adverts.keys() - suspended, key=lambda who: context.rank(self.attempt, who)).index(terms.me)
         deadlines.set(Wait.LEAD, place * deadlines.stage)
         if deadlines.is_due(Wait.ENROLLMENT):
             return self._try_again()
@@ -232,7 +232,7 @@ class Enroll:
         deadlines.set(Wait.ENROLLMENT, seconds)
 
     def _wait_while_suspended(self) -> list[Effect]:
-        """Give up the attempt if the others find no session: some of them may think that they stand aside, too."""
+        """Give up the attempt if the others find no session: some of them may think that they are suspended, too."""
         deadlines = self.context.deadlines
         proposed = self.context.statements.of(Enrollment, self.attempt).values()
         is_joined = any(len(self._joined(each)) > self._few for each in proposed)
@@ -501,7 +501,7 @@ class Enroll:
 
     @property
     def _awaits_held_back(self) -> bool:
-        """Whether a session without the member that stands aside needs members that are linked, but not here yet.
+        """Whether a session without the suspended member needs members that are linked, but not here yet.
 
         A liar could hold one of them in the round before, and so be needed whenever it is its turn.
         """
@@ -529,9 +529,9 @@ class Enroll:
             there = set(self._expected)
         else:
             return False
-        aside = self._suspended()
-        taken = set(members) - aside
-        behind = there.difference(taken, aside, context.suspects, self._outvoted, self._silent)
+        suspended = self._suspended()
+        taken = set(members) - suspended
+        behind = there.difference(taken, suspended, context.suspects, self._outvoted, self._silent)
         return len(behind) > self._few and len(taken) < threshold(len(taken | behind))
 
     @property
@@ -555,25 +555,29 @@ class Enroll:
             return unfit
         # Members that are about to advert count, or a liar could propose a session with itself before they do.
         here = {*context.statements.signed(Advert, self.attempt), *(() if self._is_closed else self._expected)}
-        aside = unfit | {context.suspended.for_standstill}
-        return aside if self._awaits_held_back or context.terms.may_begin(here - context.suspects - aside) else unfit
+        suspended = unfit | {context.suspended.for_standstill}
+        return (
+            suspended
+            if self._awaits_held_back or context.terms.may_begin(here - context.suspects - suspended)
+            else unfit
+        )
 
-    def _unfit(self, resting: frozenset[int]) -> frozenset[int]:
-        """Return who is here and must not be in the session: who rests, and who has another base than most members.
+    def _unfit(self, for_mismatch: frozenset[int]) -> frozenset[int]:
+        """Return who is here and must not be in the session: who is suspended, or has another base than most.
 
         Members prove the length of their updates from a base that all of them have. The others adopt the average, and
-        then have it, too. Nobody is set aside if too few members for a sum would be left. A leader that lies could
+        then have it, too. Nobody is left out if too few members for a sum would be left. A leader that lies could
         propose a session with such members, so no honest one joins it.
         """
         context = self.context
         adverts = self.context.statements.of(Advert, self.attempt)
-        resting = resting & adverts.keys()
+        for_mismatch = for_mismatch & adverts.keys()
         odd = frozenset[int]()
         if context.terms.max_update:
             odd = _with_another_base({who: each.base for who, each in adverts.items()})
         here = adverts.keys() - context.suspects
-        choices = odd | resting, odd, resting
-        return next((aside for aside in choices if context.terms.may_begin(here - aside)), frozenset())
+        choices = odd | for_mismatch, odd, for_mismatch
+        return next((suspended for suspended in choices if context.terms.may_begin(here - suspended)), frozenset())
 
     def _may_yet_be_measured(self, members: Collection[int]) -> bool:
         """Return whether these members have several bases, and adverts may still come that give enough a common one.
@@ -589,10 +593,10 @@ class Enroll:
     def _to_propose(self, came: Collection[int]) -> set[int]:
         """Return whom to propose of these members: at first not one that failed earlier rounds, if T are left."""
         context = self.context
-        aside = self._suspended()
-        members = {who for who in came if not self._is_left_out(who)} - context.suspects - aside - self._outvoted
+        suspended = self._suspended()
+        members = {who for who in came if not self._is_left_out(who)} - context.suspects - suspended - self._outvoted
         rest = members - {context.suspended.unready}
-        here = self._expected.union(members) - aside
+        here = self._expected.union(members) - suspended
         are_enough = context.terms.may_begin(rest) and len(rest) >= threshold(len(here))
         return rest if self.attempt == 0 and are_enough else members
 
@@ -660,10 +664,10 @@ class Enroll:
             return deadlines.now < since + deadlines.stage  # by then the adverts are here, if there are any
         if enrollment.base != self._common_base(enrollment.members):
             return False  # Its leader is no suspect for that: the others may never see it, and go on without this peer.
-        # Members can differ about who rests: not all have seen the same mismatches.
-        aside = self._unfit(frozenset()) if is_backed else self._suspended()
-        # Evading a suspension: a leader brings in a member that has to stand aside.
-        if not aside.isdisjoint(enrollment.members) or self._may_yet_be_measured(enrollment.members):
+        # Members can differ about who is suspended: not all have seen the same mismatches.
+        suspended = self._unfit(frozenset()) if is_backed else self._suspended()
+        # Evading a suspension: a leader brings in a suspended member.
+        if not suspended.isdisjoint(enrollment.members) or self._may_yet_be_measured(enrollment.members):
             return False
         if has_failed and not is_own and not is_backed:
             return False

@@ -31,8 +31,14 @@ def kernel_for(task: Task, pool: Examples, tier: str | None = None) -> Kernel:
         InvalidConfig: there is no such tier, or it does not support them.
     """
     if tier is None:
-        model = make_model(task)
-        tier = "fused" if fits(task, model, pool) else "stacked" if layers(model, pool.inputs) else "vmap"
+        tier = _fastest_tier(task, pool)
     if tier not in TIERS:
         raise InvalidConfig(f"there is no tier {tier!r}; use one of {', '.join(TIERS)}")
     return TIERS[tier](task, pool)
+
+
+def _fastest_tier(task: Task, pool: Examples) -> str:
+    model = make_model(task)
+    if fits(task, model, pool):
+        return "fused"
+    return "stacked" if layers(model, pool.inputs) else "vmap"

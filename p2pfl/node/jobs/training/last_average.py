@@ -79,7 +79,7 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
         path: where to write.
 
     Raises:
-        RemoteError: the content proves no average, or one beyond the step limit around this peer's last average.
+        RemoteError: the content proves no average, or one beyond the norm bound around this peer's last average.
     """
     plan, masks = peer.plan, peer.masks()
     if not isinstance(plan, GroupPlan):

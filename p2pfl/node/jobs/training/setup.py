@@ -21,8 +21,7 @@ from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
 from p2pfl.gossip.last_average import LastAverage
-from p2pfl.gossip.limits.statistic_limit import Statistics
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound, Statistics
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
@@ -148,10 +147,10 @@ class Peer:
         plan = _plan_of(charter, identity.peer_id, initial.size, trainer.fixed, largest_step(task, charter))
         has_steps = vectors_of(charter.training, charter.averaging) > 1  # False ones would enter all later updates.
         values = initial.size if has_steps else min(trainer.size, initial.size - trainer.fixed)
-        limit = StepLimit.of(charter, honest_step(task, charter), values) or StepLimit.by_own_steps(charter, values)
+        limit = NormBound.of(charter, honest_step(task, charter), values) or NormBound.by_own_steps(charter, values)
         if limit is not None and isinstance(trainer, MaskedTrainer) and trainer.places is not None:
             limit = replace(limit, statistics=Statistics(*trainer.places))
-        plan = replace(plan, step_limit=limit)
+        plan = replace(plan, norm_bound=limit)
         if charter.continues is not None:
             plan = replace(plan, gather=GATHER_SECONDS)
         started = PeerStarted(

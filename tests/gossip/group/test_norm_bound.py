@@ -13,7 +13,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.suspension import CommonCause
-from p2pfl.gossip.limits.step_limit import StepLimit
+from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.bounds import Bounds as OverlayBounds
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
@@ -42,7 +42,7 @@ def events(peer, kind):
 )
 def test_a_late_lie_moves_the_model_by_four_steps(settings, monkeypatch):
     """By then, the bound for the whole run allows for far more. No average counts as far here."""
-    monkeypatch.setattr("p2pfl.gossip.limits.step_limit.FAR", np.inf)
+    monkeypatch.setattr("p2pfl.gossip.norm_bound.FAR", np.inf)
     for peer in run(Lie(8.5, 1, "clip"), rounds=10, clip_norm=4.0, **settings):
         models = np.stack([model for round, model in peer.adopted if round < 10])
         longest = np.linalg.norm(np.diff(models, axis=0), axis=1).max()
@@ -84,7 +84,7 @@ def test_a_liar_that_hides_behind_another_member_hardly_meets_it_again():
 
 def bounds(limit, **settings):
     pump = GroupPump(4, rounds=20)
-    return Bounds(replace(pump.plan(0), step_limit=limit, **settings), ZEROS, None, WEIGHT_ONE)
+    return Bounds(replace(pump.plan(0), norm_bound=limit, **settings), ZEROS, None, WEIGHT_ONE)
 
 
 ZEROS, FAR = np.zeros(10, np.float32), np.full(10, 1000, np.float32)
@@ -92,21 +92,21 @@ ZEROS, FAR = np.zeros(10, np.float32), np.full(10, 1000, np.float32)
 
 @pytest.mark.parametrize(("away", "moved"), [(3, 3), (15, 4), (17, 0.25), (1e6, 0.25)])
 def test_a_far_average_moves_the_model_by_a_quarter_of_a_step(away, moved):
-    adopted, _ = bounds(StepLimit(1.0, 10)).step(ZEROS + away / 10**0.5, Round(0), Carried(ZEROS))
+    adopted, _ = bounds(NormBound(1.0, 10)).step(ZEROS + away / 10**0.5, Round(0), Carried(ZEROS))
     assert np.linalg.norm(adopted) == pytest.approx(moved, rel=1e-3)
 
 
 @pytest.mark.parametrize(("round", "false"), [(0, 0.25 / 3), (4, 0)], ids=["training", "settling"])
 def test_beside_a_far_neighbor_the_honest_one_still_counts(round, false):
     charter = charter_for(5, 2, rounds=4)
-    plan = replace(Plan.for_peer(charter, charter.roster()[0]), step_limit=StepLimit(1.0, 2))
+    plan = replace(Plan.for_peer(charter, charter.roster()[0]), norm_bound=NormBound(1.0, 2))
     sent = dict(zip(plan.weights, np.float32([[3, 0], [0, 1000]]), strict=True))
     adopted = OverlayBounds(plan, ZEROS[:2]).adopted(ZEROS[:2], sent, plan.weights, Round(round))
     assert adopted.vector == pytest.approx([1, false], rel=1e-3)
 
 
 def test_first_statistics_are_adopted_whole_or_not_at_all():
-    limited, possible = bounds(StepLimit(0.01, 10, has_statistics=True)), np.ones(10, np.float32)
+    limited, possible = bounds(NormBound(0.01, 10, has_statistics=True)), np.ones(10, np.float32)
     assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is ZEROS
     assert limited.step(possible, Round(1), Carried(ZEROS, released=Round(0)))[0] is possible
     assert 0.98 < limited.step(ZEROS, Round(2), Carried(possible, released=Round(1)))[0].min() < 1
@@ -114,13 +114,13 @@ def test_first_statistics_are_adopted_whole_or_not_at_all():
 
 
 def test_losses_behind_the_model_are_adopted_as_they_are():
-    adopted, distance = bounds(StepLimit(1.0, 4)).step(FAR, Round(1), Carried(ZEROS, released=Round(0)))
+    adopted, distance = bounds(NormBound(1.0, 4)).step(FAR, Round(1), Carried(ZEROS, released=Round(0)))
     assert adopted == pytest.approx([2 / 16] * 4 + [1000] * 6, rel=1e-3)
     assert distance == 500
 
 
 def test_missed_rounds_count_once_even_if_chunks_are_lost_afterwards():
-    limited, before = bounds(StepLimit(1.0, 10)), Carried(ZEROS, released=Round(2))
+    limited, before = bounds(NormBound(1.0, 10)), Carried(ZEROS, released=Round(2))
     steps = [np.linalg.norm(limited.step(FAR, Round(round), before)[0]) for round in (7, 8)]
     assert steps == pytest.approx([20 / 16, 4 / 16], rel=1e-3)
 
@@ -138,7 +138,7 @@ def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
 
     class Limited(OverlayPump):
         def build(self, peer, known):
-            plan = replace(self.plans[peer], step_limit=StepLimit(1.0, 10))
+            plan = replace(self.plans[peer], norm_bound=NormBound(1.0, 10))
             return (Stubborn if lies and peer == roster[0] else PeerMachine)(plan, ZEROS, known)
 
     pump = Limited(charter, ZEROS, lambda peer, _, vector: vector + np.float32(0.15 * (roster.index(peer) - 2)))
@@ -151,7 +151,7 @@ def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
 
 
 def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly():
-    plan = replace(GroupPump(4).plan(0), step_limit=StepLimit(1.0, 7))
+    plan = replace(GroupPump(4).plan(0), norm_bound=NormBound(1.0, 7))
     limited = Bounds(plan, ZEROS, MaskTerms(suite("aes"), 32, 64.0, bytes, 1.0, ranges=3), WEIGHT_ONE)
     adopted, _ = limited.step(np.array([0] * 7 + [16, -16, -0.25], np.float32), Round(0), Carried(ZEROS))
     assert (32 * adopted[7:]).tolist() == [3, -31, -8]
@@ -159,7 +159,7 @@ def test_false_ranges_of_changes_are_adopted_only_as_far_as_they_return_quickly(
 
 @pytest.mark.parametrize("draws_parts", [False, True])
 def test_a_part_moves_by_the_steps_of_a_cycle_and_what_is_behind_the_model_stays(draws_parts):
-    limited = bounds(StepLimit(1.0, 8), parts=4, draws_parts=draws_parts, fixed=2)
+    limited = bounds(NormBound(1.0, 8), parts=4, draws_parts=draws_parts, fixed=2)
     adopted, _ = limited.step(FAR[:4], Round(5), Carried(ZEROS, released=Round(4)))
     assert np.linalg.norm(adopted[:2]) == pytest.approx(4 * 4 / 16, rel=1e-3)
     assert adopted[2:].tolist() == [1000, 1000]
@@ -167,6 +167,6 @@ def test_a_part_moves_by_the_steps_of_a_cycle_and_what_is_behind_the_model_stays
 
 @pytest.mark.parametrize(("draws_parts", "rounds"), [(False, 2), (True, 3)])
 def test_missed_rounds_count_until_every_part_had_its_turn(draws_parts, rounds):
-    limited, before = bounds(StepLimit(1.0, 10), parts=2, draws_parts=draws_parts), Carried(ZEROS, released=Round(1))
+    limited, before = bounds(NormBound(1.0, 10), parts=2, draws_parts=draws_parts), Carried(ZEROS, released=Round(1))
     steps = [np.linalg.norm(limited.step(FAR[:5], Round(round), before)[0]) for round in range(11, 16)]
     assert steps == pytest.approx([4 * 11 / 16] * rounds + [4 * 2 / 16] * (5 - rounds), rel=1e-3)

@@ -12,8 +12,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.statements import MAX_GROUP
 from p2pfl.crypto.masking.ring import Ring
-from p2pfl.gossip.limits.step_limit import FAR, StepLimit, step_toward
-from p2pfl.gossip.limits.total_limit import Reach
+from p2pfl.gossip.norm_bound import FAR, NormBound, TotalBound, step_toward
 from p2pfl.gossip.round.rules import min_masked
 from p2pfl.gossip.vectors import weighted_sum
 from p2pfl.lab.dense.engine import Exchange, Schedule
@@ -24,12 +23,12 @@ from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space
 
 
-class Reached:
+class Bounded:
     """An exchange whose averages of models are within bounds.
 
-    See `p2pfl.gossip.limits.step_limit` and `p2pfl.gossip.limits.total_limit`.
+    See `p2pfl.gossip.norm_bound` and `p2pfl.gossip.norm_bound`.
 
-    Nobody pauses here, as real peers do after far averages. The engine `peers` shows that.
+    Real peers also suspend members after far averages. Only the engine `simnet` shows that.
 
     Args:
         exchange: makes the averages.
@@ -40,9 +39,9 @@ class Reached:
         kept: the last averages, float32 [seeds * peers, P], and their age in rounds, [seeds * peers]; empty at first.
     """
 
-    def __init__(self, exchange: Exchange, reaches: Sequence[Reach], graph: Schedule | None = None) -> None:
+    def __init__(self, exchange: Exchange, total_bounds: Sequence[TotalBound], graph: Schedule | None = None) -> None:
         self._exchange = exchange
-        self._reaches = reaches
+        self._total_bounds = total_bounds
         self._graph = graph
         self.kept: list[NDArray[np.float32]] = []
 
@@ -53,17 +52,23 @@ class Reached:
         rows = space.rows(reply.vectors[0]).cpu().numpy()
         before, ages = self.kept or (sent, np.ones(len(rows), np.float32))
         if round == 0 and self._graph is None:  # The members of a group measure from the same model.
-            before = np.repeat([reach.initial for reach in self._reaches], len(rows) // len(self._reaches), axis=0)
+            before = np.repeat(
+                [total_bound.initial for total_bound in self._total_bounds],
+                len(rows) // len(self._total_bounds),
+                axis=0,
+            )
         limited = rows.copy()
         is_alone = (rows == sent).all(axis=1)
-        for part, reach in zip(seed_slices(len(rows), len(self._reaches)), self._reaches, strict=True):
+        for part, total_bound in zip(seed_slices(len(rows), len(self._total_bounds)), self._total_bounds, strict=True):
             size = rows.shape[1]
-            radii = ages * StepLimit(reach.step + (reach.noise + reach.rounding) * size**0.5, size).radius(1)
+            radii = ages * NormBound(
+                total_bound.step + (total_bound.noise + total_bound.rounding) * size**0.5, size
+            ).radius(1)
             for peer in part.start + np.flatnonzero(np.linalg.norm(rows[part] - before[part], axis=1) > radii[part]):
                 limited[peer] = self._step(peer, rows[peer], before[peer], float(radii[peer]), sent, round)
-            ways = np.linalg.norm(limited[part] - reach.initial, axis=1)
-            for peer in part.start + np.flatnonzero(ways > 0.99 * reach.radius(Round(round))):
-                limited[peer] = reach.limit(limited[peer], Round(round))
+            ways = np.linalg.norm(limited[part] - total_bound.initial, axis=1)
+            for peer in part.start + np.flatnonzero(ways > 0.99 * total_bound.radius(Round(round))):
+                limited[peer] = total_bound.limit(limited[peer], Round(round))
         self.kept = [limited.copy(), ages * is_alone + np.float32(1)]
         if np.array_equal(limited, rows):
             return reply
@@ -80,7 +85,9 @@ class Reached:
         return weighted_sum(near, matrix.weights[peer].tolist())
 
 
-def reaches_of(scenario: Scenario, initial: NDArray[np.float32], *, grouped: bool, median: bool) -> list[Reach]:
+def total_bounds_of(
+    scenario: Scenario, initial: NDArray[np.float32], *, grouped: bool, median: bool
+) -> list[TotalBound]:
     """Return the reach in each seed, with the numbers that real peers take from their charter.
 
     Args:
@@ -99,7 +106,7 @@ def reaches_of(scenario: Scenario, initial: NDArray[np.float32], *, grouped: boo
         rounding = Ring(32, min(scenario.peers, MAX_GROUP), terms.clip).step
         clip = terms.clip
     return [
-        Reach(
+        TotalBound(
             first, scenario.training.clip_norm, scenario.training.rounds,
             shares=scenario.peers / survivors if grouped else 1.0,
             noise=0.0 if noise is None else noise.deviation / survivors**0.5,

@@ -1,1 +1,0 @@
-"""Bounds on how far averages may move a peer's model: in one round, and in all."""
