@@ -33,7 +33,7 @@ from p2pfl.vertical import regression, tree_partners, trees
 from p2pfl.vertical.models import joint_margins
 from p2pfl.vertical.people import People, read_people
 from p2pfl.vertical.rehearsal import rehearse, run_scripts, sides_of
-from p2pfl.vertical.report import measured
+from p2pfl.vertical.report import metrics_of
 from p2pfl.vertical.sample import Sample, sample_of
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 
@@ -160,7 +160,7 @@ def pooled_auc(terms: VerticalTerms, bank: Sample, shop: Sample) -> float:
         )
     else:
         model = make_pipeline(SimpleImputer(), StandardScaler(), LogisticRegression(max_iter=2000)).fit(*training)
-    return measured(held_out[1], model.predict_proba(held_out[0])[:, 1].astype(float), True)["auc"]
+    return metrics_of(held_out[1], model.predict_proba(held_out[0])[:, 1].astype(float), True)["auc"]
 
 
 def quality() -> Figures:
@@ -184,7 +184,7 @@ def quality() -> Figures:
                 _, joint, bank, shop = train(terms, members)
                 margins = joint_margins(joint.model, bank.x[:, bank.held_out], list(joint.given.values()))
                 aucs.append(
-                    [measured(bank.y[bank.held_out], expit(margins), True)["auc"], pooled_auc(terms, bank, shop)]
+                    [metrics_of(bank.y[bank.held_out], expit(margins), True)["auc"], pooled_auc(terms, bank, shop)]
                 )
             ours, pooled = np.mean(aucs, 0)
             print(f"{name:10} {model:11} together {ours:.4f}, pooled {pooled:.4f}", flush=True)

@@ -1,6 +1,6 @@
 """`p2pfl vertical`: jobs between members that hold different columns about the same people."""
 
-# The commands that propose pass their parameters on as a whole.
+# The commands pass their parameters on as a whole, with `locals()`: most are keys of `VerticalTerms`.
 
 import time
 from collections.abc import Callable
@@ -36,38 +36,42 @@ Waive = Annotated[
     bool, typer.Option("--waive-label-limits", help="Allow so many sums that partners may compute your labels.")
 ]
 Wait = Annotated[bool, typer.Option("--wait", help="Wait for the job's end, and print its result.")]
-_OWN = ("folder", "ids", "columns", "dataset", "member", "changes", "wait", "as_json")
+_NO_TERMS = ("folder", "ids", "columns", "dataset", "member", "changes", "wait", "as_json")
 """Parameters of the commands that are no terms of a job."""
+PROGRESS_SECONDS = 5
 
 
-def _aside(line: str) -> None:
+def _tell(line: str) -> None:
+    """Print a line on stderr, so that stdout has results only."""
     typer.echo(printable(line), err=True)
 
 
-def _now_and_then() -> Callable[[str, int, int], None]:
+def _progress_printer() -> Callable[[str, int, int], None]:
     """Return what prints the progress of long steps, every few seconds."""
     last = time.monotonic()
 
     def progress(text: str, done: int, total: int) -> None:
         nonlocal last
-        if time.monotonic() - last > 5:
+        if time.monotonic() - last > PROGRESS_SECONDS:
             last = time.monotonic()
-            _aside(f"{text}: {100 * done // total} %" if total else text)
+            _tell(f"{text}: {100 * done // total} %" if total else text)
 
     return progress
 
 
 def _terms(action: str, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the terms among a command's parameters. `--set` goes before the other options."""
     from p2pfl.core.settings import settings_from
 
-    named = {key: value for key, value in given.items() if key not in _OWN and value is not None}
+    named = {key: value for key, value in given.items() if key not in _NO_TERMS and value is not None}
     return {"action": action, **named, **settings_from(given["changes"] or ())}
 
 
 def _propose(action: str, given: dict[str, Any]) -> None:
+    """Propose a job from a command's parameters, and print it; with `--wait` also its result."""
     from p2pfl.node.consortium.client import Consortium
 
-    tell = _aside if given["as_json"] else say
+    tell = _tell if given["as_json"] else say
     job = Consortium(given["folder"]).propose(
         {"kind": "vertical", **_terms(action, given)},
         dataset=given["dataset"],
@@ -77,12 +81,14 @@ def _propose(action: str, given: dict[str, Any]) -> None:
     )
     if not given["as_json"]:
         show_proposed(job)
-        say(f"each adds --id COLUMN{', and --consent trees' * (given.get('model') == 'trees')}")
-    found = job.wait(tell=tell).finished() if given["wait"] else None
+        consent = ", and --consent trees" if given.get("model") == "trees" else ""
+        say(f"each adds --id COLUMN{consent}")
+    finished = job.wait(tell=tell).finished() if given["wait"] else None
     if given["as_json"]:
-        emit({**job.view().to_json(), **({} if found is None else job.result().report.model_dump(exclude_none=True))})
-    elif found is not None:
-        for line in job.implementation.describe(found):
+        report = {} if finished is None else job.result().report.model_dump(exclude_none=True)
+        emit({**job.view().to_json(), **report})
+    elif finished is not None:
+        for line in job.implementation.describe(finished):
             say(line)
 
 
@@ -199,13 +205,16 @@ def rehearse(
 
     for key in ("files", "partner_id", "suite", "output", "config", "action"):
         del given[key]
-    terms = _terms(action or ("train" if target else "count"), given)
+    default_action = "train" if target else "count"
+    terms = _terms(action or default_action, given)
     report = rehearse_files(
         files, terms, {"id": ids, "columns": columns or ()}, {"id": partner_id or ids},
-        suite=suite, options=read_options(config), output=output, progress=_now_and_then(),
+        suite=suite, options=read_options(config), output=output, progress=_progress_printer(),
     )  # fmt: skip
     if as_json:
         emit(report.model_dump(exclude_none=True))
-    else:
-        for line in [*report.lines(), *([] if output is None else [f"each member's files are in {output}"])]:
-            say(line)
+        return
+    for line in report.lines():
+        say(line)
+    if output is not None:
+        say(f"each member's files are in {output}")

@@ -1,30 +1,36 @@
-"""The inputs of a regression or scorecard, and the fit of their weights. Each member does this for its own columns."""
+"""The inputs of a regression or scorecard. Each member makes them from its own columns.
+
+A regression has an input for each number and each level. A scorecard has, for a number, inputs that say whether it
+reaches a cut; the *bins* are the ranges between the cuts.
+"""
 
 from collections.abc import Sequence
 from typing import Literal
 
 import numpy as np
-from scipy.special import expit
 
+from p2pfl.core.errors import RoundFailed
 from p2pfl.core.settings import Settings
 from p2pfl.crypto.draws import Array
 
-L2 = 1.0
-"""The penalty on weights: scikit-learn's C = 1."""
 MAX_CUTS = 16
+"""The most inputs of a column in a scorecard."""
 COLUMN_SCALE = 0.6
 """A scorecard's inputs are this over the root of their column's cuts. Small inputs mean a strong penalty, so that
 neighboring bins get similar points; 16 cuts of 0.15 did best on public tables of credit and health."""
-MAX_INPUTS, MAX_CELLS = 2000, 250_000_000
-"""Most inputs of a member, and most inputs times rows: 1 GB."""
-BLOCK = 4096
+MAX_INPUTS = 2000
+"""The most inputs of a member. A step of Newton's method takes time in proportion to their square, and more."""
+MAX_CELLS = 250_000_000
+"""The most inputs times rows: 1 GB of float32."""
 
 
 class Input(Settings):
-    """One input: (f(column) - center) * scale. A missing number gives 0.
+    """One input: (f(column) - center) * scale.
 
     Attributes:
-        kind: f is the `value`, or 1 if it is `from` `at` upward, is the `level` `at`, or is `missing`.
+        column: the column's place in `x`.
+        kind: what f is. `value`: the number itself. `from`: 1 if the number is at least `at`. `level`: 1 for the level
+            at the position `at`. `missing`: 1 if the cell is missing.
     """
 
     column: int
@@ -33,14 +39,19 @@ class Input(Settings):
     center: float = 0.0
     scale: float = 1.0
 
+    @property
+    def reads_number(self) -> bool:
+        """Whether the input is a function of a number. If that is missing, the input is 0, which is its mean."""
+        return self.kind in ("value", "from")
+
     def of(self, x: Array) -> Array:
-        """Return float64 [rows], for `x` as in `People`."""
+        """Return the input for each row of `x`, float64 [rows]."""
         values = x[self.column]
-        if self.kind in ("level", "missing"):
-            plain = values == self.at if self.kind == "level" else np.isnan(values)
-            return np.asarray((plain - self.center) * self.scale)
-        plain = values if self.kind == "value" else values >= self.at
-        return np.where(np.isnan(values), 0.0, (plain - self.center) * self.scale)
+        if self.reads_number:
+            plain = values if self.kind == "value" else values >= self.at
+            return np.where(np.isnan(values), 0.0, (plain - self.center) * self.scale)
+        plain = values == self.at if self.kind == "level" else np.isnan(values)
+        return np.asarray((plain - self.center) * self.scale)
 
 
 class Linear(Settings):
@@ -51,7 +62,8 @@ class Linear(Settings):
     intercept: float = 0.0
 
     def of(self, x: Array) -> Array:
-        """Return float64 [rows]. A row's sum has the same bits whatever other rows are scored with it."""
+        """Return the sum for each row of `x`, float64 [rows]."""
+        # No matrix product: so a row's sum has the same bits whatever other rows are scored with it.
         total = np.full(x.shape[1], self.intercept)
         for input, weight in zip(self.inputs, self.weights, strict=True):
             total += weight * input.of(x)
@@ -59,129 +71,110 @@ class Linear(Settings):
 
 
 def most_inputs(rows: int) -> int:
-    """Return how many inputs a member may have."""
+    """Return how many inputs a member with so many rows may have."""
     return min(MAX_INPUTS, MAX_CELLS // rows)
 
 
-def inputs_of(x: Array, levels: Sequence[int], least: int, cuts: int | None) -> tuple[Input, ...]:
-    """Return centered inputs for the training rows `x`, such that a bin or level holds at least `least` rows.
+def verify_input_count(inputs: Sequence[Input], rows: int) -> None:
+    """Check that a member may have so many inputs.
 
-    `levels` has each column's number of levels, and 0 for a number. `cuts` is the most inputs of a column in a
-    scorecard; None stands for a regression, whose inputs are standardized.
+    Raises:
+        RoundFailed: they are more than `most_inputs`.
+    """
+    if len(inputs) > most_inputs(rows):
+        raise RoundFailed(
+            f"the columns make {len(inputs):,} inputs, and {rows:,} rows allow {most_inputs(rows):,}; choose fewer"
+        )
+
+
+def inputs_of(x: Array, levels: Sequence[int], min_rows: int, max_cuts: int | None) -> tuple[Input, ...]:
+    """Return centered inputs for the training rows `x`. Those that do not vary are left out.
+
+    Args:
+        x: the training rows.
+        levels: each column's number of levels, and 0 for a number.
+        min_rows: the fewest rows in a bin or level. A partner learns a sum of residuals over each, and one over few
+            people would show their labels.
+        max_cuts: the most inputs of a column in a scorecard. None stands for a regression, with standardized inputs.
     """
     inputs = []
-    for column, (values, count) in enumerate(zip(x, levels, strict=True)):
-        if count:
-            found = _levels(column, values, count, least, cuts or count)
+    for column, (values, level_count) in enumerate(zip(x, levels, strict=True)):
+        if level_count:
+            candidates = _level_inputs(column, values, level_count, min_rows, max_cuts or level_count)
+        elif max_cuts:
+            candidates = _cut_inputs(column, values, min_rows, max_cuts)
         else:
-            found = _bins(column, values, least, cuts) if cuts else [Input(column=column, kind="value")]
-        for input in found:
+            candidates = [Input(column=column, kind="value")]
+
+        for input in candidates:
             plain = input.of(x)
-            plain = plain[~np.isnan(values)] if input.kind in ("value", "from") else plain
-            if len(plain) and plain.min() < plain.max():
-                deviation = plain.std() * np.sqrt(len(plain) / len(values))
-                scale = COLUMN_SCALE / np.sqrt(2 if count else len(found)) if cuts else 1 / deviation
-                inputs.append(input.model_copy(update={"center": float(plain.mean()), "scale": float(scale)}))
+            if input.reads_number:
+                plain = plain[~np.isnan(values)]
+            if not len(plain) or plain.min() == plain.max():
+                continue
+            if max_cuts:
+                # Two levels differ in two inputs; the lowest and the highest bin differ in all of their column's.
+                scale = COLUMN_SCALE / np.sqrt(2 if level_count else len(candidates))
+            else:
+                # The deviation over all rows, in which the missing ones stand at the mean.
+                scale = 1 / (plain.std() * np.sqrt(len(plain) / len(values)))
+            inputs.append(input.model_copy(update={"center": float(plain.mean()), "scale": float(scale)}))
     return tuple(inputs)
 
 
-def _levels(column: int, values: Array, count: int, least: int, most: int) -> list[Input]:
-    sizes = np.bincount(np.nan_to_num(values, nan=count).astype(int), minlength=count + 1)
-    chosen = [int(level) for level in np.argsort(-sizes, kind="stable")[:most] if sizes[level] >= least]
-    if chosen and len(values) - sizes[chosen].sum() < least:  # The other rows are a bin, too.
+def _level_inputs(column: int, values: Array, level_count: int, min_rows: int, max_inputs: int) -> list[Input]:
+    """Return an input for each of the most frequent levels of a category. Missing cells count as one more level."""
+    missing = level_count
+    sizes = np.bincount(np.nan_to_num(values, nan=missing).astype(int), minlength=level_count + 1)
+    most_frequent = np.argsort(-sizes, kind="stable")[:max_inputs]
+    chosen = [int(level) for level in most_frequent if sizes[level] >= min_rows]
+    # The sum over all other rows follows by subtraction, so they must be enough for a level, too.
+    if chosen and len(values) - sizes[chosen].sum() < min_rows:
         chosen.pop()
     return [
-        Input(column=column, kind="level", at=level) if level < count else Input(column=column, kind="missing")
+        Input(column=column, kind="missing") if level == missing else Input(column=column, kind="level", at=level)
         for level in chosen
     ]
 
 
-def _bins(column: int, values: Array, least: int, most: int) -> list[Input]:
+def _cut_inputs(column: int, values: Array, min_rows: int, max_inputs: int) -> list[Input]:
+    """Return inputs that cut a number into bins of about equal size, and one for missing cells if they are enough."""
     known = np.sort(values[~np.isnan(values)])
+    # An edge is a position in `known` at which the value rises, with enough rows on both sides.
     edges = np.flatnonzero(np.diff(known)) + 1
-    edges = edges[(edges >= least) & (edges <= len(known) - least)]
-    has_missing = min(len(values) - len(known), len(known)) >= least and (most > 1 or not len(edges))
-    bins, chosen = min(most + 1 - has_missing, len(known) // least), [0]
-    if len(edges) >= bins:
+    edges = edges[(edges >= min_rows) & (edges <= len(known) - min_rows)]
+
+    missing_rows = len(values) - len(known)
+    has_room = max_inputs > 1 or not len(edges)  # A column's only input is a cut, if there can be one.
+    has_missing_bin = has_room and min(missing_rows, len(known)) >= min_rows
+    max_cuts = max_inputs - 1 if has_missing_bin else max_inputs
+    bins = min(max_cuts + 1, len(known) // min_rows)
+    if len(edges) >= bins:  # Take those that are nearest to the quantiles.
         edges = edges[[np.abs(edges - len(known) * part / bins).argmin() for part in range(1, bins)]]
+
+    inputs = []
+    last_edge = 0
     for edge in edges.tolist():
-        if edge - chosen[-1] >= least:
-            chosen.append(edge)
-    cuts = [Input(column=column, kind="from", at=float(known[edge])) for edge in chosen[1:]]
-    return cuts + [Input(column=column, kind="missing")] * bool(has_missing)
+        if edge - last_edge >= min_rows:  # Ties can move two edges close together.
+            inputs.append(Input(column=column, kind="from", at=float(known[edge])))
+            last_edge = edge
+    if has_missing_bin:
+        inputs.append(Input(column=column, kind="missing"))
+    return inputs
 
 
-def fitting(x: Array, levels: Sequence[int], least: int, most: int) -> tuple[Input, ...]:
-    """Return the inputs of the finest scorecard that has at most `most`, or else those of the coarsest."""
-    for cuts in range(MAX_CUTS, 0, -1):
-        if len(inputs := inputs_of(x, levels, least, cuts)) <= most:
+def finest_scorecard(x: Array, levels: Sequence[int], min_rows: int, max_inputs: int) -> tuple[Input, ...]:
+    """Return the inputs of the finest scorecard that has at most `max_inputs`, or else those of the coarsest."""
+    for max_cuts in range(MAX_CUTS, 0, -1):
+        inputs = inputs_of(x, levels, min_rows, max_cuts)
+        if len(inputs) <= max_inputs:
             break
     return inputs
 
 
 def matrix_of(inputs: Sequence[Input], x: Array) -> Array:
-    """Return float32 [inputs, rows]."""
-    out = np.empty((len(inputs), x.shape[1]), np.float32)
-    for row, input in zip(out, inputs, strict=True):
-        row[:] = input.of(x)
-    return out
-
-
-def blocks(matrix: Array) -> list[slice]:
-    """Return pieces of a matrix [inputs, rows] that are small enough for a copy in float64."""
-    return [slice(at, at + BLOCK) for at in range(0, matrix.shape[1], BLOCK)]
-
-
-def gram(matrix: Array, weights: Array | None = None) -> Array:
-    """Return the sums of products of the inputs, float64 [inputs, inputs], with a weight for each row."""
-    total = np.zeros((len(matrix), len(matrix)))
-    for block in blocks(matrix):
-        part = matrix[:, block] * (np.ones(1) if weights is None else np.sqrt(weights[block], dtype=float))
-        total += part @ part.T
-    return total
-
-
-def combined(weights: Array, matrix: Array) -> Array:
-    """Return `weights` [inputs] times `matrix` in float64."""
-    return np.concatenate([weights @ matrix[:, block] for block in blocks(matrix)])
-
-
-def fit(matrix: Array, y: Array, is_logistic: bool, start: Array | None = None, l2: float = L2) -> tuple[Array, Array]:
-    """Return the weights of a penalized regression, by Newton's method, and its residuals.
-
-    The first input of `matrix` [inputs, rows] is all ones, and has no penalty. `start` may lack the last weights.
-    """
-    penalty = np.r_[1e-9, np.full(len(matrix) - 1, l2)]
-    w = np.zeros(len(matrix)) if start is None else np.r_[start, np.zeros(len(matrix) - len(start))]
-
-    def loss(w: Array, margin: Array) -> float:
-        rows = np.logaddexp(0, margin) - y * margin if is_logistic else (margin - y) ** 2 / 2
-        return float(rows.sum() + penalty @ w**2 / 2)
-
-    margin, hessian, before = combined(w, matrix), None, np.inf
-    for _ in range(100):
-        p = expit(margin) if is_logistic else margin
-        gradient = sum(matrix[:, block] @ (p - y)[block] for block in blocks(matrix)) + penalty * w
-        # The Hessian costs most, so the last one serves for as long as it gains a digit in each step.
-        if hessian is None or gradient @ np.linalg.solve(hessian, gradient) > before / 10:
-            hessian = gram(matrix, p * (1 - p) if is_logistic else None) + np.diag(penalty)
-        step = np.linalg.solve(hessian, gradient)
-        now, before = loss(w, margin), gradient @ step
-        if before <= 1e-11 * abs(now):
-            break
-        change, size = combined(step, matrix), 1.0
-        while loss(w - size * step, margin - size * change) > now and size > 1e-6:
-            size /= 2
-        w, margin = w - size * step, margin - size * change
-    return w, (expit(margin) if is_logistic else margin) - y
-
-
-def with_ones(*matrices: Array) -> Array:
-    """Return matrices [inputs, rows] below a row of ones."""
-    return np.concatenate([np.ones((1, matrices[0].shape[1]), np.float32), *matrices], dtype=np.float32)
-
-
-def fitted(inputs: tuple[Input, ...], x: Array, y: Array, is_logistic: bool) -> Linear:
-    """Return the regression on one member's inputs."""
-    w, _ = fit(with_ones(matrix_of(inputs, x)), y, is_logistic)
-    return Linear(inputs=inputs, weights=tuple(w[1:].tolist()), intercept=float(w[0]))
+    """Return all inputs for the rows of `x`, float32 [inputs, rows]."""
+    matrix = np.empty((len(inputs), x.shape[1]), np.float32)
+    for place, input in enumerate(inputs):
+        matrix[place] = input.of(x)
+    return matrix

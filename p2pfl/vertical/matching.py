@@ -1,4 +1,4 @@
-"""Finds the ids that all members have, or only their number. docs/design/matching.md numbers the steps."""
+"""Finds the ids that all members have, or only their number. The steps are those of docs/design/matching.md."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -23,133 +23,182 @@ from p2pfl.crypto.matching import (
 )
 from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
 from p2pfl.vertical.people import People
-from p2pfl.vertical.side import Side, got, put, tell, told
+from p2pfl.vertical.side import Side, receive_array, receive_message, send_array, send_message
 from p2pfl.vertical.terms import MAX_IDS
 
+PIECE_SECONDS = 0.25
+"""The processor time of one task. Short tasks spread over threads, and let a member show progress."""
 BATCH = 16
 """Pieces that a partner answers at once, while the label holder works on the ones before."""
+RANDOM_BYTES = 32
+"""Of a salt, a pair key or a seed, and of each member's contribution to one."""
+NAME_TYPE = "V16"
+"""The numpy type of a tag's name: 128 bits, so that no two ids have the same."""
 
 
 class Size(Settings):
-    """What the label holder and a partner tell each other about their ids."""
+    """What the label holder and a partner tell each other about their ids: their number, and `shape_of` them."""
 
     ids: Annotated[int, Field(ge=1, le=MAX_IDS)]
+    # The shape is printed, so it may have only the characters that `shape_of` writes.
     shape: Annotated[str, Field(max_length=800, pattern=r"^[a-z0-9 :%,]*$")]
 
 
 def pieces(suite: str, ids: int) -> list[slice]:
-    """Cut ids into pieces that take about a quarter of a second each."""
-    size = int(0.25 / curve_of(suite).seconds)
-    return [slice(at, min(at + size, ids)) for at in range(0, ids, size)]
+    """Cut so many ids into pieces that take about `PIECE_SECONDS` each."""
+    size = int(PIECE_SECONDS / curve_of(suite).seconds)
+    return [slice(start, min(start + size, ids)) for start in range(0, ids, size)]
 
 
 def greet(side: Side, people: People) -> Script[tuple[Side, dict[str, Size]]]:
-    """Return this member's side with the attempt's salt, and the sizes of the members with which it matches."""
+    """Return this member's side with the attempt's salt (step 1), and the sizes of the members with which it matches.
+
+    Raises:
+        RoundFailed: the label holder has more ids than the terms allow.
+    """
     holder = side.terms.holder
     salt = yield from _joint_random(side, sorted([holder, *side.partners]))
+    others = side.partners if side.is_holder else (holder,)  # Partners do not learn each other's sizes.
+    for other in others:
+        yield send_message(other, Size(ids=len(people.ids), shape=people.shape))
     sizes = {}
-    for other in side.partners if side.is_holder else [holder]:
-        yield tell(other, Size(ids=len(people.ids), shape=people.shape))
-    for other in side.partners if side.is_holder else [holder]:
-        sizes[other] = yield from told(other, Size)
-    if (ids := len(people.ids) if side.is_holder else sizes[holder].ids) > side.terms.most_ids:
+    for other in others:
+        sizes[other] = yield from receive_message(other, Size)
+
+    # Without this limit, a label holder could bring every possible id, and so list all of a partner's people.
+    holder_ids = len(people.ids) if side.is_holder else sizes[holder].ids
+    if holder_ids > side.terms.most_ids:
         raise RoundFailed(
-            f"{holder} has {ids:,} ids, and the job allows {side.terms.most_ids:,}; it must propose the job again"
+            f"{holder} has {holder_ids:,} ids, and the job allows {side.terms.most_ids:,}; "
+            "it must propose the job again"
         )
     return replace(side, salt=salt), sizes
 
 
 def _joint_random(side: Side, members: Sequence[str]) -> Script[bytes]:
-    """Return 32 new bytes that only `members` know, and none of them chooses."""
-    own = side.entropy(32)
+    """Return new random bytes that only `members` know: the hash of a contribution from each."""
+    own = side.entropy(RANDOM_BYTES)
     for member in members:
         if member != side.name:
             yield Write(member, own)
     parts = [b"p2pfl/vertical/1", side.salt]
     for member in members:
-        parts.append(own if member == side.name else (yield Read(member, 32)))
+        if member == side.name:
+            parts.append(own)
+        else:
+            parts.append((yield Read(member, RANDOM_BYTES)))
     return side.suite.hash(b"".join(parts))
 
 
-def ask(side: Side, ids: Sequence[bytes], sizes: dict[str, Size]) -> Script[Array]:
+def lead(side: Side, ids: Sequence[bytes], sizes: dict[str, Size]) -> Script[Array]:
     """Return the ascending places of the common ids, as the label holder. In a count, only their number has meaning."""
-    key, parts = Key.new(side.suite, side.salt, side.entropy), pieces(side.suite.name, len(ids))
+    # Step 2: send the ids as blinded points.
+    key = Key.new(side.suite, side.salt, side.entropy)
+    parts = pieces(side.suite.name, len(ids))
     blinded = b"".join((yield Work([partial(key.blind, ids[part]) for part in parts], "hiding the ids")))
-    tables = {}
     for partner in side.partners:
         yield Write(partner, blinded)
-    del blinded
+    del blinded  # A generator keeps its variables, and this one is large.
+
+    # Step 4: each partner sends a table of its shares.
+    tables = {}
     for partner in side.partners:
-        tables[partner] = yield from got(partner, "<u8", table_cells(sizes[partner].ids), 1)
+        tables[partner] = yield from receive_array(partner, "<u8", table_cells(sizes[partner].ids), 1)
 
     def look_up(partner: str, points: bytes) -> tuple[Array, Array]:
+        """Return the partner's share of each id, which is random if it lacks the id, and the names of the tags."""
         tags = key.unblind(points, 1)
         return read_table(tables[partner], tags)[:, 0], names(tags)
 
-    total, done = np.zeros(len(ids), np.uint64), 0
-    row_names = {partner: np.empty(len(ids), "V16") for partner in side.partners}
+    # Steps 5 and 6: the shares of an id cancel only if all partners have it.
+    xor_of_shares = np.zeros(len(ids), np.uint64)
+    tag_names = {partner: np.empty(len(ids), NAME_TYPE) for partner in side.partners}
+    done = 0
     for first in range(0, len(parts), BATCH):
         batch = parts[first : first + BATCH]
         for partner in side.partners:
             tasks = []
             for part in batch:
-                tasks.append(partial(look_up, partner, (yield Read(partner, POINT_BYTES * (part.stop - part.start)))))
-            found = yield Work(tasks, "matching", done, len(parts) * len(side.partners))
-            for part, (shares, named) in zip(batch, found, strict=True):
-                total[part] ^= shares
-                row_names[partner][part] = named
+                points = yield Read(partner, POINT_BYTES * (part.stop - part.start))
+                tasks.append(partial(look_up, partner, points))
+            results = yield Work(tasks, "matching", done, len(parts) * len(side.partners))
+            for part, (shares, its_names) in zip(batch, results, strict=True):
+                xor_of_shares[part] ^= shares
+                tag_names[partner][part] = its_names
             done += len(batch)
-    common = np.flatnonzero(total == 0)
-    for partner in side.partners if side.terms.action != "count" else ():
-        yield put(partner, np.array(len(common)), "<u4")
-        # Sorted, because the order of our ids would tell where the others lie between the common ones.
-        yield put(partner, (yield from computed(np.sort, row_names[partner][common])), "V16")
+    common = np.flatnonzero(xor_of_shares == 0)
+    if side.terms.action == "count":
+        return common
+
+    # Step 7. The names are sorted, because the order of our ids would tell where others lie between the common ones.
+    for partner in side.partners:
+        yield send_array(partner, np.array(len(common)), "<u4")
+        sorted_names = yield from computed(np.sort, tag_names[partner][common])
+        yield send_array(partner, sorted_names, NAME_TYPE)
     return common
 
 
-def answer(side: Side, ids: Sequence[bytes], asked: int) -> Script[Array | None]:
-    """Return the ascending places of the common ids, as a partner; None in a count."""
-    holder, is_count = side.terms.holder, side.terms.action == "count"
+def follow(side: Side, ids: Sequence[bytes], holder_ids: int) -> Script[Array | None]:
+    """Return the ascending places of the common ids, as a partner; None in a count.
+
+    `holder_ids` is the number of the label holder's ids.
+
+    Raises:
+        Malformed: the label holder names common ids that this member does not have.
+    """
+    holder = side.terms.holder
+    is_count = side.terms.action == "count"
+
+    # Step 1: secrets of the partners. With the pair keys, the label holder could see its overlap with each of them.
     pair_keys = []
     for other in side.partners:
         if other != side.name:
             pair_keys.append((yield from _joint_random(side, sorted([side.name, other]))))
-    seed = (yield from _joint_random(side, side.partners)) if is_count else None
+    shuffle_seed = (yield from _joint_random(side, side.partners)) if is_count else None
+
+    # Steps 3 and 4: send a table in which the tag of each of our ids finds our share of it.
     key = Key.new(side.suite, side.salt, side.entropy)
 
-    def entries(some: Sequence[bytes]) -> tuple[Array, Array]:
-        return key.tags(some, 1), shares_of_zero(side.suite, pair_keys, some)
+    def tags_and_shares(some_ids: Sequence[bytes]) -> tuple[Array, Array]:
+        return key.tags(some_ids, 1), shares_of_zero(side.suite, pair_keys, some_ids)
 
-    made = yield Work([partial(entries, ids[part]) for part in pieces(side.suite.name, len(ids))], "hiding the ids")
-    tags, shares = (np.concatenate(each) for each in zip(*made, strict=True))
-    del made
-    yield put(holder, (yield from computed(write_table, side.suite, tags, shares, side.entropy)), "<u8")
+    tasks = [partial(tags_and_shares, ids[part]) for part in pieces(side.suite.name, len(ids))]
+    results = yield Work(tasks, "hiding the ids")
+    tags, shares = (np.concatenate(arrays) for arrays in zip(*results, strict=True))
+    del results  # A generator keeps its variables, and this one is large.
+    yield send_array(holder, (yield from computed(write_table, side.suite, tags, shares, side.entropy)), "<u8")
 
-    points = yield from got(holder, f"V{POINT_BYTES}", asked)
-    if seed is not None:  # The label holder must not know which answer belongs to which id.
-        points = points[(yield from computed(np.argsort, expanded(side.suite, seed, (asked,), "V16")))]
-    parts = pieces(side.suite.name, asked)
+    # Step 5: multiply the label holder's points by our key.
+    points = yield from receive_array(holder, f"V{POINT_BYTES}", holder_ids)
+    if shuffle_seed is not None:  # In their own order, the answers would tell it which ids are the common ones.
+        sort_keys = expanded(side.suite, shuffle_seed, (holder_ids,), "V16")
+        points = points[(yield from computed(np.argsort, sort_keys))]
+    parts = pieces(side.suite.name, holder_ids)
     for first in range(0, len(parts), BATCH):
-        tasks = [partial(key.evaluate, points[part].tobytes()) for part in parts[first : first + BATCH]]
-        yield Write(holder, b"".join((yield Work(tasks, "matching", first, len(parts)))))
+        evaluations = [partial(key.evaluate, points[part].tobytes()) for part in parts[first : first + BATCH]]
+        yield Write(holder, b"".join((yield Work(evaluations, "matching", first, len(parts)))))
     if is_count:
         return None
-    common = int((yield from got(holder, "<u4")))
-    if common > min(asked, len(ids)):
+
+    # Step 7: learn which of our tags are common.
+    common = int((yield from receive_array(holder, "<u4")))
+    if common > min(holder_ids, len(ids)):
         raise Malformed("more ids are common than a member has")
-    return (yield from computed(_places, names(tags), (yield from got(holder, "V16", common))))
+    common_names = yield from receive_array(holder, NAME_TYPE, common)
+    return (yield from computed(_places_of, common_names, names(tags)))
 
 
-def _places(own: Array, common: Array) -> Array:
-    wanted = set(common.tolist())
-    places = np.flatnonzero([name in wanted for name in own.tolist()])
-    if len(places) != len(common):
+def _places_of(common_names: Array, own_names: Array) -> Array:
+    wanted = set(common_names.tolist())
+    places = np.flatnonzero([name in wanted for name in own_names.tolist()])
+    if len(places) != len(common_names):
         raise Malformed("a common id is repeated, or is none of ours")
     return places
 
 
-def explained(common: int, side: Side, people: People, sizes: dict[str, Size]) -> str:
+def small_overlap_text(common: int, side: Side, people: People, sizes: dict[str, Size]) -> str:
     """Return how many people are common, and what the members' ids look like, which may be why they are so few."""
-    shapes = {side.name: people.shape, **{name: size.shape for name, size in sizes.items()}}
-    looks = "; ".join(f"{name} has {shape}" for name, shape in shapes.items())
-    return f"{f'only {common:,}' if common else 'no'} ids are common to all ({looks})"
+    shapes = {side.name: people.shape} | {name: size.shape for name, size in sizes.items()}
+    described = "; ".join(f"{name} has {shape}" for name, shape in shapes.items())
+    number = f"only {common:,}" if common else "no"
+    return f"{number} ids are common to all ({described})"

@@ -1,21 +1,24 @@
 """What each member keeps of a model. Training measures with the same methods that score later."""
 
+import math
 from collections.abc import Mapping
 from functools import cached_property
 from typing import Any, Literal
 
 import numpy as np
 from pydantic import Field
-from scipy.special import expit
 
 from p2pfl.core.settings import Settings
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.draws import Array
 from p2pfl.studies.boosting.forest import Forest
 from p2pfl.vertical.inputs import Linear
+from p2pfl.vertical.newton import predictions_of
 
 SCORE_STEPS = 32
 """A partner rounds a score to its deviation in training over this. Exact scores would identify its values."""
+WORD_BITS = 64
+"""Of a word in a table for scoring. It holds one score, or so many answers."""
 
 
 def score_unit(scores: Array) -> float:
@@ -26,6 +29,14 @@ def score_unit(scores: Array) -> float:
 def rounded(scores: Array, unit: float) -> Array:
     """Return the nearest multiples of `unit`. Adding 0 turns -0 into 0, whose sign would tell one more bit."""
     return np.asarray(np.rint(scores / unit) * unit + 0.0)
+
+
+def words_for(answers: int | None) -> int:
+    """Return the words of a person in a partner's table for scoring, which gives so many answers, or for None a score.
+
+    The first word is all zeros. For an unknown person the table gives random words, so it tells who is known.
+    """
+    return 1 + (1 if answers is None else math.ceil(answers / WORD_BITS))
 
 
 class Trees(Settings):
@@ -43,7 +54,13 @@ class Trees(Settings):
 
 
 class Question(Settings):
-    """Whether a row goes right at a partner's cut: if its number is at least `at`, or if it has the level `at`."""
+    """Whether a row goes right at a partner's cut.
+
+    Attributes:
+        column: the column's place in the partner's `x`.
+        at: a row goes right if its number is at least this; with `is_level`, if it has the level at this position.
+        if_missing: the answer for a missing value.
+    """
 
     column: int
     at: float
@@ -53,11 +70,12 @@ class Question(Settings):
     def of(self, x: Array) -> Array:
         """Return bool [rows]. Numbers count as float32, as they do in the bins."""
         values = x[self.column].astype(np.float32)
-        return np.where(np.isnan(values), self.if_missing, values == self.at if self.is_level else values >= self.at)
+        goes_right = values == self.at if self.is_level else values >= self.at
+        return np.where(np.isnan(values), self.if_missing, goes_right)
 
 
-class _Kept(Settings):
-    """What every part has.
+class _Stored(Settings):
+    """What a `Part` and a `Model` both store.
 
     Attributes:
         run: the salt of the attempt that trained it, in hexadecimal. Only parts of one run fit together.
@@ -71,8 +89,8 @@ class _Kept(Settings):
     columns: dict[str, ColumnTerms]
 
 
-class Part(_Kept):
-    """A partner's part of a joint model: a rounded score, or the questions that the trees ask."""
+class Part(_Stored):
+    """A partner's part of a joint model: a `score` that is rounded to `unit`, or the `questions` of the trees."""
 
     kind: Literal["part"] = "part"
     score: Linear | None = None
@@ -81,23 +99,25 @@ class Part(_Kept):
 
     @property
     def words(self) -> int:
-        """The words for a person in a table for scoring: one of zeros, and then the score, or 64 answers in each."""
-        return 1 + (-(-len(self.questions) // 64) if self.score is None else 1)
+        """The words of a person in this partner's table for scoring."""
+        return words_for(len(self.questions) if self.score is None else None)
 
     def of(self, x: Array) -> Array:
         """Return all that the label holder gets about these rows: [1, rows] scores, or [questions, rows] answers."""
         if self.score is not None:
             return rounded(self.score.of(x), self.unit)[None]
-        return np.array([each.of(x) for each in self.questions], bool).reshape(len(self.questions), x.shape[1])
+        answers = [question.of(x) for question in self.questions]
+        return np.array(answers, bool).reshape(len(self.questions), x.shape[1])
 
 
-class Model(_Kept):
+class Model(_Stored):
     """The label holder's part of a joint model; or, without `together`, a model that a member uses on its own.
 
     Attributes:
+        target: the name of the column that is predicted.
         classes: the two classes, of which the second is predicted; empty for a number.
-        alone: on this member's columns.
-        together: plus the partners' scores; or trees on this member's columns and then the partners' answers.
+        alone: the model on this member's columns.
+        together: a sum to which the partners' scores are added; or trees on this member's columns and their answers.
         widths: how many scores or answers each partner gives, in the order of the trees' columns.
     """
 
@@ -111,16 +131,19 @@ class Model(_Kept):
     def predict(self, x: Array, given: Mapping[str, Array] | None = None) -> Array:
         """Return each row's number or probability; with all partners' `Part.of`, by the joint model."""
         if given is None or self.together is None:
-            return self.linked(self.alone.of(x))
-        return self.linked(joint_margins(self.together, x, [given[name] for name in self.widths]))
+            return self.from_margins(self.alone.of(x))
+        return self.from_margins(joint_margins(self.together, x, [given[name] for name in self.widths]))
 
-    def linked(self, margins: Array) -> Array:
+    def from_margins(self, margins: Array) -> Array:
         """Return the predictions for margins."""
-        return np.asarray(expit(margins)) if self.classes else margins
+        return predictions_of(margins, is_logistic=bool(self.classes))
 
 
 def joint_margins(model: Linear | Trees, x: Array, given: list[Array]) -> Array:
     """Return float64 [rows], from the label holder's columns and what partners have given."""
     if isinstance(model, Trees):
         return model.of(np.concatenate([x, *given], dtype=np.float32))
-    return np.asarray(sum((scores[0] for scores in given), model.of(x)))
+    margins = model.of(x)
+    for scores in given:
+        margins += scores[0]
+    return margins

@@ -18,6 +18,9 @@ from p2pfl.vertical.ids import cleaned_column, joined, shape_of
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 
 MAX_COLUMNS = 1000
+"""Of a member in a model. A number makes at least one input, and `inputs.MAX_INPUTS` is twice this."""
+LARGEST_TARGET = 1e30
+"""The range of a target that is a number: wide enough to clip no real one, and within a float32."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +50,7 @@ class People:
 
     def rows_of(self, people: Array) -> tuple[Array, Array]:
         """Return the rows of `people` (places in `ids`) in that order, and each row's place in `people`."""
-        places = np.full(len(self.ids), -1)
+        places = np.full(len(self.ids), -1)  # -1 for those who are not among `people`.
         places[people] = np.arange(len(people))
         rows = np.flatnonzero(places[self.person] >= 0)
         rows = rows[np.argsort(places[self.person[rows]], kind="stable")]
@@ -62,9 +65,10 @@ def levels_of(columns: Mapping[str, ColumnTerms]) -> list[int]:
 def numbers_of(table: Table, columns: Mapping[str, ColumnTerms]) -> Array:
     """Return columns as in `People.x`."""
     x = np.empty((len(columns), len(table)))
-    for out, name in zip(x, columns, strict=True):
+    for place, name in enumerate(columns):
         column = table[name]
-        out[:] = np.where(column.missing, np.nan, column.values if column.levels else column.clipped())
+        values = column.values if column.levels else column.clipped()
+        x[place] = np.where(column.missing, np.nan, values)
     return x
 
 
@@ -95,24 +99,36 @@ def read_people(
     if choices.columns and not terms.has_model:
         raise InvalidConfig(f"columns: a {terms.action} reads only ids; leave it out")
     target = terms.target if is_holder else None
-    columns, notes = _drafted(path, choices, target, options) if terms.has_model else ({}, [])
+    columns, notes = _drafted_columns(path, choices, target, options) if terms.has_model else ({}, [])
     table = read_table(path, columns, options, texts=choices.id)
+
     y: Array | None = None
     classes: tuple[str, ...] = ()
     if target is not None:
-        y, classes = numbers_of(table, {target: columns.pop(target)})[0], table[target].levels
-        if len(classes) > 2 and all(each.lstrip("-").replace(".", "", 1).isdecimal() for each in classes):
-            y, classes = np.r_[np.array(classes, float), np.nan][table[target].values], ()
-            notes.append(f"{target}: has more than two values, so the model predicts it as a number")
-        if len(classes) > 2:
-            raise InvalidConfig(f"{path}: the target {target!r} has {len(classes)} classes; it needs two, or numbers")
+        y, classes = _read_target(path, table, target, notes)
+        del columns[target]
     for name, levels in zip(columns, levels_of(columns), strict=True):
         if terms.has_trees and levels > MAX_BINS:
             raise InvalidConfig(
                 f"{path}: column {name!r} has {levels:,} levels, and trees take {MAX_BINS}; merge some, or leave it out"
             )
-    is_single = terms.has_model and not is_holder
-    return by_person(path, table, columns, terms.keep, y, classes, notes, is_single=is_single)
+    # A partner gives one score for each person, and could not choose among several rows.
+    refuses_duplicates = terms.has_model and not is_holder
+    return by_person(path, table, columns, terms.keep, y, classes, notes, refuses_duplicates=refuses_duplicates)
+
+
+def _read_target(path: Path, table: Table, name: str, notes: list[str]) -> tuple[Array, tuple[str, ...]]:
+    """Return `People.y` for all rows, and the classes. Appends to `notes` if a category is taken for a number."""
+    column = table[name]
+    classes = column.levels
+    if len(classes) <= 2:
+        return numbers_of(table, {name: column.terms})[0], classes
+    are_numerals = all(each.lstrip("-").replace(".", "", 1).isdecimal() for each in classes)
+    if not are_numerals:
+        raise InvalidConfig(f"{path}: the target {name!r} has {len(classes)} classes; it needs two, or numbers")
+    notes.append(f"{name}: has more than two values, so the model predicts it as a number")
+    by_level = np.append(np.array(classes, float), np.nan)  # A missing cell has the level -1, and so gets the NaN.
+    return by_level[column.values], ()
 
 
 def by_person(
@@ -124,59 +140,102 @@ def by_person(
     classes: tuple[str, ...] = (),
     notes: Sequence[str] = (),
     *,
-    is_single: bool,
+    refuses_duplicates: bool,
 ) -> People:
     """Return the rows of a table that have an id, a target if there is one, and no problem.
 
+    Args:
+        path: the table's file, for messages.
+        table: the rows, with the columns of ids as its texts.
+        columns: those of its columns that a model may use.
+        keep: what the cleaning of ids leaves alone.
+        y: each row's target; None at a partner.
+        classes: the target's classes.
+        notes: lines for the owner so far.
+        refuses_duplicates: whether an id may occur only once.
+
     Raises:
-        InvalidConfig: ids are damaged, there are none or too many, or one occurs twice although `is_single`.
+        InvalidConfig: ids are damaged, there are none or too many, or one occurs twice although that is refused.
     """
     row_ids, shape = ids_of(path, table, keep)
-    told, usable = [*notes, *table.notes], np.fromiter(map(bool, row_ids), bool, len(row_ids))
-    if not usable.all():
-        told.append(f"{(~usable).sum():,} rows have no id, and are left out")
+    notes = [*notes, *table.notes]
+    is_usable = np.fromiter(map(bool, row_ids), bool, len(row_ids))
+    if not is_usable.all():
+        notes.append(f"{(~is_usable).sum():,} rows have no id, and are left out")
     if y is not None and np.isnan(y).any():
-        told.append(f"{np.isnan(y).sum():,} rows have no target, and are left out")
-        usable &= ~np.isnan(y)
-    usable[list(table.problems)] = False
-    rows = np.flatnonzero(usable)
-    if not usable.all():
-        table, row_ids = table.take(rows), [row_ids[row] for row in rows.tolist()]
+        notes.append(f"{np.isnan(y).sum():,} rows have no target, and are left out")
+        is_usable &= ~np.isnan(y)
+    is_usable[list(table.problems)] = False
+    rows = np.flatnonzero(is_usable)
+    if not is_usable.all():
+        table = table.take(rows)
+        row_ids = [row_ids[row] for row in rows.tolist()]
+
+    # Sorted, so that all members have the common people in one order, which tells nothing about the order of a file.
     ids = sorted(set(row_ids))
     if not 0 < len(ids) <= MAX_IDS:
         raise InvalidConfig(f"{path}: has {len(ids):,} usable ids; a job needs 1 to {MAX_IDS:,}")
-    person = np.fromiter(map(dict(zip(ids, range(len(ids)), strict=True)).__getitem__, row_ids), np.int64, len(rows))
+    person = _places_in(ids, row_ids)
     if len(ids) < len(rows):
-        repeated = np.bincount(person) > 1
-        first, second = np.flatnonzero(person == repeated.argmax())[:2]
-        one, other = (", ".join(repr(cells[row]) for cells in table.texts.values()) for row in (first, second))
-        found = (
-            f"{repeated.sum():,} ids occur more than once (duplicates), such as {one} in rows {rows[first] + 1} and "
-            f"{rows[second] + 1} below the header{'' if one == other else f', there as {other}'}"
-        )
-        if is_single:
-            raise InvalidConfig(f"{path}: {found}; a partner needs one row for each person, so merge or remove them")
-        told.append(f"{found}; such rows count as one person")
+        duplicates = _duplicates_text(table, person, rows)
+        if refuses_duplicates:
+            raise InvalidConfig(
+                f"{path}: {duplicates}; a partner needs one row for each person, so merge or remove them"
+            )
+        notes.append(f"{duplicates}; such rows count as one person")
     x = numbers_of(table, columns)
-    return People(ids, person, x, columns, None if y is None else y[rows], classes, table.texts, shape, tuple(told))
+    return People(ids, person, x, columns, None if y is None else y[rows], classes, table.texts, shape, tuple(notes))
 
 
-def _drafted(
+def _places_in(ids: Sequence[bytes], row_ids: Sequence[bytes]) -> Array:
+    """Return each row's place in `ids`, int64 [rows]."""
+    places = {each: place for place, each in enumerate(ids)}
+    return np.fromiter((places[each] for each in row_ids), np.int64, len(row_ids))
+
+
+def _duplicates_text(table: Table, person: Array, rows_in_file: Array) -> str:
+    """Return how many ids occur more than once, with one example. It quotes ids, so it is for the owner only."""
+    is_repeated = np.bincount(person) > 1
+    first, second = np.flatnonzero(person == is_repeated.argmax())[:2]
+
+    def as_written(row: int) -> str:
+        return ", ".join(repr(cells[row]) for cells in table.texts.values())
+
+    text = (
+        f"{is_repeated.sum():,} ids occur more than once (duplicates), such as {as_written(first)} in rows "
+        f"{rows_in_file[first] + 1} and {rows_in_file[second] + 1} below the header"
+    )
+    if as_written(first) != as_written(second):  # Cleaning has made them equal.
+        text += f", there as {as_written(second)}"
+    return text
+
+
+def _drafted_columns(
     path: Path, choices: Choices, target: str | None, options: ReadOptions
 ) -> tuple[dict[str, ColumnTerms], list[str]]:
-    """Return terms that also take new values, as people who are scored later may have. Far numbers are clipped."""
+    """Return the terms of the columns for a model, with the target and without ids; and notes on those left out."""
     ids = {folded(name) for name in choices.id}
     if target is not None and folded(target) in ids:
         raise InvalidConfig(f"{target!r} cannot be both the id and the target")
     drafted, review = draft_terms([path], choices.columns or None, options, target)
-    columns = {}
-    for name, each in drafted.items():
-        wider: dict[str, object] = {"outside": "clip"} if each.kind == "number" else {"other": True}
-        if name == target:
-            wider = {"low": -1e30, "high": 1e30} if each.kind == "number" else {}
-        if folded(name) not in ids:
-            columns[name] = each.model_copy(update={"missing": "zero", **wider})
-    inputs = len(columns) - (target is not None)
+    columns = {
+        name: _widened(terms, is_target=name == target) for name, terms in drafted.items() if folded(name) not in ids
+    }
+    inputs = len(columns) if target is None else len(columns) - 1
+    # A label holder may bring only its target, but a partner without columns has nothing to add.
     if inputs > MAX_COLUMNS or (target is None and not inputs):
         raise InvalidConfig(f"{path}: has {inputs:,} usable columns beside the id; a model needs 1 to {MAX_COLUMNS:,}")
     return columns, [line for line in review if ": left out" in line and folded(line.partition(": ")[0]) not in ids]
+
+
+def _widened(terms: ColumnTerms, *, is_target: bool) -> ColumnTerms:
+    """Return drafted terms that also take missing and new values, as people who are scored later may have."""
+    changes: dict[str, object] = {"missing": "zero"}
+    if is_target:
+        if terms.kind == "number":
+            changes |= {"low": -LARGEST_TARGET, "high": LARGEST_TARGET}
+    elif terms.kind == "number":
+        changes["outside"] = "clip"
+    else:
+        changes["other"] = True
+    return terms.model_copy(update=changes)

@@ -1,46 +1,70 @@
 """A member's part of a model as a table for people."""
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.inputs import Linear
-from p2pfl.vertical.models import Model, Part
+from p2pfl.vertical.models import Model, Part, Question
+
+Table = dict[str, Sequence[str] | Array]
+IS_MISSING = "is missing"
 
 
-def points_of(kept: Model | Part) -> dict[str, Sequence[str] | Array]:
+def points_of(part: Model | Part) -> Table:
     """Return what each rule adds to the margin, which is a number or log odds; or a partner's questions."""
-    columns = list(kept.columns.items())
-    linear = kept.score if isinstance(kept, Part) else kept.together or kept.alone
-    if isinstance(linear, Linear):
-        rules = [("", "always", linear.intercept)]
-        for input, weight in zip(linear.inputs, linear.weights, strict=True):
-            (name, terms), points = columns[input.column], weight * input.scale
-            rules[0] = ("", "always", rules[0][2] - points * input.center)
-            rules.append((name, _rule(input.kind, input.at, terms), points))
-            if input.kind in ("value", "from"):  # A missing number counts as the average.
-                rules.append((name, "is missing", points * input.center))
-        totals: dict[tuple[str, str], float] = {}
-        for name, rule, points in rules:
-            totals[name, rule] = totals.get((name, rule), 0.0) + points
-        ordered = sorted(totals, key=lambda key: (["", *kept.columns].index(key[0]), key[1] == "is missing"))
-        names, texts = zip(*ordered, strict=True)
-        return {"column": names, "rule": texts, "points": np.array([totals[key] for key in ordered])}
-    questions = kept.questions if isinstance(kept, Part) else ()
+    if isinstance(part, Model):
+        model = part.together or part.alone
+        # The label holder's trees have no points, and it answers no questions: the table is empty.
+        return _points(model, part.columns) if isinstance(model, Linear) else _questions((), part.columns)
+    if part.score is None:
+        return _questions(part.questions, part.columns)
+    return _points(part.score, part.columns)
+
+
+def _points(model: Linear, columns: Mapping[str, ColumnTerms]) -> Table:
+    """Return a line for each column and rule. An input adds weight * scale * (f - center), as `Input` says."""
+    names = list(columns)
+    always = ("", "always")
+    points: dict[tuple[str, str], float] = defaultdict(float)
+    points[always] = model.intercept
+    for input, weight in zip(model.inputs, model.weights, strict=True):
+        name = names[input.column]
+        factor = weight * input.scale
+        points[always] -= factor * input.center
+        points[name, _rule(input.kind, input.at, columns[name])] += factor
+        if input.reads_number:  # A missing number counts as the mean, so it gets back what the line above took.
+            points[name, IS_MISSING] += factor * input.center
+
+    places = {name: place for place, name in enumerate(["", *names])}
+    lines = sorted(points, key=lambda line: (places[line[0]], line[1] == IS_MISSING))
+    return {
+        "column": [name for name, _ in lines],
+        "rule": [rule for _, rule in lines],
+        "points": np.array([points[line] for line in lines]),
+    }
+
+
+def _questions(questions: Sequence[Question], columns: Mapping[str, ColumnTerms]) -> Table:
+    """Return a line for each question, under the number by which the label holder's trees know it."""
+    names = list(columns)
+    rules = []
+    for question in questions:
+        rule = _rule("level" if question.is_level else "from", question.at, columns[names[question.column]])
+        rules.append(f"{rule}, or {IS_MISSING}" if question.if_missing else rule)
     return {
         "question": [f"#{number + 1}" for number in range(len(questions))],
-        "column": [columns[each.column][0] for each in questions],
-        "yes if": [
-            _rule("level" if each.is_level else "from", each.at, columns[each.column][1])
-            + ", or is missing" * each.if_missing
-            for each in questions
-        ],
+        "column": [names[question.column] for question in questions],
+        "yes if": rules,
     }
 
 
 def _rule(kind: str, at: float, terms: ColumnTerms) -> str:
+    """Return the words for an `Input.kind`."""
     if kind == "level":
-        return f"is {(*(terms.values or ()), '(other)')[int(at)]}"
-    return {"value": "for each unit", "from": f"is at least {at!r}", "missing": "is missing"}[kind]
+        levels = (*(terms.values or ()), "(other)")
+        return f"is {levels[int(at)]}"
+    return {"value": "for each unit", "from": f"is at least {at!r}", "missing": IS_MISSING}[kind]

@@ -1,6 +1,8 @@
-"""The encrypted product as messages, for results that go to the partners. Each scheme has a class for each side.
+"""The encrypted product as messages: a partner learns its matrix times the label holder's vector, and nothing else.
 
-A partner's matrix is `UNIT` times whitened columns, so no row is longer than about `UNIT` times the root of the people.
+Each scheme has an *asker*, which is the label holder's side, and an *answerer*, which is a partner's. The asker
+encrypts the vector, and the answerer multiplies it by its matrix. The answerer adds a random mask before the asker
+decrypts, or the label holder would see the product, too. docs/design/encrypted-product.md has the cryptography.
 """
 
 from collections.abc import Mapping
@@ -12,122 +14,145 @@ import numpy as np
 from p2pfl.crypto.draws import Array, drawn
 from p2pfl.crypto.homomorphic import paillier, ring_lwe
 from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
-from p2pfl.vertical.side import Side, got, put
+from p2pfl.vertical.side import Side, receive_array, send_array
 
 UNIT = 32
+"""A partner's matrix is this times whitened inputs, rounded. So it is exact to 1/64 of a deviation, and no row of it is
+longer than about `UNIT` times the root of the people."""
+MAX_PRODUCT = 2**30
+"""Vectors are scaled so that their products stay below this. They must fit an int32, with room for noise."""
+ALL_LIMBS = 3
+"""Of a hint, if the result goes to the partner: the label holder then needs the low limbs, too, to drown the noise."""
 PAILLIER_PIECE = 16
+"""Numbers that one task encrypts, which takes about half a second with the default key."""
 
 
 def scale_for(people: int, length: float) -> float:
-    """Return the factor for a vector of this Euclidean length. By Cauchy and Schwarz, results stay below 2^31."""
-    return float(2**30 / (UNIT * np.sqrt(people) * max(length, 1e-100)))
+    """Return the factor for a vector of this Euclidean length. By Cauchy and Schwarz, it keeps `MAX_PRODUCT`."""
+    length = max(length, 1e-100)  # A perfect fit has residuals of length 0.
+    return float(MAX_PRODUCT / (UNIT * np.sqrt(people) * length))
 
 
 def send_hint(side: Side, matrix: Any, limbs: int) -> Script[ring_lwe.MatrixHolder]:
-    """Send the label holder the hint for `matrix`, and return the object that answers its queries."""
-    holder = yield from computed(ring_lwe.MatrixHolder, side.suite, side.salt, matrix, side.entropy)
-    for piece in (yield Work(holder.hint(limbs), "encrypting the columns")):
-        yield put(side.terms.holder, piece, "<u4")
-    return holder
+    """Send the label holder the hint for `matrix`, with which it can decrypt. Return what answers its queries."""
+    cipher = yield from computed(ring_lwe.MatrixHolder, side.suite, side.salt, matrix, side.entropy)
+    pieces = yield Work(cipher.hint(limbs), "encrypting the columns")
+    for piece in pieces:
+        yield send_array(side.terms.holder, piece, "<u4")
+    return cipher
 
 
-def get_hint(partner: str, outputs: int, limbs: int) -> Script[Array]:
-    """Wait for a partner's hint."""
+def receive_hint(partner: str, outputs: int, limbs: int) -> Script[Array]:
+    """Wait for the hint of a partner whose matrix has so many rows."""
     hint = np.empty((limbs, outputs, ring_lwe.N), np.uint32)
-    for at in range(0, outputs, ring_lwe.PIECE):
-        piece = hint[:, at : at + ring_lwe.PIECE]
-        piece[:] = yield from got(partner, "<u4", *piece.shape)
+    for start in range(0, outputs, ring_lwe.PIECE):
+        piece = hint[:, start : start + ring_lwe.PIECE]
+        piece[:] = yield from receive_array(partner, "<u4", *piece.shape)
     return hint
 
 
 class RingAsker:
-    """The label holder's side, for partners whose matrices have so many `outputs`."""
+    """The label holder's side under ring-LWE, for vectors [people]. `outputs` has the rows of each partner's matrix."""
 
     def __init__(self, side: Side, people: int, outputs: Mapping[str, int]) -> None:
-        self._side, self._people, self._outputs = side, people, outputs
+        self._side = side
+        self._people = people
+        self._outputs = outputs
         self._hints: dict[str, Array] = {}
 
     def begin(self) -> Script[None]:
-        """Do what all products share."""
+        """Make the key, and take the partners' hints."""
         side = self._side
-        self._holder = yield from computed(ring_lwe.VectorHolder, side.suite, side.salt, self._people, side.entropy)
+        self._cipher = yield from computed(ring_lwe.VectorHolder, side.suite, side.salt, self._people, side.entropy)
         for partner, outputs in self._outputs.items():
-            self._hints[partner] = yield from get_hint(partner, outputs, 3)
+            self._hints[partner] = yield from receive_hint(partner, outputs, ALL_LIMBS)
 
     def give(self, vector: Array, partners: list[str], text: str) -> Script[None]:
-        """Let each of `partners` learn its matrix times `vector`, and learn nothing ourselves."""
-        secret, query = yield from computed(self._holder.encrypt, vector, text=text)
+        """Let each of `partners` learn its matrix times `vector`. `text` is shown as the progress."""
+        secret, query = yield from computed(self._cipher.encrypt, vector, text=text)
         for partner in partners:
-            yield put(partner, query, "<u4")
+            yield send_array(partner, query, "<u4")
         for partner in partners:
-            answer = yield from got(partner, "<u4", self._outputs[partner], 1)
-            masked = yield from computed(self._holder.decrypt_for_partner, self._hints[partner], secret[None], answer)
-            yield put(partner, masked, "<i4")
+            answer = yield from receive_array(partner, "<u4", self._outputs[partner], 1)
+            masked = yield from computed(self._cipher.decrypt_for_partner, self._hints[partner], secret[None], answer)
+            yield send_array(partner, masked, "<i4")
 
 
 class RingAnswerer:
-    """A partner's side, for a matrix of integers [outputs, people]."""
+    """A partner's side under ring-LWE, for a matrix of integers [outputs, people]."""
 
     def __init__(self, side: Side, matrix: Array) -> None:
-        self._side, self._matrix = side, matrix
+        self._side = side
+        self._matrix = matrix
 
     def begin(self) -> Script[None]:
-        """Do what all products share."""
-        self._holder = yield from send_hint(self._side, self._matrix, 3)
+        """Send the hint."""
+        self._cipher = yield from send_hint(self._side, self._matrix, ALL_LIMBS)
 
     def take(self, text: str) -> Script[Array]:
-        """Return the matrix times the label holder's next vector."""
-        side, (outputs, people) = self._side, self._matrix.shape
-        query = yield from got(side.terms.holder, "<u4", 1, ring_lwe.KEY_WORDS + people)
-        mask = drawn(side.suite, side.entropy, (outputs, 1), np.uint32)
-        yield put(side.terms.holder, (yield from computed(self._holder.answer, query, text=text)) + mask, "<u4")
-        masked = yield from got(side.terms.holder, "<u4", outputs, 1)
+        """Return the matrix times the label holder's next vector, float64 [outputs]."""
+        holder = self._side.terms.holder
+        outputs, people = self._matrix.shape
+        query = yield from receive_array(holder, "<u4", 1, ring_lwe.KEY_WORDS + people)
+        mask = drawn(self._side.suite, self._side.entropy, (outputs, 1), np.uint32)
+        answer = yield from computed(self._cipher.answer, query, text=text)
+        yield send_array(holder, answer + mask, "<u4")
+        masked = yield from receive_array(holder, "<u4", outputs, 1)
         return np.asarray((masked - mask).view(np.int32)[:, 0], float)
 
 
 class PaillierAsker:
-    """Like `RingAsker`."""
+    """Like `RingAsker`, under Paillier's scheme. A ciphertext has twice the bytes of the modulus."""
 
     def __init__(self, side: Side, people: int, outputs: Mapping[str, int]) -> None:
-        self._side, self._people, self._outputs = side, people, outputs
+        self._side = side
+        self._people = people
+        self._outputs = outputs
 
     def begin(self) -> Script[None]:
-        """Do what all products share."""
-        self._holder = yield from computed(paillier.VectorHolder, self._side.terms.key_bits, self._side.entropy)
+        """Make the key, and send its modulus."""
+        self._cipher = yield from computed(paillier.VectorHolder, self._side.terms.key_bits, self._side.entropy)
         for partner in self._outputs:
-            yield Write(partner, self._holder.modulus)
+            yield Write(partner, self._cipher.modulus)
 
     def give(self, vector: Array, partners: list[str], text: str) -> Script[None]:
         """See `RingAsker.give`."""
-        starts, size = range(0, self._people, PAILLIER_PIECE), 2 * len(self._holder.modulus)
-        tasks = [partial(self._holder.encrypt, vector[at : at + PAILLIER_PIECE]) for at in starts]
+        starts = range(0, self._people, PAILLIER_PIECE)
+        tasks = [partial(self._cipher.encrypt, vector[start : start + PAILLIER_PIECE]) for start in starts]
         query = b"".join((yield Work(tasks, f"{text}: encrypting")))
         for partner in partners:
             yield Write(partner, query)
+        ciphertext_bytes = 2 * len(self._cipher.modulus)
         for partner in partners:
-            answer = yield Read(partner, size * self._outputs[partner])
-            yield Write(partner, (yield from computed(self._holder.decrypt_for_partner, answer)))
+            answer = yield Read(partner, ciphertext_bytes * self._outputs[partner])
+            masked = yield from computed(self._cipher.decrypt_for_partner, answer)
+            yield Write(partner, masked)
 
 
 class PaillierAnswerer:
-    """Like `RingAnswerer`."""
+    """Like `RingAnswerer`, under Paillier's scheme."""
 
     def __init__(self, side: Side, matrix: Array) -> None:
-        self._side, self._matrix, self._size = side, matrix, side.terms.key_bits // 8
+        self._side = side
+        self._matrix = matrix
+        self._modulus_bytes = side.terms.key_bits // 8
 
     def begin(self) -> Script[None]:
-        """Do what all products share."""
-        modulus = yield Read(self._side.terms.holder, self._size)
-        self._holder = yield from computed(paillier.MatrixHolder, modulus, 8 * self._size, self._side.entropy)
+        """Take the label holder's modulus."""
+        side = self._side
+        modulus = yield Read(side.terms.holder, self._modulus_bytes)
+        self._cipher = yield from computed(paillier.MatrixHolder, modulus, side.terms.key_bits, side.entropy)
 
     def take(self, text: str) -> Script[Array]:
         """See `RingAnswerer.take`."""
-        holder, (outputs, people) = self._side.terms.holder, self._matrix.shape
-        query = yield from computed(self._holder.read, (yield Read(holder, 2 * self._size * people)))
-        answers = yield Work([partial(self._holder.answer, row, query) for row in self._matrix], text)
-        yield Write(holder, b"".join(answer for _, answer in answers))
-        masked = yield Read(holder, self._size * outputs)
-        return self._holder.unmasked([mask for mask, _ in answers], masked).astype(float)
+        holder = self._side.terms.holder
+        outputs, people = self._matrix.shape
+        ciphertexts = yield Read(holder, 2 * self._modulus_bytes * people)
+        query = yield from computed(self._cipher.read, ciphertexts)
+        masks_and_answers = yield Work([partial(self._cipher.answer, row, query) for row in self._matrix], text)
+        yield Write(holder, b"".join(answer for _, answer in masks_and_answers))
+        masked = yield Read(holder, self._modulus_bytes * outputs)
+        return self._cipher.unmasked([mask for mask, _ in masks_and_answers], masked).astype(float)
 
 
 ASKERS: Mapping[str, type[RingAsker | PaillierAsker]] = {"ring-lwe": RingAsker, "paillier": PaillierAsker}

@@ -1,38 +1,39 @@
 """A joint regression or scorecard in a few steps, without an arbiter.
 
 In each step a partner learns its gradient through the encrypted product, and sends one score for each person: its
-inputs times a new direction. The label holder refits on its own inputs and all scores so far. Residuals are summed for
-each person before they are encrypted, so a partner does not learn how many rows a person has.
+inputs times a new direction. The label holder refits on its own inputs and all scores so far. In the end, a partner
+gets the coefficients of its scores, and its weights are its directions times these.
 """
 
 from dataclasses import dataclass
 
 import numpy as np
 
-from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.vertical import label_limits
 from p2pfl.vertical.inputs import (
     Input,
     Linear,
-    combined,
-    fit,
-    fitted,
-    fitting,
+    finest_scorecard,
     inputs_of,
     matrix_of,
     most_inputs,
-    with_ones,
+    verify_input_count,
 )
-from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS, Count
+from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS, SumCount
 from p2pfl.vertical.models import Trees, rounded, score_unit
+from p2pfl.vertical.newton import fit, fitted, linear_of, weighted_sum, with_ones
 from p2pfl.vertical.products import ANSWERERS, ASKERS, scale_for
 from p2pfl.vertical.sample import Sample
-from p2pfl.vertical.side import Side, got, put, tell
+from p2pfl.vertical.side import Side, receive_array, send_array, send_message
 
 MAX_SCORE = 1e6
 """In a step. A direction has length 1, and 2,000 standardized inputs of a million people stay below 45,000."""
+OWN_BIN_DIVISOR = 20
+"""A bin of the label holder has one in so many of its rows, but from `OWN_BIN_ROWS` to `BIN_PEOPLE`."""
+FITTED_SCORE_FACTOR = 100
+"""A fitted score is multiplied by this before it is fitted again, so that the penalty does not shrink it twice."""
 
 
 @dataclass(frozen=True)
@@ -40,8 +41,10 @@ class Joint:
     """What the label holder has after training.
 
     Attributes:
+        model: its part of the joint model.
         given: each partner's `Part.of` for the held-out rows.
-        without: for each partner the margins of these rows by a model without it; empty if there is only one.
+        without: for each partner the margins of these rows by a model without it; empty if there is only one partner.
+        sums: how many sums each partner got in each step; None for trees.
     """
 
     model: Linear | Trees
@@ -50,25 +53,20 @@ class Joint:
     sums: dict[str, int] | None = None
 
 
-def within_limit(inputs: tuple[Input, ...], rows: int) -> tuple[Input, ...]:
-    """Return `inputs` if a member may have so many.
+def own_inputs(x: Array, levels: list[int], is_scorecard: bool) -> tuple[Input, ...]:
+    """Return the label holder's inputs for its training rows. No sum over them leaves, so no label limit applies.
 
     Raises:
-        RoundFailed: it may not.
+        RoundFailed: they are too many.
     """
-    if len(inputs) > most_inputs(rows):
-        raise RoundFailed(
-            f"the columns make {len(inputs):,} inputs, and {rows:,} rows allow {most_inputs(rows):,}; choose fewer"
-        )
-    return inputs
-
-
-def own_inputs(x: Array, levels: list[int], is_scorecard: bool) -> tuple[Input, ...]:
-    """Return the label holder's inputs for its training rows."""
     rows = x.shape[1]
-    if not is_scorecard:
-        return within_limit(inputs_of(x, levels, 1, None), rows)
-    return within_limit(fitting(x, levels, min(max(rows // 20, OWN_BIN_ROWS), BIN_PEOPLE), most_inputs(rows)), rows)
+    if is_scorecard:
+        min_rows = min(max(rows // OWN_BIN_DIVISOR, OWN_BIN_ROWS), BIN_PEOPLE)
+        inputs = finest_scorecard(x, levels, min_rows, most_inputs(rows))
+    else:
+        inputs = inputs_of(x, levels, min_rows=1, max_cuts=None)
+    verify_input_count(inputs, rows)
+    return inputs
 
 
 def train_alone(side: Side, sample: Sample) -> Script[Linear]:
@@ -80,96 +78,119 @@ def train_alone(side: Side, sample: Sample) -> Script[Linear]:
 
 def lead(side: Side, sample: Sample) -> Script[Joint]:
     """Train as the label holder."""
-    x, y, person = sample.x[:, sample.training], sample.y[sample.training], sample.person[sample.training]
-    people, is_logistic = sample.training_people, sample.is_logistic
-    sums = yield from label_limits.allow(side, person, y, is_logistic)
+    x, y = sample.x[:, sample.training], sample.y[sample.training]
+    person = sample.person[sample.training]
+    people = sample.training_people
+    sums = yield from label_limits.share_out_sums(side, person, y, sample.is_logistic)
     inputs = yield from computed(own_inputs, x, sample.levels, side.terms.model == "scorecard")
     own = yield from computed(lambda: with_ones(matrix_of(inputs, x)))
-    w, residuals = yield from computed(fit, own, y, is_logistic, text="training on the own columns")
+    weights, residuals = yield from computed(fit, own, y, sample.is_logistic, text="training on the own columns")
     asker = ASKERS[side.terms.scheme](side, people, sums)
     yield from asker.begin()
 
-    scores, owners = np.empty((0, len(y))), []
+    def refit(scores: Array, start: Array) -> tuple[Array, Array]:
+        """Fit on the own inputs and further scores [scores, rows]. The weights are in that order."""
+        return fit(with_ones(own[1:], scores), y, sample.is_logistic, start)
+
+    scores = np.empty((0, len(y)))
+    senders = []
     for step in range(min(side.terms.steps, max(sums.values()))):
-        partners, vector = [name for name in sums if step < sums[name]], np.bincount(person, residuals)
+        partners = [partner for partner in sums if step < sums[partner]]  # k inputs have only k directions.
+        # Summed for each person, or the vector's length would tell partners how many rows we have.
+        vector = np.bincount(person, residuals)
         scale = scale_for(people, float(np.linalg.norm(vector)))
         yield from asker.give(vector * scale, partners, f"step {step + 1} of {side.terms.steps}")
         for partner in partners:
-            scores = np.vstack([scores, (yield from got(partner, "<f8", people, most=MAX_SCORE))[person]])
-            owners.append(partner)
-        w, residuals = yield from computed(lambda s, w: fit(with_ones(own[1:], s), y, is_logistic, w), scores, w)
+            by_person = yield from receive_array(partner, "<f8", people, most=MAX_SCORE)
+            scores = np.vstack([scores, by_person[person]])
+            senders.append(partner)
+        weights, residuals = yield from computed(refit, scores, weights)
 
-    totals, given, held_out = {}, {}, sample.person[sample.held_out] - people
+    own_weights, coefficients = weights[: len(own)], weights[len(own) :]
+    training_totals = {}
+    for partner in side.partners:  # Each learns only the coefficients of its own scores.
+        is_its = np.array(senders) == partner
+        training_totals[partner] = coefficients[is_its] @ scores[is_its]
+        yield send_array(partner, coefficients[is_its], "<f8")
+    given = {}
     for partner in side.partners:
-        is_its = np.array(owners) == partner
-        totals[partner] = w[len(own) :][is_its] @ scores[is_its]
-        yield put(partner, w[len(own) :][is_its], "<f8")
-    for partner in side.partners:
-        given[partner] = (yield from got(partner, "<f8", 1, sample.people - people))[:, held_out]
+        by_person = yield from receive_array(partner, "<f8", 1, sample.people - people)
+        given[partner] = by_person[:, sample.person[sample.held_out] - people]
 
-    def model_of(w: Array) -> Linear:
-        return Linear(inputs=inputs, weights=tuple(w[1 : len(own)].tolist()), intercept=float(w[0]))
-
-    def without(partner: str) -> Array:
+    def margins_without(partner: str) -> Array:
+        """Refit on the other partners' total scores, and return the margins of the held-out rows."""
         others = [name for name in side.partners if name != partner]
-        # Scaled up, so that the penalty does not shrink these scores a second time.
-        factor = 100 / (1 if is_logistic else y.std())
-        v, _ = fit(
-            with_ones(own[1:], np.array([totals[name] * factor for name in others])), y, is_logistic, w[: len(own)]
-        )
-        theirs = factor * v[len(own) :] @ np.concatenate([given[name] for name in others])
-        return np.asarray(model_of(v).of(sample.x[:, sample.held_out]) + theirs)
+        factor = FITTED_SCORE_FACTOR if sample.is_logistic else FITTED_SCORE_FACTOR / y.std()
+        refitted, _ = refit(np.array([training_totals[name] * factor for name in others]), own_weights)
+        from_others = factor * refitted[len(own) :] @ np.concatenate([given[name] for name in others])
+        return np.asarray(linear_of(inputs, refitted).of(sample.x[:, sample.held_out]) + from_others)
 
-    margins = {}
-    for partner in side.partners if len(side.partners) > 1 else ():
-        margins[partner] = yield from computed(without, partner, text="measuring what each partner adds")
-    return Joint(model_of(w), given, margins, sums)
+    without = {}
+    if len(side.partners) > 1:
+        for partner in side.partners:
+            without[partner] = yield from computed(margins_without, partner, text="measuring what each partner adds")
+    return Joint(linear_of(inputs, own_weights), given, without, sums)
 
 
 def follow(side: Side, sample: Sample) -> Script[tuple[Linear, float, int]]:
     """Train as a partner. Return its score, the unit to which that is rounded, and its number of sums."""
-    holder, x, least = side.terms.holder, sample.x[:, sample.training], label_limits.bin_people(side)
-    is_scorecard, people = side.terms.model == "scorecard", sample.training_people
-    inputs = yield from computed(inputs_of, x, sample.levels, least, 1 if is_scorecard else None)
-    fewest = len(within_limit(inputs, people))
-    if is_scorecard:
-        inputs = yield from computed(fitting, x, sample.levels, least, most_inputs(people))
-    allowed = yield from label_limits.allowed(side, fewest, len(inputs))
-    if allowed < len(inputs):
-        inputs = yield from computed(fitting, x, sample.levels, least, allowed)
-    yield tell(holder, Count(sums=len(inputs)))
+    holder = side.terms.holder
+    x = sample.x[:, sample.training]
+    inputs = yield from _agree_on_inputs(side, x, sample.levels)
     matrix = yield from computed(matrix_of, inputs, x, text="preparing the columns")
-    white, integers = yield from computed(label_limits.whitened, matrix, side)
+    whitening, integers = yield from computed(label_limits.whitened, matrix, side)
     answerer = ANSWERERS[side.terms.scheme](side, integers)
-    yield from computed(side.before_scores)
+    yield from computed(side.before_scores)  # Counts this job's scores against the consent, before any has left.
     yield from answerer.begin()
 
+    # Each score is one linear equation about a person's inputs. So the steps are few, and the scores are rounded.
     directions = np.empty((0, len(inputs)))
     for step in range(min(side.terms.steps, len(inputs))):
         gradient = yield from answerer.take(f"step {step + 1} of {side.terms.steps}")
-        directions = np.vstack([directions, (yield from computed(_direction, white, gradient, directions))])
-        scores = yield from computed(combined, directions[-1], matrix)
-        yield put(holder, rounded(scores, score_unit(scores)), "<f8")
+        direction = yield from computed(_next_direction, whitening, gradient, directions)
+        directions = np.vstack([directions, direction])
+        scores = yield from computed(weighted_sum, direction, matrix)
+        yield send_array(holder, rounded(scores, score_unit(scores)), "<f8")
 
-    weights = (yield from got(holder, "<f8", len(directions))) @ directions
-    score = Linear(inputs=inputs, weights=tuple(weights.tolist()))
-    scores = yield from computed(score.of, sample.x)
-    unit = score_unit(scores[sample.training])
-    yield put(holder, rounded(scores[sample.held_out], unit), "<f8")
+    coefficients = yield from receive_array(holder, "<f8", len(directions))
+    score = Linear(inputs=inputs, weights=tuple((coefficients @ directions).tolist()))
+    totals = yield from computed(score.of, sample.x)
+    unit = score_unit(totals[sample.training])
+    yield send_array(holder, rounded(totals[sample.held_out], unit), "<f8")
     return score, unit, len(inputs)
 
 
-def _direction(white: Array, white_gradient: Array, earlier: Array) -> Array:
-    """Return a Newton direction that is orthonormal to the earlier ones.
+def _agree_on_inputs(side: Side, x: Array, levels: list[int]) -> Script[tuple[Input, ...]]:
+    """Return a partner's inputs for its training rows: the finest for which the label holder allows a sum each."""
+    people = x.shape[1]
+    min_people = label_limits.min_bin_people(side)
+    is_scorecard = side.terms.model == "scorecard"
+    coarsest = yield from computed(inputs_of, x, levels, min_people, 1 if is_scorecard else None)
+    verify_input_count(coarsest, people)
+    inputs = coarsest  # A regression has no choice.
+    if is_scorecard:
+        inputs = yield from computed(finest_scorecard, x, levels, min_people, most_inputs(people))
+    allowed = yield from label_limits.request_sums(side, len(coarsest), len(inputs))
+    if allowed < len(inputs):
+        inputs = yield from computed(finest_scorecard, x, levels, min_people, allowed)
+    yield send_message(side.terms.holder, SumCount(sums=len(inputs)))
+    return inputs
+
+
+def _next_direction(whitening: Array, whitened_gradient: Array, earlier: Array) -> Array:
+    """Return a Newton direction [inputs] that is orthonormal to the `earlier` ones [steps, inputs].
 
     So the label holder's penalty on the coefficients of scores equals the penalty on this partner's weights.
     """
 
-    def new(v: Array) -> Array:
-        return np.asarray(v - earlier.T @ (earlier @ v))
+    def without_earlier(vector: Array) -> Array:
+        return np.asarray(vector - earlier.T @ (earlier @ vector))
 
-    gradient = new(np.linalg.solve(white.T, white_gradient))
-    direction = new(new(white @ (white.T @ gradient)))
-    if not direction.any():  # Nothing is left to learn, and any new direction does.
-        direction = new(np.eye(len(white))[(earlier**2).sum(0).argmin()])
+    gradient = without_earlier(np.linalg.solve(whitening.T, whitened_gradient))
+    # W W' is the inverse of the inputs' covariance, which stands in for the Hessian.
+    direction = whitening @ (whitening.T @ gradient)
+    direction = without_earlier(without_earlier(direction))  # The second pass removes the first one's rounding errors.
+    if not direction.any():  # Nothing is left to learn. Take the input that the earlier directions cover least.
+        least_covered = (earlier**2).sum(0).argmin()
+        direction = without_earlier(np.eye(len(whitening))[least_covered])
     return np.asarray(direction / np.linalg.norm(direction))

@@ -17,6 +17,51 @@ from p2pfl.vertical.terms import VerticalTerms
 Mapper = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 
 
+class _Network:
+    """Carries out the steps of scripts. Bytes that one writes wait in memory until the other reads them."""
+
+    def __init__(self, scripts: Mapping[str, Script[Any]], progress: Progress, mapper: Mapper) -> None:
+        self._scripts = scripts
+        self._progress = progress
+        self._mapper = mapper
+        self._unread: defaultdict[tuple[str, str], bytearray] = defaultdict(bytearray)  # By sender and receiver.
+        self._next_steps: dict[str, Step | None] = dict.fromkeys(scripts)  # None before a script has begun.
+
+    def can_advance(self, name: str) -> bool:
+        """Return whether a script's next step can be made: any but reading what has not been written yet."""
+        step = self._next_steps[name]
+        return not isinstance(step, Read) or len(self._unread[step.member, name]) >= step.size
+
+    def advance(self, name: str) -> None:
+        """Make a script's next step, and run it up to the one after that.
+
+        Raises:
+            StopIteration: the script has ended.
+        """
+        result: Any = None
+        match self._next_steps[name]:
+            case Write(receiver, data):
+                self._unread[name, receiver] += data
+            case Read(sender, size):
+                waiting = self._unread[sender, name]
+                result = bytes(memoryview(waiting)[:size])
+                del waiting[:size]
+            case Work() as work:
+                result = self._results_of(name, work)
+        self._next_steps[name] = self._scripts[name].send(result)
+
+    def _results_of(self, name: str, work: Work) -> list[Any]:
+        total = work.total
+        if not total and len(work.tasks) > 1:  # A single task has no parts to count.
+            total = len(work.tasks)
+        results = []
+        for result in self._mapper(lambda task: task(), work.tasks):
+            results.append(result)
+            if work.text:
+                self._progress(f"{name}: {work.text}", work.done + len(results), total)
+        return results
+
+
 def run_scripts(
     scripts: Mapping[str, Script[Any]], progress: Progress = lambda *_: None, mapper: Mapper = map
 ) -> dict[str, Any]:
@@ -25,47 +70,28 @@ def run_scripts(
     Raises:
         P2pflError: a script has failed. Of several errors, it is that of the first script.
     """
-    unread: defaultdict[tuple[str, str], bytearray] = defaultdict(bytearray)
-    steps: dict[str, Step | None] = dict.fromkeys(scripts)
-    results, errors = {}, {}
-
-    def advance(name: str) -> bool:
-        value: Any = None
-        match steps[name]:
-            case Write(member, data):
-                unread[name, member] += data
-            case Read(member, size):
-                if len(waiting := unread[member, name]) < size:
-                    return False
-                value = bytes(memoryview(waiting)[:size])
-                del waiting[:size]
-            case Work(tasks, text, done, total):
-                value = []
-                for result in mapper(lambda task: task(), tasks):
-                    value.append(result)
-                    if text:
-                        progress(f"{name}: {text}", done + len(value), total or len(tasks) * (len(tasks) > 1))
-        steps[name] = scripts[name].send(value)
-        return True
-
-    is_moving = True
-    while is_moving:
-        is_moving = False
-        for name in list(steps):
+    network = _Network(scripts, progress, mapper)
+    running = list(scripts)
+    results = {}
+    errors = {}
+    while any(network.can_advance(name) for name in running):
+        for name in tuple(running):
             try:
-                while advance(name):
-                    is_moving = True
+                while network.can_advance(name):
+                    network.advance(name)
             except StopIteration as end:
-                results[name], is_moving = end.value, True
-                del steps[name]
-            except P2pflError as error:
-                errors[name], is_moving = error, True
-                del steps[name]
-    for name in scripts:
+                results[name] = end.value
+                running.remove(name)
+            except P2pflError as error:  # The others go on: the first script may be about to say more.
+                errors[name] = error
+                running.remove(name)
+
+    for place, name in enumerate(scripts):
         if name in errors:
-            raise errors[name] if name == next(iter(scripts)) else type(errors[name])(f"{name}: {errors[name]}")
-    if steps:
-        raise AssertionError(f"the scripts of {', '.join(steps)} wait for each other")
+            # The first script is the label holder's, in whose place the user is. Others' errors say whose they are.
+            raise errors[name] if place == 0 else type(errors[name])(f"{name}: {errors[name]}")
+    if running:
+        raise AssertionError(f"the scripts of {', '.join(running)} wait for each other")
     return results
 
 
@@ -74,7 +100,8 @@ def sides_of(
 ) -> dict[str, Side]:
     """Return the sides of all members, the label holder's first."""
     partners = tuple(sorted(set(names) - {terms.holder}))
-    return {name: Side(terms, name, partners, suite, entropy, bytes(32)) for name in (terms.holder, *partners)}
+    salt = bytes(32)  # In the place of a charter's hash.
+    return {name: Side(terms, name, partners, suite, entropy, salt) for name in (terms.holder, *partners)}
 
 
 def rehearse(

@@ -1,29 +1,39 @@
 """What a member is told when a vertical job ends: plain data, and its lines."""
 
+import math
 from typing import Literal
 
 import numpy as np
 
 from p2pfl.core.settings import Settings
 from p2pfl.crypto.draws import Array
+from p2pfl.learning.metrics import ranking, regression_errors
 from p2pfl.vertical.terms import Action
 
 Metrics = dict[str, float | None]
 """`auc`, `ks` and `log_loss` for two classes; `r2` and `rmse` for a number. None where the rows do not define one."""
 _NAMES = {"auc": "AUC", "ks": "KS", "log_loss": "log loss", "r2": "R²", "rmse": "RMSE"}
+_NAME_WIDTH = 10
+"""Characters of the table's first column, and the fewest of each other one."""
+MIN_PROBABILITY = 1e-15
+"""Keeps the log loss finite if a model is certain and wrong."""
 
 
 class Report(Settings):
     """One member's result. Only the label holder has metrics.
 
     Attributes:
+        action: the job's.
+        member: whose report it is.
         common: how many ids all members have; None at a partner after a count.
+        model: the kind of model.
         held_out: the common people on whom the metrics are measured.
         alone: of the same kind of model on the label holder's columns, trained on all its other people.
         together: of the joint model.
         added: for each partner, by how much AUC or R² fall without it.
         sums: how many sums each partner got in each step.
         partners: in a rehearsal of a transfer, the metrics of each partner's own model.
+        notes: further lines for the member.
     """
 
     format: Literal[1] = 1
@@ -42,37 +52,46 @@ class Report(Settings):
     def lines(self) -> list[str]:
         """Return the report for a terminal."""
         lines = [] if self.common is None else [f"{self.common:,} people are common to all members"]
-        columns = self.partners or {"alone": self.alone or {}, "together": self.together or {}}
-        if first := next(iter(columns.values())):
-            width = max(10, *map(len, columns)) + 2
-            lines.append(f"{self.model}, on {self.held_out:,} held-out people:")
-            lines.append(" " * 10 + "".join(name.rjust(width) for name in columns))
-            for key in first:
-                cells = (_cell(each[key], ".4f").rjust(width) for each in columns.values())
-                lines.append(f"  {_NAMES[key]:8}{''.join(cells)}")
-            for name, gain in (self.added or {}).items():
-                lines.append(f"{name} adds {_cell(gain, '+.4f')} {_NAMES[next(iter(first))]}")
+        if self.partners:
+            lines += self._table(self.partners)
+        elif self.alone and self.together:
+            lines += self._table({"alone": self.alone, "together": self.together})
+            main_metric = _NAMES[next(iter(self.together))]
+            for partner, added in (self.added or {}).items():
+                lines.append(f"{partner} adds {_cell(added, '+.4f')} {main_metric}")
         return [*lines, *(f"note: {note}" for note in self.notes)]
+
+    def _table(self, models: dict[str, Metrics]) -> list[str]:
+        """Return a table with a column for each model, and a line for each metric."""
+        width = max(_NAME_WIDTH, *map(len, models)) + 2
+        lines = [
+            f"{self.model}, on {self.held_out:,} held-out people:",
+            " " * _NAME_WIDTH + "".join(name.rjust(width) for name in models),
+        ]
+        for metric in next(iter(models.values())):
+            cells = "".join(_cell(metrics[metric], ".4f").rjust(width) for metrics in models.values())
+            lines.append(f"  {_NAMES[metric]}".ljust(_NAME_WIDTH) + cells)
+        return lines
 
 
 def _cell(value: float | None, form: str) -> str:
     return "-" if value is None else format(value, form)
 
 
-def measured(y: Array, predicted: Array, is_logistic: bool) -> Metrics:
-    """Return the metrics of predictions, the main one first."""
-    if not is_logistic:
-        error = float(((predicted - y) ** 2).mean())
-        return {"r2": 1 - error / float(y.var()) if y.var() else None, "rmse": error**0.5}
-    loss = float(-np.log(np.maximum(np.where(y == 1, predicted, 1 - predicted), 1e-15)).mean())
-    if y.min() == y.max():
-        return {"auc": None, "ks": None, "log_loss": loss}
-    ties = np.unique(predicted, return_inverse=True)[1]
-    no, yes = (np.bincount(ties, weights) / weights.sum() for weights in (1 - y, y))
-    return {"auc": float(yes @ (no.cumsum() - no / 2)), "ks": float(abs((no - yes).cumsum()).max()), "log_loss": loss}
+def metrics_of(y: Array, predicted: Array, is_logistic: bool) -> Metrics:
+    """Return the metrics of predictions [rows], the main one first."""
+    if is_logistic:
+        ranked = ranking(y == 1, predicted)
+        of_true_class = np.where(y == 1, predicted, 1 - predicted)
+        log_loss = float(-np.log(np.maximum(of_true_class, MIN_PROBABILITY)).mean())
+        metrics = {"auc": ranked.auc, "ks": ranked.ks, "log_loss": log_loss}
+    else:
+        metrics = regression_errors(predicted, y)
+    return {name: None if math.isnan(value) else value for name, value in metrics.items()}  # JSON has no NaN.
 
 
 def gain(together: Metrics, without: Metrics) -> float | None:
-    """Return the difference in the main metric."""
-    first, second = next(iter(together.values())), next(iter(without.values()))
-    return None if first is None or second is None else first - second
+    """Return by how much the main metric is higher `together`; None if it is not defined."""
+    main_metric = next(iter(together))
+    higher, lower = together[main_metric], without[main_metric]
+    return None if higher is None or lower is None else higher - lower

@@ -6,7 +6,7 @@ import numpy as np
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
-from p2pfl.vertical.ids import lots
+from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.people import People, levels_of
 from p2pfl.vertical.terms import VerticalTerms
 
@@ -22,6 +22,7 @@ class Sample:
         x: as in `People`.
         levels: each column's number of levels; 0 for a number.
         y: the target; empty at a partner.
+        is_logistic: whether the target has two classes; False at a partner.
         person: each row's person, numbered from 0.
         places: each person's place in `People.ids`.
         training_people: how many people come first.
@@ -55,20 +56,28 @@ def sample_of(people: People, places: Array, terms: VerticalTerms) -> Sample:
     """Return the rows of the people at the ascending `places` in `people.ids`. Transfer holds nobody out.
 
     Raises:
-        RoundFailed: the rows are too few, or their target does not vary.
+        RoundFailed: nobody is held out, or the target does not vary among the people in training.
     """
-    if len(places) > MAX_PEOPLE:
+    if len(places) > MAX_PEOPLE:  # Evenly spaced, so all members take the same people without a message.
         places = places[np.arange(MAX_PEOPLE) * len(places) // MAX_PEOPLE]
-    is_held = np.zeros(len(places), bool)
+    is_held_out = np.zeros(len(places), bool)
     if terms.action == "train":
-        is_held = lots([people.ids[at] for at in places.tolist()], terms.seed) < terms.held_out
-        if not is_held.any():
+        ids = [people.ids[place] for place in places.tolist()]
+        is_held_out = uniform_hashes(ids, terms.seed) < terms.held_out
+        if not is_held_out.any():
             raise RoundFailed("nobody is held out; choose another --seed, or a larger share with --held-out")
-    places = places[np.argsort(is_held, kind="stable")]
+    places = np.concatenate([places[~is_held_out], places[is_held_out]])
     rows, person = people.rows_of(places)
     y = np.empty(0) if people.y is None else people.y[rows]
-    levels, training = levels_of(people.columns), int((~is_held).sum())
-    sample = Sample(people.x[:, rows], levels, y, bool(people.classes), person, places, training)
+    sample = Sample(
+        x=people.x[:, rows],
+        levels=levels_of(people.columns),
+        y=y,
+        is_logistic=bool(people.classes),
+        person=person,
+        places=places,
+        training_people=int((~is_held_out).sum()),
+    )
     if len(y) and np.ptp(y[sample.training]) == 0:
         raise RoundFailed(
             f"the target {terms.target!r} has one value among the people in training; nothing can be learned"

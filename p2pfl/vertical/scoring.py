@@ -5,6 +5,7 @@ A partner learns how many people are scored, and not who. docs/design/matching.m
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 
@@ -14,11 +15,14 @@ from p2pfl.crypto.matching import Key, read_table, table_cells, write_table
 from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.vertical.script import Progress
 from p2pfl.vertical.matching import pieces
-from p2pfl.vertical.models import Model, Part, Trees
+from p2pfl.vertical.models import Model, Part, Trees, words_for
 from p2pfl.vertical.people import People
 
 TOGETHER, ALONE = "together", "alone"
 MAX_TABLE_BYTES = 2 << 30
+"""The label holder holds a partner's table in memory, so a partner must not make it larger than this."""
+WORD_BYTES = 8
+SALT_BYTES = 32
 
 
 @dataclass(frozen=True)
@@ -36,41 +40,64 @@ class ScoringTable:
     cells: Array = field(repr=False)
 
 
+class Answers(NamedTuple):
+    """What a partner's table says about some people.
+
+    Attributes:
+        is_known: whether the partner knows each, bool [people].
+        given: its `Part.of`, [scores or questions, people]. That means nothing for those whom it does not know.
+    """
+
+    is_known: Array
+    given: Array
+
+
 def words_of(model: Model, partner: str) -> int:
     """Return `Part.words` of a partner."""
-    return 1 + (-(-model.widths[partner] // 64) if isinstance(model.together, Trees) else 1)
+    return words_for(model.widths[partner] if isinstance(model.together, Trees) else None)
 
 
 def scoring_table(suite: Suite, part: Part, people: People, entropy: Entropy, progress: Progress) -> ScoringTable:
-    """Return a new table. `people` has one row for each person."""
-    if 8 * table_cells(len(people.ids)) * part.words >= MAX_TABLE_BYTES:
+    """Return a partner's new table. `people` has one row for each person.
+
+    Raises:
+        InvalidConfig: the table would be too large.
+    """
+    if WORD_BYTES * table_cells(len(people.ids)) * part.words >= MAX_TABLE_BYTES:
         raise InvalidConfig(f"{len(people.ids):,} people are too many for trees that ask so many questions")
-    given, values = part.of(people.x).T, np.zeros((len(people.ids), part.words), "<u8")
+    given = part.of(people.x).T
+    # As bytes [rows, n]: a bit for each answer, or the score's float64. They follow the first word, which stays 0.
     data = np.packbits(given, 1) if part.score is None else np.ascontiguousarray(given, "<f8").view(np.uint8)
-    values.view(np.uint8)[people.person, 8 : 8 + data.shape[1]] = data
-    salt, secret = entropy(32), entropy(Key.SECRET_BYTES)
-    key, parts, tags = Key(suite, salt, secret), pieces(suite.name, len(people.ids)), []
-    for done, some in enumerate(parts):
-        progress("preparing to score", done, len(parts))
-        tags.append(key.tags(people.ids[some], values.shape[1]))
+    values = np.zeros((len(people.ids), part.words), "<u8")
+    values.view(np.uint8)[people.person, WORD_BYTES : WORD_BYTES + data.shape[1]] = data
+
+    # A new key for each table. Under the old one, earlier look-ups would read the new values without being counted.
+    salt, secret = entropy(SALT_BYTES), entropy(Key.SECRET_BYTES)
+    key = Key(suite, salt, secret)
+    all_pieces = pieces(suite.name, len(people.ids))
+    tags = []
+    for done, piece in enumerate(all_pieces):
+        progress("preparing to score", done, len(all_pieces))
+        tags.append(key.tags(people.ids[piece], part.words))
     return ScoringTable(salt, secret, write_table(suite, np.concatenate(tags), values, entropy))
 
 
-def found_in(cells: Array, tags: Array, model: Model, partner: str) -> tuple[Array, Array]:
-    """Return whether the partner knows each person, and its `Part.of`, which means nothing for the others.
+def answers_in(cells: Array, tags: Array, model: Model, partner: str) -> Answers:
+    """Return what the `cells` of a partner's table hold for the people with these tags.
 
     Raises:
         Malformed: a score is no number.
     """
     values = read_table(cells, tags)
     is_known = values[:, 0] == 0
-    words = np.ascontiguousarray(values[:, 1:] * is_known[:, None])
+    words = np.ascontiguousarray(values[:, 1:] * is_known[:, None])  # Random words could be no number.
     if isinstance(model.together, Trees):
-        data = np.frombuffer(words.tobytes(), np.uint8).reshape(len(words), 8 * words.shape[1])
-        return is_known, np.unpackbits(data, 1, model.widths[partner]).T.astype(bool)
-    if not np.isfinite(words.view("<f8")).all():
+        data = np.frombuffer(words.tobytes(), np.uint8).reshape(len(words), WORD_BYTES * words.shape[1])
+        return Answers(is_known, np.unpackbits(data, 1, model.widths[partner]).T.astype(bool))
+    scores = words.view("<f8")
+    if not np.isfinite(scores).all():
         raise Malformed("a score is no number")
-    return is_known, words.view("<f8").T
+    return Answers(is_known, scores.T)
 
 
 @dataclass(frozen=True)
@@ -88,32 +115,57 @@ class Scores:
     notes: list[str]
 
 
-Lookup = Callable[[Sequence[bytes]], Mapping[str, tuple[Array, Array] | str]]
-"""Asks all partners about distinct ids. Returns for each what `found_in` does, or why it gave no answer."""
+Lookup = Callable[[Sequence[bytes]], Mapping[str, Answers | str]]
+"""Asks all partners about distinct ids. Returns for each partner its answers, or why it gave none."""
 
 
 def score(model: Model, x: Array, ids: Sequence[bytes], problems: Mapping[int, str], look_up: Lookup) -> Scores:
     """Score rows by the joint model where all partners know the person, and else by the one trained alone.
 
-    `x` is as in `People`, and `ids` are cleaned, or empty. Nobody is asked about rows that have `problems`.
+    `ids` are cleaned, or empty. Nobody is asked about rows that have `problems`.
     """
-    rows = np.array([row for row, name in enumerate(ids) if name and row not in problems], int)
-    values, notes = model.predict(x), ["" if name or not model.widths else "the row has no id" for name in ids]
-    models = [ALONE] * len(ids)
-    if model.widths and len(rows):
-        distinct = {name: place for place, name in enumerate(dict.fromkeys(ids[row] for row in rows))}
-        person, given = np.array([distinct[ids[row]] for row in rows]), {}
-        for partner, found in look_up(list(distinct)).items():
-            why = found if isinstance(found, str) else f"{partner} does not know this person"
-            for row in rows if isinstance(found, str) else rows[~found[0][person]]:
-                notes[row] = f"{notes[row]}; {why}" if notes[row] else why
-            if not isinstance(found, str):
-                given[partner] = found[1][:, person]
-        if (is_joint := np.array([not notes[row] for row in rows])).any():
-            known = {partner: each[:, is_joint] for partner, each in given.items()}
-            values[rows[is_joint]] = model.predict(x[:, rows[is_joint]], known)
-            for row in rows[is_joint]:
-                models[row] = TOGETHER
+    scores = Scores(model.predict(x), [ALONE] * len(ids), [""] * len(ids))
+    has_partners = bool(model.widths)  # A model from a transfer has none.
+    if has_partners:
+        rows = []
+        for row, row_id in enumerate(ids):
+            if not row_id:
+                scores.notes[row] = "the row has no id"
+            elif row not in problems:
+                rows.append(row)
+        if rows:
+            _score_together(scores, np.array(rows), model, x, ids, look_up)
     for row, problem in problems.items():
-        values[row], models[row], notes[row] = np.nan, "", problem
-    return Scores(values, models, notes)
+        scores.values[row] = np.nan
+        scores.models[row] = ""
+        scores.notes[row] = problem
+    return scores
+
+
+def _score_together(scores: Scores, rows: Array, model: Model, x: Array, ids: Sequence[bytes], look_up: Lookup) -> None:
+    """Put the joint model's results for these `rows` into `scores`, or else a note that says why there is none."""
+    # Each person is asked about once. The same point twice would tell a partner that two rows are one person's.
+    distinct = list(dict.fromkeys(ids[row] for row in rows))
+    places = {each: place for place, each in enumerate(distinct)}
+    person = np.array([places[ids[row]] for row in rows])
+
+    given = {}
+    for partner, answers in look_up(distinct).items():
+        if isinstance(answers, str):
+            _add_note(scores, rows, answers)
+        else:
+            _add_note(scores, rows[~answers.is_known[person]], f"{partner} does not know this person")
+            given[partner] = answers.given[:, person]
+
+    is_joint = np.array([not scores.notes[row] for row in rows])
+    if is_joint.any():
+        joint_rows = rows[is_joint]
+        known = {partner: values[:, is_joint] for partner, values in given.items()}
+        scores.values[joint_rows] = model.predict(x[:, joint_rows], known)
+        for row in joint_rows:
+            scores.models[row] = TOGETHER
+
+
+def _add_note(scores: Scores, rows: Array, note: str) -> None:
+    for row in rows:
+        scores.notes[row] = f"{scores.notes[row]}; {note}" if scores.notes[row] else note

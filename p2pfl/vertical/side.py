@@ -17,6 +17,10 @@ from p2pfl.gossip.vertical.script import Read, Script, Write
 from p2pfl.vertical.terms import VerticalTerms
 
 MAX_MESSAGE = 1 << 18
+"""Bytes of a message. That is room for the list of a partner's cuts, and nobody can make us allocate more."""
+LENGTH_BYTES = 4
+MAX_NUMBER = 1e100
+"""Far above any real number, and small enough that sums of its squares stay finite."""
 Message = TypeVar("Message", bound=Settings)
 
 
@@ -25,8 +29,11 @@ class Side:
     """What a script knows from the start.
 
     Attributes:
+        terms: what all members have approved.
         name: of this member.
         partners: all members but the label holder, sorted.
+        suite: the ciphers and hashes.
+        entropy: gives random bytes.
         salt: the hash of the job's charter; after the greeting, that of the attempt, to which all have contributed.
         before_scores: called before a partner gives scores; raises if it must not.
     """
@@ -45,19 +52,19 @@ class Side:
         return self.name == self.terms.holder
 
 
-def tell(member: str, message: Settings) -> Write:
+def send_message(member: str, message: Settings) -> Write:
     """Return the step that sends a small message: its length, and JSON."""
     data = message.model_dump_json().encode()
-    return Write(member, len(data).to_bytes(4) + data)
+    return Write(member, len(data).to_bytes(LENGTH_BYTES) + data)
 
 
-def told(member: str, kind: type[Message]) -> Script[Message]:
+def receive_message(member: str, kind: type[Message]) -> Script[Message]:
     """Wait for a small message.
 
     Raises:
-        Malformed: it is too long, or its class does not allow it.
+        Malformed: the message is too long, or `kind` does not allow it.
     """
-    size = int.from_bytes((yield Read(member, 4)))
+    size = int.from_bytes((yield Read(member, LENGTH_BYTES)))
     if size > MAX_MESSAGE:
         raise Malformed(f"a message has more than {MAX_MESSAGE} bytes")
     try:
@@ -66,18 +73,19 @@ def told(member: str, kind: type[Message]) -> Script[Message]:
         raise Malformed(f"a message is no valid {kind.__name__}") from None
 
 
-def put(member: str, values: Array, dtype: DTypeLike) -> Write:
+def send_array(member: str, values: Array, dtype: DTypeLike) -> Write:
     """Return the step that sends an array, whose shape the other member knows."""
     return Write(member, np.asarray(values, dtype).tobytes())
 
 
-def got(member: str, dtype: DTypeLike, *shape: int, most: float = 1e100) -> Script[Array]:
-    """Wait for an array, which is read-only.
+def receive_array(member: str, dtype: DTypeLike, *shape: int, most: float = MAX_NUMBER) -> Script[Array]:
+    """Wait for an array of this shape, which is read-only.
 
     Raises:
         Malformed: a number with a fraction is not finite, or not within `most` of 0.
     """
-    values = np.frombuffer((yield Read(member, math.prod(shape) * np.dtype(dtype).itemsize)), dtype).reshape(shape)
+    data = yield Read(member, math.prod(shape) * np.dtype(dtype).itemsize)
+    values = np.frombuffer(data, dtype).reshape(shape)
     if values.dtype.kind == "f" and not (np.abs(values) < most).all():
         raise Malformed("a number is not finite, or too large")
     return values

@@ -15,44 +15,48 @@ def title(terms: VerticalTerms) -> str:
 
 def lines(terms: VerticalTerms, members: int) -> tuple[str, str, str, str, str]:
     """Return what the job reads, what it sends, what others learn, its noise, and its code."""
-    holder, action = terms.holder, terms.action
-    reads = f"Each member's column of ids; {holder} brings at most {terms.most_ids:,}."
+    reads = f"Each member's column of ids; {terms.holder} brings at most {terms.most_ids:,}."
     sends = "Ids as blinded curve points, and tables of random-looking words."
-    learn = [
-        f"{holder} learns how many ids all have, and partners do not."
-        if action == "count"
-        else "All learn which ids all have.",
-        f"{holder} and each partner learn the number and usual length of each other's ids.",
-    ]
-    if members > 2:
-        learn.append(
-            f"{holder} can find its overlap with each partner by scoring its people later."
-            if action == "train" and terms.lookups
-            else f"Nobody learns the overlap of two members, unless partners side with {holder}"
-            f"{'; one such partner turns a count into ids' * (action == 'count')}."
-        )
+    learn = _learned_by_matching(terms, members)
     if terms.has_model:
         scheme = "ring-LWE (our construction, not audited)" if terms.scheme == "ring-lwe" else "Paillier's scheme"
-        reads += f" The columns that each chooses, and the target {terms.target!r} of {holder}."
+        reads += f" The columns that each chooses, and the target {terms.target!r} of {terms.holder}."
         sends += f" Vectors and their sums, encrypted by {scheme}."
-        learn += _of_models(terms)
+        learn += _learned_by_transfer(terms) if terms.action == "transfer" else _learned_by_training(terms)
     noise = "None. The protection holds against members that follow the protocol, and not against cheaters."
     return reads, sends, " ".join(learn), noise, "Only p2pfl's own."
 
 
-def _of_models(terms: VerticalTerms) -> list[str]:
+def _learned_by_matching(terms: VerticalTerms, members: int) -> list[str]:
     holder = terms.holder
-    limits = (
-        f"{holder} has WAIVED the limits on such sums, so partners may compute its labels."
-        if terms.waive_label_limits
-        else "Their number is limited, but they help to guess labels, and the limit may show how rare a label is."
-    )
-    if terms.action == "transfer":
-        return [
-            f"{holder} learns nothing more but how many columns and sums a partner has.",
-            f"A partner learns a sum of targets for each input, and so its model. {limits} "
-            "It is told the target's classes, or its mean and deviation.",
-        ]
+    if terms.action == "count":
+        learn = [f"{holder} learns how many ids all have, and partners do not."]
+    else:
+        learn = ["All learn which ids all have."]
+    learn.append(f"{holder} and each partner learn the number and usual length of each other's ids.")
+    if members <= 2:  # Then the overlap of two members is that of all.
+        return learn
+
+    if terms.action == "train" and terms.lookups:
+        learn.append(f"{holder} can find its overlap with each partner by scoring its people later.")
+    else:
+        overlap = f"Nobody learns the overlap of two members, unless partners side with {holder}"
+        if terms.action == "count":
+            overlap += "; one such partner turns a count into ids"
+        learn.append(f"{overlap}.")
+    return learn
+
+
+def _learned_by_transfer(terms: VerticalTerms) -> list[str]:
+    return [
+        f"{terms.holder} learns nothing more but how many columns and sums a partner has.",
+        f"A partner learns a sum of targets for each input, and so its model. {_label_limits(terms)} "
+        "It is told the target's classes, or its mean and deviation.",
+    ]
+
+
+def _learned_by_training(terms: VerticalTerms) -> list[str]:
+    holder = terms.holder
     if terms.has_trees:
         learn = [
             f"{holder} learns NEARLY THE WHOLE ORDER OF EACH PARTNER'S COLUMN: assume everybody's bin among 64, and so "
@@ -64,7 +68,7 @@ def _of_models(terms: VerticalTerms) -> list[str]:
         learn = [
             f"{holder} learns {terms.steps} rounded scores of each person from each partner. They explain much of the "
             "strongest columns, nearly all of a few columns, and tell rows apart like a fingerprint.",
-            f"A partner learns its weights, and a sum of residuals for each input and step. {limits}",
+            f"A partner learns its weights, and a sum of residuals for each input and step. {_label_limits(terms)}",
         ]
     given = "answers at the used cuts" if terms.has_trees else "score"
     return [
@@ -72,3 +76,9 @@ def _of_models(terms: VerticalTerms) -> list[str]:
         f"Later {holder} may score {terms.lookups:,} people a day, common or not. It learns whether each partner knows "
         f"them, and that partner's {given}. A partner learns how many are scored, but neither who nor the result.",
     ]
+
+
+def _label_limits(terms: VerticalTerms) -> str:
+    if terms.waive_label_limits:
+        return f"{terms.holder} has WAIVED the limits on such sums, so partners may compute its labels."
+    return "Their number is limited, but they help to guess labels, and the limit may show how rare a label is."

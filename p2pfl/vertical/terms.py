@@ -8,12 +8,14 @@ from p2pfl.core.charter import BaseCharter
 from p2pfl.core.settings import Settings
 
 MAX_MEMBERS = 8
+"""Of a job. The label holder multiplies each of its points once for each partner, and holds a table of each."""
 MAX_IDS = 20_000_000
 """Most ids of a member. A million take about 400 MB."""
 USUAL_STEPS = 4
-"""Scores for each person that a partner gives without further consent, in all jobs with one label holder."""
+"""Scores for each person that a partner gives without further consent, in all jobs with one label holder.
+Each is a linear equation about that person's inputs, and as many as there are inputs would give them all."""
 MAX_QUESTIONS = 7
-"""Cuts of a column about which a partner answers."""
+"""Cuts of a column about which a partner answers. Scoring then puts a person into one of 8 ranges, and not of 64."""
 Action = Literal["count", "match", "train", "transfer"]
 Keep = Literal["spaces", "case", "zeros"]
 
@@ -25,7 +27,14 @@ def _printable(text: str) -> str:
 
 
 def _listed(value: Any) -> Any:
-    return (value,) if isinstance(value, str) else tuple(value) if isinstance(value, list) else value
+    """Return one text or a list as a tuple. Anything else is left for validation to refuse."""
+    if isinstance(value, str):
+        return (value,)
+    return tuple(value) if isinstance(value, list) else value
+
+
+def _split_at_commas(value: Any) -> Any:
+    return tuple(name.strip() for name in value.split(",")) if isinstance(value, str) else _listed(value)
 
 
 Text = Annotated[str, Field(min_length=1, max_length=200), AfterValidator(_printable)]
@@ -87,7 +96,9 @@ class VerticalTerms(Settings):
 
     @model_validator(mode="after")
     def _check_keys(self) -> Self:
-        trains, has_sums = self.action == "train", self.has_model and not self.has_trees
+        """Refuse keys that would have no effect, so that nobody approves a setting that does nothing."""
+        trains = self.action == "train"
+        has_sums = self.has_model and not self.has_trees
         if self.has_model and self.target is None:
             raise ValueError("a model needs a target; name its column with --target")
         if self.has_trees and self.scheme == "paillier":
@@ -131,9 +142,4 @@ class Choices(Settings):
 
     id: Annotated[tuple[Text, ...], Field(max_length=8), _LISTED] = ()
     consent: Annotated[tuple[Literal["trees", "more-steps"], ...], _LISTED] = ()
-    columns: Annotated[
-        tuple[Text, ...],
-        BeforeValidator(
-            lambda value: tuple(map(str.strip, value.split(","))) if isinstance(value, str) else _listed(value)
-        ),
-    ] = ()
+    columns: Annotated[tuple[Text, ...], BeforeValidator(_split_at_commas)] = ()

@@ -1,7 +1,8 @@
 """Transfer: a partner without labels ends with a regression of its own, from one encrypted product.
 
-A regression on targets t needs of them only the sums X't. A target mixes the label with the prediction of a teacher
-that the label holder fits on all its people: with few common people, that takes much of the labels' noise out.
+A regression on targets t needs of them only the sums X't. A target mixes the label with the prediction of a *teacher*
+that the label holder fits on all its people: with few common people, that takes much of the labels' noise out. The
+partner's regression is the *student*.
 """
 
 from functools import partial
@@ -9,7 +10,6 @@ from typing import Annotated
 
 import numpy as np
 from pydantic import Field
-from scipy.special import expit
 
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.core.settings import Settings
@@ -17,20 +17,23 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, Work, computed
 from p2pfl.vertical import label_limits
-from p2pfl.vertical.inputs import Linear, fit, fitted, gram, inputs_of, matrix_of, with_ones
-from p2pfl.vertical.label_limits import Count
+from p2pfl.vertical.inputs import Input, Linear, inputs_of, matrix_of, verify_input_count
+from p2pfl.vertical.label_limits import SumCount
+from p2pfl.vertical.newton import fit, fitted, gram, predictions_of, with_ones
 from p2pfl.vertical.products import ANSWERERS, ASKERS, UNIT, scale_for
-from p2pfl.vertical.regression import own_inputs, within_limit
+from p2pfl.vertical.regression import own_inputs
 from p2pfl.vertical.sample import Sample
-from p2pfl.vertical.side import Side, tell, told
+from p2pfl.vertical.side import MAX_NUMBER, Side, receive_message, send_message
 from p2pfl.vertical.terms import Text
 
 FOLDS = 5
+"""Of the cross-validation in which the teacher predicts, as is customary."""
 TEACHER_PEOPLE = 150
 """The teacher's share of a target is this over the common people, and at most half. It knows nothing of the partner's
 columns, so it shrinks their weights, which helps only while labels are few."""
 STUDENT_L2 = 10.0
-_Finite = Annotated[float, Field(gt=-1e100, lt=1e100)]
+"""The penalty on the student's weights: ten times the usual one, because a transfer is for few common people."""
+_Finite = Annotated[float, Field(gt=-MAX_NUMBER, lt=MAX_NUMBER)]
 
 
 class Target(Settings):
@@ -41,79 +44,106 @@ class Target(Settings):
     deviation: _Finite = 1.0
 
 
-def lead(side: Side, everybody: Sample, sample: Sample, classes: tuple[str, ...]) -> Script[dict[str, int]]:
-    """Teach as the label holder, and return each partner's number of sums. `sample` has the common people."""
-    sums = yield from label_limits.allow(side, sample.person, sample.y, sample.is_logistic)
-    share = min(0.5, TEACHER_PEOPLE / sample.people)
-    tasks = [partial(_taught, everybody, sample, fold) for fold in range(FOLDS)]
-    taught = sum((yield Work(tasks, "training the teacher"))) if sample.levels else sample.y
-    targets = np.bincount(sample.person, sample.y + share * (taught - sample.y)) / np.bincount(sample.person)
-    target = (
-        Target(classes=(printable(classes[0]), printable(classes[1])))
-        if classes
-        else Target(mean=float(targets.mean()), deviation=float(targets.std()))
-    )
-    asker = ASKERS[side.terms.scheme](side, sample.people, sums)
+def lead(side: Side, everybody: Sample, common: Sample, classes: tuple[str, ...]) -> Script[dict[str, int]]:
+    """Teach as the label holder, and return each partner's number of sums.
+
+    `everybody` has all of this member's people, and `common` those that all members have.
+    """
+    sums = yield from label_limits.share_out_sums(side, common.person, common.y, common.is_logistic)
+    tasks = [partial(_teacher_predictions, everybody, common, fold) for fold in range(FOLDS)]
+    has_columns = bool(common.levels)
+    taught = sum((yield Work(tasks, "training the teacher"))) if has_columns else common.y
+    teacher_share = min(0.5, TEACHER_PEOPLE / common.people)
+    by_row = common.y + teacher_share * (taught - common.y)
+    targets = np.bincount(common.person, by_row) / np.bincount(common.person)  # Each person's mean.
+
+    if classes:
+        target = Target(classes=(printable(classes[0]), printable(classes[1])))
+    else:
+        target = Target(mean=float(targets.mean()), deviation=float(targets.std()))
     for partner in side.partners:
-        yield tell(partner, target)
+        yield send_message(partner, target)
+    asker = ASKERS[side.terms.scheme](side, common.people, sums)
     yield from asker.begin()
-    vector = (targets - target.mean) / (target.deviation or 1.0)
-    yield from asker.give(vector * _scale(sample.people), list(sums), "teaching")
+    standardized = (targets - target.mean) / (target.deviation or 1.0)
+    yield from asker.give(standardized * _scale(common.people), list(sums), "teaching")
     return sums
 
 
 def _scale(people: int) -> float:
+    """Return the factor of the encrypted targets, which both sides know: their mean square is at most 1."""
     return scale_for(people, people**0.5)
 
 
-def _taught(everybody: Sample, sample: Sample, fold: int) -> Array:
-    """Return the teacher's predictions for one fold of the rows of `sample`, and 0 for the others.
+def _teacher_predictions(everybody: Sample, common: Sample, fold: int) -> Array:
+    """Return the teacher's predictions for one fold of the common rows, and 0 for the others.
 
-    It has not seen their people, whose labels it would only repeat.
+    The teacher is the mean of a regression and a scorecard. It has not seen the fold's people, whose labels it would
+    only repeat.
     """
-    is_seen = ~np.isin(everybody.places, sample.places[fold::FOLDS])[everybody.person]
-    x, y, total = everybody.x[:, is_seen], everybody.y[is_seen], np.zeros(len(sample.y))
+    is_person_seen = ~np.isin(everybody.places, common.places[fold::FOLDS])
+    is_seen = is_person_seen[everybody.person]
+    x, y = everybody.x[:, is_seen], everybody.y[is_seen]
+    mean = np.zeros(len(common.y))
     for is_scorecard in (False, True):
-        margins = fitted(own_inputs(x, sample.levels, is_scorecard), x, y, sample.is_logistic).of(sample.x)
-        total += (expit(margins) if sample.is_logistic else margins) / 2
-    return np.asarray(total * (sample.person % FOLDS == fold))
+        model = fitted(own_inputs(x, common.levels, is_scorecard), x, y, common.is_logistic)
+        mean += predictions_of(model.of(common.x), common.is_logistic) / 2
+    return np.where(common.person % FOLDS == fold, mean, 0.0)
 
 
-def follow(side: Side, everybody: Sample, sample: Sample) -> Script[tuple[Linear, Target, int]]:
-    """Learn as a partner. Return its model, what that predicts, and its number of sums."""
-    least = label_limits.bin_people(side)
-    inputs = yield from computed(inputs_of, everybody.x, sample.levels, least, None)
-    within_limit(inputs, everybody.people)
-    sums = yield from label_limits.allowed(side, 2 * bool(inputs), len(inputs) + 1)
-    if sums > len(inputs):  # Each level gets a sum of its own, so it must hold enough of the common people.
-        large = yield from computed(inputs_of, sample.x, sample.levels, least, None)
-        # Everybody gives the better centers and scales, but may have another level as the reference.
-        known = {(each.column, each.kind, each.at): each for each in inputs}
-        inputs = tuple(known.get((each.column, each.kind, each.at), each) for each in large[: len(inputs)])
-        sums = len(inputs) + 1
-        if not inputs:
-            raise RoundFailed(f"no column varies, or has levels of {least} people, among the common people")
-    yield tell(side.terms.holder, Count(sums=sums))
-    target = yield from told(side.terms.holder, Target)
+def follow(side: Side, everybody: Sample, common: Sample) -> Script[tuple[Linear, Target, int]]:
+    """Learn as a partner. Return its model, what that predicts, and its number of sums.
 
-    def reduced() -> tuple[Array, Array]:
-        # With fewer sums than inputs, the principal components of all this partner's people stand in for them.
-        basis = np.linalg.eigh(gram(matrix_of(inputs, everybody.x)))[1][:, ::-1][:, : sums - 1]
-        return basis, with_ones(basis.T @ matrix_of(inputs, sample.x))
+    Raises:
+        RoundFailed: it has no usable column, or the label holder allows too few sums.
+        Malformed: the sums cannot be those of targets.
+    """
+    inputs, sums = yield from _agree_on_inputs(side, everybody, common)
+    target = yield from receive_message(side.terms.holder, Target)
 
-    basis, matrix = yield from computed(reduced, text="preparing the columns")
+    def principal_components() -> tuple[Array, Array]:
+        """Return the first axes of all this partner's people, and the common people on them, after a row of ones."""
+        _, ascending_axes = np.linalg.eigh(gram(matrix_of(inputs, everybody.x)))
+        axes = ascending_axes[:, ::-1][:, : sums - 1]  # One sum is for the intercept.
+        return axes, with_ones(axes.T @ matrix_of(inputs, common.x))
+
+    # With fewer sums than inputs, the components stand in for them. With enough sums, they are only a rotation.
+    axes, matrix = yield from computed(principal_components, text="preparing the columns")
     _, integers = yield from computed(label_limits.whitened, matrix, side)
     answerer = ANSWERERS[side.terms.scheme](side, integers)
     yield from answerer.begin()
-    products = (yield from answerer.take("learning")) / _scale(sample.people)
-    if np.abs(products).max() > 2 * UNIT * sample.people:
+    products = (yield from answerer.take("learning")) / _scale(common.people)
+    # By Cauchy and Schwarz, a sum is at most `UNIT` times the people. The 2 leaves room for rounding.
+    if np.abs(products).max() > 2 * UNIT * common.people:
         raise Malformed("the decrypted sums are larger than any targets allow")
 
     def student() -> Linear:
         # Any targets with the same sums give the same regression, so take the shortest.
-        kept = integers.any(0)
-        targets = np.linalg.lstsq(gram(integers), products)[0] @ integers[:, kept]
-        w = fit(matrix[:, kept], targets, target.classes is not None, l2=STUDENT_L2)[0] * target.deviation
-        return Linear(inputs=inputs, weights=tuple((basis @ w[1:]).tolist()), intercept=float(w[0]) + target.mean)
+        is_summed = integers.any(0)
+        targets = np.linalg.lstsq(gram(integers), products)[0] @ integers[:, is_summed]
+        weights, _ = fit(matrix[:, is_summed], targets, target.classes is not None, l2=STUDENT_L2)
+        weights = weights * target.deviation
+        intercept = float(weights[0]) + target.mean
+        return Linear(inputs=inputs, weights=tuple((axes @ weights[1:]).tolist()), intercept=intercept)
 
     return (yield from computed(student)), target, sums
+
+
+def _agree_on_inputs(side: Side, everybody: Sample, common: Sample) -> Script[tuple[tuple[Input, ...], int]]:
+    """Return a partner's inputs, and the number of sums that it takes."""
+    min_people = label_limits.min_bin_people(side)
+    inputs = yield from computed(inputs_of, everybody.x, common.levels, min_people, None)
+    verify_input_count(inputs, everybody.people)
+    fewest = 2 if inputs else 0  # The intercept, and one principal component.
+    sums = yield from label_limits.request_sums(side, fewest, len(inputs) + 1)
+    if sums > len(inputs):
+        # Now each level gets a sum of its own, which would show the labels if few of the common people had the level.
+        safe = yield from computed(inputs_of, common.x, common.levels, min_people, None)
+        # Everybody gives the better centers and scales, but may have another level as the reference.
+        from_everybody = {(each.column, each.kind, each.at): each for each in inputs}
+        inputs = tuple(from_everybody.get((each.column, each.kind, each.at), each) for each in safe[: len(inputs)])
+        sums = len(inputs) + 1
+        if not inputs:
+            raise RoundFailed(f"no column varies, or has levels of {min_people} people, among the common people")
+    yield send_message(side.terms.holder, SumCount(sums=sums))
+    return inputs, sums

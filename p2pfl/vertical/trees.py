@@ -1,14 +1,14 @@
 """Boosted trees at the label holder: on its own columns, and with partners on theirs, too.
 
-The result is an ordinary model on the label holder's columns and on nameless yes/no columns. Leaves are exact, because
-they come from the label holder's own numbers. Only the choice of cuts uses decrypted histograms.
+The result is an ordinary model on the label holder's columns and on nameless yes/no columns, one for each cut of a
+partner. Leaves are exact, because they come from the label holder's own numbers. Only the choice of cuts uses decrypted
+histograms.
 """
 
 from dataclasses import replace
 from functools import partial
 
 import numpy as np
-from scipy.special import expit
 
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, Work, computed
@@ -16,6 +16,8 @@ from p2pfl.studies.boosting.bins import Layout
 from p2pfl.studies.boosting.forest import Forest, Node
 from p2pfl.studies.boosting.splits import UNIT, Rules, Split, best_split, weight
 from p2pfl.vertical.models import Trees
+from p2pfl.vertical.newton import predictions_of
+from p2pfl.vertical.products import MAX_PRODUCT
 from p2pfl.vertical.regression import Joint
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.side import Side
@@ -25,135 +27,191 @@ from p2pfl.vertical.tree_partners import Cut, Partners, binned
 PATIENCE = 20
 """Trees without a lower held-out loss, after which training ends. The best number of trees stays."""
 RULES = Rules(leaf_rows=0, unit=1, least_gain=1e-3)
-NOISE = 200 / 2**30
+"""Partners' histograms count no rows, so a leaf has no least number of them. The least gain keeps out noise."""
+NOISE = 200 / MAX_PRODUCT
 """Of a vector's absolute sum. The decrypted sum of an empty bin is below that, also after subtractions."""
+GRADIENT, HESSIAN = 0, 1
+"""Places on the last axis of derivatives and histograms. A histogram has a third place, for the number of rows."""
 
 
 class _Booster:
-    """Grows trees. Held-out rows go down the trees with the others, and have gradients of 0."""
+    """Grows trees. Held-out rows go down the trees with the others, and have derivatives of 0.
+
+    A histogram is [bins, 3], with the label holder's bins before the partners'. Columns are in that order, too.
+
+    Attributes:
+        base: the prediction without trees.
+        partner_cuts: the partners' cuts so far. While trees grow, a node at the k-th has the column -1 - k.
+    """
 
     def __init__(self, terms: VerticalTerms, sample: Sample, partners: Partners | None) -> None:
-        self._terms, self._sample, self._partners, self._bins = terms, sample, partners, binned(sample)
+        self._terms = terms
+        self._sample = sample
+        self._partners = partners
+        self.partner_cuts: list[Cut] = []
+
+        self._bins = binned(sample)
         own = self._bins.layout
-        self._own_columns, self._own_bins = len(own.starts) - 1, int(own.starts[-1])
-        sizes, categories = np.diff(own.starts).tolist(), own.is_category[own.starts[:-1]].tolist()
-        self._layout = Layout(sizes + partners.sizes, categories + partners.categories) if partners else own
-        self._asked = np.zeros(self._layout.starts[-1], bool)
-        self._allowed = np.ones(self._layout.starts[-1], bool)
-        y = sample.y[sample.training]
-        self.base = float(np.float32(y.mean()))
-        # A number is standardized, so that the rules mean the same in any unit.
-        self._unit = 1.0 if sample.is_logistic else float(y.std())
-        self._y = sample.y if sample.is_logistic else (sample.y - self.base) / self._unit
-        self._margins = np.full(len(sample.y), np.log(self.base / (1 - self.base)) if sample.is_logistic else 0.0)
-        self._slopes, self._noise = np.zeros((len(sample.y), 2), np.int64), np.zeros(3)
-        self.cuts: list[Cut] = []
-        """The partners' cuts so far. A node at the k-th has the column -1 - k."""
+        self._own_columns = len(own.starts) - 1
+        self._own_bins = int(own.starts[-1])
+        self._layout = own
+        if partners is not None:
+            sizes = np.diff(own.starts).tolist()
+            categories = own.is_category[own.starts[:-1]].tolist()
+            self._layout = Layout(sizes + partners.sizes, categories + partners.categories)
+        self._is_bin_asked = np.zeros(self._layout.starts[-1], bool)
+        self._is_bin_allowed = np.ones(self._layout.starts[-1], bool)
+
+        training_y = sample.y[sample.training]
+        self.base = float(np.float32(training_y.mean()))  # As XGBoost's file will hold it.
+        if sample.is_logistic:
+            self._target_unit = 1.0
+            self._y = sample.y
+            self._margins = np.full(len(sample.y), np.log(self.base / (1 - self.base)))
+        else:  # A number is standardized, so that the rules mean the same in any unit.
+            self._target_unit = float(training_y.std())
+            self._y = (sample.y - self.base) / self._target_unit
+            self._margins = np.zeros(len(sample.y))
+        self._derivatives = np.zeros((len(sample.y), 2), np.int64)  # Of the loss, times `UNIT`.
+        self._noise = np.zeros(3)
 
     def grow(self, text: str) -> Script[list[list[Node]]]:
-        """Return the trees up to the one with the lowest held-out loss."""
+        """Return the trees up to the one with the lowest held-out loss. `text` is shown with the progress."""
         trees: list[list[Node]] = []
         losses: list[float] = []
-        while len(trees) < self._terms.trees and (not trees or len(trees) - np.argmin(losses) <= PATIENCE):
-            yield Work([self._set_slopes], text, len(trees) - 1, self._terms.trees)
-            trees.append((yield from self._tree()))
-            margins, y = self._margins[self._sample.held_out], self._y[self._sample.held_out]
-            loss = np.logaddexp(0, margins) - y * margins if self._sample.is_logistic else (margins - y) ** 2
-            losses.append(float(loss.sum()))
+        while len(trees) < self._terms.trees:
+            yield Work([self._set_derivatives], text, len(trees) - 1, self._terms.trees)
+            trees.append((yield from self._grow_tree()))
+            losses.append(self._held_out_loss())
+            if len(trees) - np.argmin(losses) > PATIENCE:
+                break
         return trees[: np.argmin(losses) + 1]
 
-    def _set_slopes(self) -> None:
-        rows = self._sample.training
-        p = expit(self._margins[rows]) if self._sample.is_logistic else self._margins[rows]
-        self._slopes[rows, 0] = np.rint((p - self._y[rows]) * UNIT)
-        self._slopes[rows, 1] = np.rint(p * (1 - p) * UNIT) if self._sample.is_logistic else UNIT
-        self._noise[:2] = NOISE * np.abs(self._slopes).sum(0) / UNIT
+    def _held_out_loss(self) -> float:
+        margins, y = self._margins[self._sample.held_out], self._y[self._sample.held_out]
+        by_row = np.logaddexp(0, margins) - y * margins if self._sample.is_logistic else (margins - y) ** 2
+        return float(by_row.sum())
 
-    def _tree(self) -> Script[list[Node]]:
-        rows = [np.arange(len(self._y), dtype=np.int32)]
-        tree, level = [self._leaf(rows[0])], [0]
-        histograms = dict(zip(level, (yield from self._histograms(rows)), strict=True))
-        for depth in range(self._terms.depth, 0, -1):
-            splits = yield from computed(self._splits, {place: histograms[place] for place in level})
+    def _set_derivatives(self) -> None:
+        rows = self._sample.training
+        predictions = predictions_of(self._margins[rows], self._sample.is_logistic)
+        hessians = predictions * (1 - predictions) if self._sample.is_logistic else 1
+        self._derivatives[rows, GRADIENT] = np.rint((predictions - self._y[rows]) * UNIT)
+        self._derivatives[rows, HESSIAN] = np.rint(hessians * UNIT)
+        self._noise[:2] = NOISE * np.abs(self._derivatives).sum(0) / UNIT
+
+    def _grow_tree(self) -> Script[list[Node]]:
+        """Grow one tree level by level, and add its leaves to the margins. Nodes are known by their place in it."""
+        node_rows = [np.arange(len(self._y), dtype=np.int32)]
+        tree = [self._leaf(node_rows[0])]
+        (root_histogram,) = yield from self._histograms(node_rows)
+        level = {0: root_histogram}
+        for depth in range(1, self._terms.depth + 1):
+            splits = yield from computed(self._best_splits, level)
             if self._partners is not None:
-                yield from self._partners.ask([cut for each in splits.values() if (cut := self._cut_of(each))])
-            yield from computed(self._divide, splits, tree, rows)
-            if depth == 1 or not splits:
+                cuts = [cut for split in splits.values() if (cut := self._partner_cut(split))]
+                yield from self._partners.ask(cuts)
+            yield from computed(self._divide, splits, tree, node_rows)
+            if depth == self._terms.depth or not splits:
                 break
-            # Only the smaller child is summed; the other is the parent less this one.
-            pairs = [sorted((tree[at].left, tree[at].left + 1), key=lambda child: len(rows[child])) for at in splits]
-            found = yield from self._histograms([rows[small] for small, _ in pairs])
-            for parent, (small, large), histogram in zip(splits, pairs, found, strict=True):
-                histograms[small], histograms[large] = histogram, histograms[parent] - histogram
-            level = [child for pair in pairs for child in pair]
-        for node, its_rows in zip(tree, rows, strict=True):
+            parents = {place: level[place] for place in splits}
+            level = yield from self._children_histograms(parents, tree, node_rows)
+
+        for node, rows in zip(tree, node_rows, strict=True):
             if node.left < 0:
-                self._margins[its_rows] += node.value
-            node.value *= self._unit
+                self._margins[rows] += node.value
+            node.value *= self._target_unit
         return tree
 
+    def _children_histograms(
+        self, parents: dict[int, Array], tree: list[Node], node_rows: list[Array]
+    ) -> Script[dict[int, Array]]:
+        """Return the histograms of the next level. Only a smaller child is summed; the other is the parent less it."""
+        siblings = []
+        for place in parents:
+            left = tree[place].left
+            siblings.append(sorted((left, left + 1), key=lambda child: len(node_rows[child])))
+        of_smaller = yield from self._histograms([node_rows[smaller] for smaller, _ in siblings])
+        level = {}
+        for parent, (smaller, larger), histogram in zip(parents.values(), siblings, of_smaller, strict=True):
+            level[smaller] = histogram
+            level[larger] = parent - histogram
+        return level
+
     def _leaf(self, rows: Array) -> Node:
-        sums = self._slopes.take(rows, 0).T @ np.full(len(rows), 1 / UNIT)
-        return Node(self._terms.rate * float(weight(sums, RULES)), float(sums[1]))
+        sums = self._derivatives.take(rows, 0).T @ np.full(len(rows), 1 / UNIT)
+        return Node(self._terms.rate * float(weight(sums, RULES)), float(sums[HESSIAN]))
 
     def _histograms(self, nodes: list[Array]) -> Script[list[Array]]:
-        own = yield Work([partial(self._bins.histogram, rows, self._slopes) for rows in nodes])
-        found = np.zeros((len(nodes), self._layout.starts[-1], 3))
-        found[:, : self._own_bins] = np.array(own) / UNIT
+        """Return a histogram for the rows of each node."""
+        own = yield Work([partial(self._bins.histogram, rows, self._derivatives) for rows in nodes])
+        histograms = np.zeros((len(nodes), self._layout.starts[-1], 3))
+        histograms[:, : self._own_bins] = np.array(own) / UNIT
         if self._partners is not None:
-            sums = yield from self._partners.sums([partial(self._vector, rows, k) for rows in nodes for k in (0, 1)])
-            found[:, self._own_bins :, :2] = sums.reshape(len(sums), len(nodes), 2).transpose(1, 0, 2)
-        return list(found)
+            vectors = [partial(self._by_person, rows, kind) for rows in nodes for kind in (GRADIENT, HESSIAN)]
+            sums = yield from self._partners.sums(vectors)
+            # From [bins, nodes * 2] to [nodes, bins, 2].
+            histograms[:, self._own_bins :, :2] = sums.reshape(len(sums), len(nodes), 2).transpose(1, 0, 2)
+        return list(histograms)
 
-    def _vector(self, rows: Array, kind: int) -> Array:
-        sample = self._sample
-        sums = np.bincount(sample.person[rows], self._slopes[rows, kind], sample.training_people)
-        return sums[: sample.training_people] / UNIT
+    def _by_person(self, rows: Array, kind: int) -> Array:
+        """Return the gradients or hessians of a node's rows, summed for each person in training; 0 outside the node."""
+        people = self._sample.training_people
+        sums = np.bincount(self._sample.person[rows], self._derivatives[rows, kind], people)
+        return sums[:people] / UNIT
 
-    def _splits(self, histograms: dict[int, Array]) -> dict[int, Split]:
+    def _best_splits(self, level: dict[int, Array]) -> dict[int, Split]:
+        """Return the split of each node that gains by one."""
         splits = {}
-        for place, histogram in histograms.items():
-            theirs = histogram[self._own_bins :]
-            theirs[np.abs(theirs) < self._noise] = 0  # Or noise would choose where missing values go.
-            if (split := best_split(self._layout, histogram, RULES, allowed=self._allowed)) is None:
+        for place, histogram in level.items():
+            decrypted = histogram[self._own_bins :]
+            decrypted[np.abs(decrypted) < self._noise] = 0  # Or noise would choose where missing values go.
+            split = best_split(self._layout, histogram, RULES, allowed=self._is_bin_allowed)
+            if split is None:
                 continue
             splits[place] = split
             if split.column >= self._own_columns:
-                bins = slice(*self._layout.starts[split.column : split.column + 2])
-                self._asked[bins][split.bin] = True
-                if self._asked[bins].sum() == MAX_QUESTIONS:
-                    self._allowed[bins] = self._asked[bins]
+                self._count_question(split)
         return splits
 
-    def _cut_of(self, split: Split) -> Cut | None:
-        column = split.column - self._own_columns
-        return (column, split.bin, not split.goes_left[-1]) if column >= 0 else None
+    def _count_question(self, split: Split) -> None:
+        """Note a partner's cut. After `MAX_QUESTIONS` in a column it answers no other, so only these stay allowed."""
+        bins = slice(self._layout.starts[split.column], self._layout.starts[split.column + 1])
+        self._is_bin_asked[bins][split.bin] = True
+        if self._is_bin_asked[bins].sum() == MAX_QUESTIONS:
+            self._is_bin_allowed[bins] = self._is_bin_asked[bins]
 
-    def _divide(self, splits: dict[int, Split], tree: list[Node], rows: list[Array]) -> None:
+    def _partner_cut(self, split: Split) -> Cut | None:
+        """Return a split as `Partners` names it; None if it is in one of the label holder's columns."""
+        if split.column < self._own_columns:
+            return None
+        is_missing_right = not split.goes_left[-1]  # The last bin is that of missing values.
+        return split.column - self._own_columns, split.bin, is_missing_right
+
+    def _divide(self, splits: dict[int, Split], tree: list[Node], node_rows: list[Array]) -> None:
+        """Apply splits to their nodes, and append the children to `tree` and their rows to `node_rows`."""
         for place, split in splits.items():
-            if self._partners is not None and (cut := self._cut_of(split)):
-                self.cuts += [cut] * (cut not in self.cuts)
-                is_left = ~self._partners.answers[cut][self._sample.person[rows[place]]]
-                tree[place] = replace(
-                    tree[place], left=len(tree), column=-1 - self.cuts.index(cut), cut=0.5, gain=split.gain
-                )
+            rows = node_rows[place]
+            if self._partners is not None and (cut := self._partner_cut(split)):
+                if cut not in self.partner_cuts:
+                    self.partner_cuts.append(cut)
+                is_left = ~self._partners.answers[cut][self._sample.person[rows]]
+                # The answer will be a column of 0 and 1, so the node cuts between them.
+                column = -1 - self.partner_cuts.index(cut)
+                tree[place] = replace(tree[place], left=len(tree), column=column, cut=0.5, gain=split.gain)
             else:
-                is_left = split.goes_left[self._bins.by_column[split.column].take(rows[place])]
+                is_left = split.goes_left[self._bins.by_column[split.column].take(rows)]
                 tree[place].divide(split, self._bins.cuts[split.column], len(tree))
-            rows += [rows[place][is_left], rows[place][~is_left]]
-            tree += [self._leaf(each) for each in rows[-2:]]
-
-
-def _model(sample: Sample, names: list[str], base: float, trees: list[list[Node]]) -> Trees:
-    names = names or ["none"]
-    categories = tuple(map(bool, sample.levels)) + (False,) * (len(names) - len(sample.levels))
-    return Trees(xgboost=Forest(tuple(names), categories, 2 * sample.is_logistic, base, trees).to_xgboost())
+            for child_rows in (rows[is_left], rows[~is_left]):
+                node_rows.append(child_rows)
+                tree.append(self._leaf(child_rows))
 
 
 def train_alone(side: Side, sample: Sample, names: list[str], text: str = "training alone") -> Script[Trees]:
-    """Return trees on the columns of `sample`."""
+    """Return trees on the columns of `sample`, which have these `names`."""
     booster = yield from computed(_Booster, side.terms, sample, None)
-    return _model(sample, names, booster.base, (yield from booster.grow(text)))
+    trees = yield from booster.grow(text)
+    return _model(sample, names, booster.base, trees)
 
 
 def lead(side: Side, sample: Sample, names: list[str]) -> Script[Joint]:
@@ -162,22 +220,50 @@ def lead(side: Side, sample: Sample, names: list[str]) -> Script[Joint]:
     yield from partners.begin()
     booster = yield from computed(_Booster, side.terms, sample, partners)
     trees = yield from booster.grow("growing trees")
-    nodes = [node for tree in trees for node in tree if node.column < 0]
-    used = sorted({booster.cuts[-1 - node.column] for node in nodes})
-    for node in nodes:
-        node.column = len(names) + used.index(booster.cuts[-1 - node.column])
-    yield from partners.ask(used, is_last=True)
+    used = _number_partner_cuts(trees, booster.partner_cuts, first_column=len(names))
+    yield from partners.end(used)
 
-    def answers(cuts: list[Cut]) -> Array:
-        return np.array([partners.answers[cut][sample.person] for cut in cuts], bool).reshape(len(cuts), len(sample.y))
+    def answers_at(cuts: list[Cut]) -> Array:
+        """Return bool [cuts, rows]."""
+        answers = [partners.answers[cut][sample.person] for cut in cuts]
+        return np.array(answers, bool).reshape(len(cuts), len(sample.y))
 
-    its = {name: [cut for cut in used if partners.columns[cut[0]][0] == name] for name in side.partners}
+    cuts_by_partner = {partner: partners.cuts_of(partner, used) for partner in side.partners}
     without = {}
-    for name in side.partners if len(side.partners) > 1 else ():
-        theirs = answers([cut for cut in used if cut not in its[name]])
-        rest = replace(sample, x=np.vstack([sample.x, theirs]), levels=sample.levels + [0] * len(theirs))
-        model = yield from train_alone(side, rest, list(map(str, range(len(rest.x)))), f"measuring what {name} adds")
-        without[name] = yield from computed(model.of, rest.x[:, rest.held_out])
-    nameless = [f"{name} #{number + 1}" for name, cuts in its.items() for number in range(len(cuts))]
-    given = {name: answers(cuts)[:, sample.held_out] for name, cuts in its.items()}
-    return Joint(_model(sample, names + nameless, booster.base, trees), given, without)
+    if len(side.partners) > 1:
+        for partner, its_cuts in cuts_by_partner.items():
+            of_others = answers_at([cut for cut in used if cut not in its_cuts])
+            without[partner] = yield from _margins_with(side, sample, of_others, f"measuring what {partner} adds")
+
+    given = {}
+    all_names = list(names)
+    for partner, its_cuts in cuts_by_partner.items():
+        given[partner] = answers_at(its_cuts)[:, sample.held_out]
+        all_names += [f"{partner} #{number + 1}" for number in range(len(its_cuts))]
+    return Joint(_model(sample, all_names, booster.base, trees), given, without)
+
+
+def _number_partner_cuts(trees: list[list[Node]], partner_cuts: list[Cut], first_column: int) -> list[Cut]:
+    """Give each partner's cut that the kept trees use a column of the model, and return these cuts in that order."""
+    nodes = [node for tree in trees for node in tree if node.column < 0]
+    cuts = [partner_cuts[-1 - node.column] for node in nodes]
+    used = sorted(set(cuts))
+    for node, cut in zip(nodes, cuts, strict=True):
+        node.column = first_column + used.index(cut)
+    return used
+
+
+def _margins_with(side: Side, sample: Sample, answers: Array, text: str) -> Script[Array]:
+    """Grow new trees on the own columns and on `answers` [cuts, rows], and return the margins of the held-out rows."""
+    wider = replace(sample, x=np.vstack([sample.x, answers]), levels=sample.levels + [0] * len(answers))
+    model = yield from train_alone(side, wider, [str(place) for place in range(len(wider.x))], text)
+    return (yield from computed(model.of, wider.x[:, wider.held_out]))
+
+
+def _model(sample: Sample, names: list[str], base: float, trees: list[list[Node]]) -> Trees:
+    """Return trees on the columns of `sample`, and on as many yes/no columns as there are further `names`."""
+    names = names or ["none"]  # The constant column that `binned` adds.
+    categories = [bool(level_count) for level_count in sample.levels]
+    categories += [False] * (len(names) - len(categories))
+    classes = 2 if sample.is_logistic else 0
+    return Trees(xgboost=Forest(tuple(names), tuple(categories), classes, base, trees).to_xgboost())

@@ -22,10 +22,10 @@ from p2pfl.node.jobs import machine_job
 from p2pfl.node.jobs.kind import EarlierJob
 from p2pfl.node.jobs.vertical.job import STEPS, _count_steps
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files
-from p2pfl.vertical.ids import lots
+from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.protocol import script
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.report import measured
+from p2pfl.vertical.report import metrics_of
 from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium
 from tests.vertical.members import made_up, terms_of, write_csv
@@ -257,11 +257,11 @@ def test_three_members_go_from_a_count_to_a_scored_applicant_although_one_is_kil
         assert len(living.job("telco", job).result().common_file.read_text().split()) == 1 + 8000
 
         rows = list(csv.DictReader(files["bank"].read_text().splitlines()))[1000:]
-        is_held = lots([row["customer"].lstrip("0").encode() for row in rows], 0) < 0.2
+        is_held = uniform_hashes([row["customer"].lstrip("0").encode() for row in rows], 0) < 0.2
         held = [row for row, each in zip(rows, is_held, strict=True) if each]
         scores = result.predict(held)
         y = np.array([row["default"] == "yes" for row in held], float)
-        assert measured(y, scores["p_yes"], True) == pytest.approx(report.together, abs=1e-12)
+        assert metrics_of(y, scores["p_yes"], True) == pytest.approx(report.together, abs=1e-12)
         assert result.predict_one({"customer": int(held[0]["customer"]), "debt": float(held[0]["debt"])}) == (
             scores["p_yes"][0], "together", "",
         )  # fmt: skip

@@ -38,8 +38,8 @@ def test_a_count_gives_the_label_holder_a_number_and_not_the_people():
 
     sides = sides_of(terms_of("count"), members, suite("aes"))
     sizes = {name: matching.Size(ids=len(each.ids), shape="") for name, each in members.items()}
-    scripts = {name: matching.answer(sides[name], members[name].ids, 60) for name in ("shop", "telco")}
-    places = play({"bank": matching.ask(sides["bank"], members["bank"].ids, sizes), **scripts})["bank"]
+    scripts = {name: matching.follow(sides[name], members[name].ids, 60) for name in ("shop", "telco")}
+    places = play({"bank": matching.lead(sides["bank"], members["bank"].ids, sizes), **scripts})["bank"]
     assert len(places) == 20
     assert places.tolist() != list(range(10, 30))
 

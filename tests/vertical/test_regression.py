@@ -12,7 +12,7 @@ from p2pfl.crypto.homomorphic import ring_lwe
 from p2pfl.vertical import label_limits, regression, transfer
 from p2pfl.vertical.inputs import inputs_of, matrix_of
 from p2pfl.vertical.models import joint_margins
-from p2pfl.vertical.report import gain, measured
+from p2pfl.vertical.report import gain, metrics_of
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of
 
 
@@ -72,9 +72,9 @@ def test_the_report_shows_alone_beside_together_and_what_each_partner_adds():
 def test_metrics_agree_with_scikit_learn():
     rng = np.random.default_rng(0)
     y, p = (rng.random(200) < 0.3) * 1.0, rng.integers(1, 9, 200) / 10
-    found = measured(y, p, True)
+    found = metrics_of(y, p, True)
     assert (found["auc"], found["log_loss"]) == pytest.approx((roc_auc_score(y, p), log_loss(y, p)))
-    assert measured(y * 0, p, True)["auc"] is None
+    assert metrics_of(y * 0, p, True)["auc"] is None
 
 
 def test_the_label_holder_gets_four_rounded_scores_and_only_masked_sums():
@@ -164,10 +164,10 @@ def test_transfer_gives_a_partner_a_model_for_all_its_people(is_number):
         "shop": people_of(range(180, 700), shop.x.T[180:]),
     }
     found = run(terms_of("transfer"), members)
-    metrics = measured(bank.y[300:], found["shop"].model.predict(shop.x[:, 300:]), not is_number)
+    metrics = metrics_of(bank.y[300:], found["shop"].model.predict(shop.x[:, 300:]), not is_number)
     labeled = (Ridge() if is_number else LogisticRegression()).fit(shop.x.T[:300], bank.y[:300])
     best = labeled.predict(shop.x.T[300:]) if is_number else labeled.predict_proba(shop.x.T[300:])[:, 1]
-    assert gain(metrics, measured(bank.y[300:], best, not is_number)) > (-0.15 if is_number else -0.03)
+    assert gain(metrics, metrics_of(bank.y[300:], best, not is_number)) > (-0.15 if is_number else -0.03)
     assert found["bank"].model is None
     # After the hint, the label holder gets one masked word for each sum, and the end.
     assert found.lengths("shop", "bank")[-3:] == [3 * 4 * 4 * ring_lwe.N, 4 * 4, 1]

@@ -6,10 +6,10 @@ import pytest
 
 from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical.ids import lots
+from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.points import points_of
-from p2pfl.vertical.report import measured
-from p2pfl.vertical.scoring import found_in, score, scoring_table, words_of
+from p2pfl.vertical.report import metrics_of
+from p2pfl.vertical.scoring import answers_in, score, scoring_table, words_of
 from tests.vertical.members import made_up, people_of, run, terms_of
 
 AES = suite("aes")
@@ -38,7 +38,7 @@ def look_up(model, tables, absent=None):
         for name, table in tables.items():
             key = Key.new(AES, table.salt, os.urandom)
             tags = key.unblind(Key(AES, table.salt, table.secret).evaluate(key.blind(ids)), words_of(model, name))
-            found[name] = f"{name} is absent" if name == absent else found_in(table.cells, tags, model, name)
+            found[name] = f"{name} is absent" if name == absent else answers_in(table.cells, tags, model, name)
         return found
 
     return ask
@@ -48,10 +48,10 @@ def look_up(model, tables, absent=None):
 def test_scores_equal_those_of_the_training(kind):
     members, report, kept, tables = trained(kind)
     bank, model = members["bank"], kept["bank"]
-    rows = np.flatnonzero(lots(bank.ids, 0) < 0.2)
+    rows = np.flatnonzero(uniform_hashes(bank.ids, 0) < 0.2)
     found = score(model, bank.x[:, rows], [bank.ids[row] for row in rows], {}, look_up(model, tables))
     assert set(found.models) == {"together"}
-    assert measured(bank.y[rows], found.values, True) == report.together
+    assert metrics_of(bank.y[rows], found.values, True) == report.together
     one = score(model, bank.x[:, rows[:1]], [bank.ids[rows[0]]], {}, look_up(model, tables))
     assert one.values[0] == found.values[0]
 
@@ -75,11 +75,11 @@ def test_a_partner_cannot_tell_who_is_scored_and_old_look_ups_open_no_new_table(
     old, ids = tables["shop"], members["shop"].ids[:20]
     assert len({Key.new(AES, old.salt, os.urandom).blind(ids[:1]) for _ in range(3)}) == 3
     tags = Key(AES, old.salt, old.secret).tags(ids, 2)
-    known, scores = found_in(old.cells, tags, kept["bank"], "shop")
+    known, scores = answers_in(old.cells, tags, kept["bank"], "shop")
     assert known.all()
     assert np.abs(scores / kept["shop"].unit - np.rint(scores / kept["shop"].unit)).max() < 1e-9
     new = scoring_table(AES, kept["shop"], members["shop"], os.urandom, lambda *_: None)
-    assert not found_in(new.cells, tags, kept["bank"], "shop")[0].any()
+    assert not answers_in(new.cells, tags, kept["bank"], "shop")[0].any()
 
 
 def test_the_table_of_points_adds_up_to_the_score():

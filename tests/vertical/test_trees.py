@@ -11,7 +11,7 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.homomorphic.ring_lwe import KEY_WORDS
 from p2pfl.vertical import tree_partners, trees
 from p2pfl.vertical.models import joint_margins
-from p2pfl.vertical.side import tell
+from p2pfl.vertical.side import send_message
 from p2pfl.vertical.tree_partners import Partners, Request
 from tests.vertical.members import made_up, matched, play, terms_of
 
@@ -84,7 +84,7 @@ def test_histograms_show_the_label_holder_everybodys_bin():
         partners = Partners(side, bank)
         yield from partners.begin()
         sums = yield from partners.sums([each.copy for each in vectors])
-        yield from partners.ask([], is_last=True)
+        yield from partners.end([])
         return np.linalg.lstsq(vectors, sums.T)[0].argmax(1)
 
     found = play({"bank": study(), "shop": tree_partners.follow(*both["shop"])})
@@ -111,7 +111,7 @@ def test_training_stops_when_the_held_out_loss_no_longer_falls():
 )
 def test_a_partner_checks_requests(sent, message):
     def bank():
-        yield tell("shop", sent)
+        yield send_message("shop", sent)
 
     shop = matched(terms_of(model="trees", trees=1), made_up(200, (1, 1)))["shop"]
     with pytest.raises(Malformed, match=message):

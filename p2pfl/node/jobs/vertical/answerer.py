@@ -18,20 +18,27 @@ from p2pfl.crypto.matching import POINT_BYTES, Key
 from p2pfl.crypto.suite import suite
 from p2pfl.node.disk.store import replace_durably
 from p2pfl.node.jobs.kind import OwnJob
-from p2pfl.node.jobs.vertical.files import loaded
+from p2pfl.node.jobs.vertical.files import load_json
 from p2pfl.node.jobs.vertical.lookups import PIECE, Data, Fetch, Open, Preparing, Ready, Refused, receive, send
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.table import read_table
 from p2pfl.vertical.models import Part
 from p2pfl.vertical.people import by_person
-from p2pfl.vertical.scoring import ScoringTable, scoring_table
+from p2pfl.vertical.scoring import SALT_BYTES, ScoringTable, scoring_table
 from p2pfl.vertical.terms import VerticalCharter
 
-TABLE, LOOKUPS = "scoring.bin", "lookups.json"
-"""The first holds a hash of what the table was made from, its salt, its key, and its cells. They change together."""
-_HEADER = 64 + Key.SECRET_BYTES
+TABLE = "scoring.bin"
+"""A stamp of what the table was made from, its salt, its key, and its cells. One file, because they change together."""
+_STAMP_END = 32
+_SALT_END = _STAMP_END + SALT_BYTES
+_KEY_END = _SALT_END + Key.SECRET_BYTES
+LOOKUPS = "lookups.json"
+"""Today's date, with the number of people who were looked up."""
 MAX_STREAMS = 16
+"""Streams that are served at once. Further ones wait."""
+PROGRESS_SECONDS = 2
+"""Between two messages while the table is made. They keep the label holder from taking this member for absent."""
 
 
 def _today() -> str:
@@ -40,7 +47,7 @@ def _today() -> str:
 
 def lookups_today(folder: Path) -> int:
     """Return how many people the label holder has scored today, by UTC."""
-    counts = loaded(folder / LOOKUPS, TypeAdapter(dict[str, int])) if (folder / LOOKUPS).exists() else {}
+    counts = load_json(folder / LOOKUPS, TypeAdapter(dict[str, int])) if (folder / LOOKUPS).exists() else {}
     return counts.get(_today(), 0)
 
 
@@ -48,10 +55,15 @@ class Answerer:
     """Serves the streams of one job. `path` is this partner's table."""
 
     def __init__(self, job: OwnJob[VerticalCharter], part: Part, path: Path) -> None:
-        self._job, self._part, self._path, self._terms = job, part, path, job.charter.vertical
-        self._suite, self._percent = suite(job.charter.security.suite), 0
+        self._job = job
+        self._part = part
+        self._path = path
+        self._terms = job.charter.vertical
+        self._suite = suite(job.charter.security.suite)
+        self._percent = 0  # Of the table that is being made.
         self._holder = next(each.peer_id for each in job.charter.members if each.name == self._terms.holder)
-        self._disk, self._streams = trio.CapacityLimiter(1), trio.CapacityLimiter(MAX_STREAMS)
+        self._disk = trio.CapacityLimiter(1)  # Two streams at once must not both spend the same look-ups.
+        self._streams = trio.CapacityLimiter(MAX_STREAMS)
 
     async def __call__(self, stream: DuplexStream) -> None:
         """Serve a stream to its end."""
@@ -63,46 +75,54 @@ class Answerer:
     async def _serve(self, stream: DuplexStream) -> None:
         request = await receive(stream, Open)
         if request.run.hex() != self._part.run:
-            return await send(stream, Refused("its part of the model is from another run; train again"))
-
-        async def report() -> None:
-            with suppress(TransportError, trio.TooSlowError):
-                while True:
-                    await trio.sleep(2)
-                    with trio.CancelScope(shield=True):  # Half a frame would spoil the stream.
-                        await send(stream, Preparing(self._percent))
-
+            await send(stream, Refused("its part of the model is from another run; train again"))
+            return
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(report)
-            table = await trio.to_thread.run_sync(self._granted, request.people, limiter=self._disk)
+            nursery.start_soon(self._report_progress, stream)
+            table = await trio.to_thread.run_sync(self._grant, request.people, limiter=self._disk)
             nursery.cancel_scope.cancel()
         if isinstance(table, Refused):
-            return await send(stream, table)
+            await send(stream, table)
+            return
         await send(stream, Ready(table.salt, len(table.cells)))
-        key, left, cells = (
-            Key(self._suite, table.salt, table.secret),
-            request.people,
-            table.cells.ravel().view(np.uint8),
-        )
+        await self._answer(stream, table, request.people)
+
+    async def _report_progress(self, stream: DuplexStream) -> None:
+        with suppress(TransportError, trio.TooSlowError):
+            while True:
+                await trio.sleep(PROGRESS_SECONDS)
+                with trio.CancelScope(shield=True):  # Half a frame would spoil the stream.
+                    await send(stream, Preparing(self._percent))
+
+    async def _answer(self, stream: DuplexStream, table: ScoringTable, granted: int) -> None:
+        """Send the table if it is asked for, and evaluate as many points as were granted.
+
+        The table looks random without its key, so sending it costs nothing. Each evaluated point opens one person.
+        """
+        key = Key(self._suite, table.salt, table.secret)
+        cells = table.cells.ravel().view(np.uint8)
+        left = granted
         while left:
             message: Fetch | Data = await receive(stream, Fetch, Data)
             if isinstance(message, Fetch):
-                for at in range(0, len(cells), PIECE):
-                    await send(stream, Data(cells[at : at + PIECE].tobytes()))
+                for start in range(0, len(cells), PIECE):
+                    await send(stream, Data(cells[start : start + PIECE].tobytes()))
                 continue
             left -= len(message.data) // POINT_BYTES
             if left < 0:
                 raise Malformed("it looks up more people than it has announced")
             await send(stream, Data(await trio.to_thread.run_sync(key.evaluate, message.data)))
-        return None
 
-    def _granted(self, people: int) -> ScoringTable | Refused:
-        """Count look-ups on the disk before any is answered, and return the table."""
+    def _grant(self, people: int) -> ScoringTable | Refused:
+        """Count look-ups on the disk before any is answered, and return the table.
+
+        Without the daily limit, the label holder could try all possible ids, and read every person's score.
+        """
         try:
             used = lookups_today(self._job.folder)
             if used + people > self._terms.lookups:
                 return Refused(f"{used:,} of the {self._terms.lookups:,} look-ups of a day (UTC) are used")
-            table = self._table()
+            table = self._current_table()
             replace_durably(self._job.folder / LOOKUPS, [json.dumps({_today(): used + people}).encode()])
         except (P2pflError, OSError) as error:  # The message may quote this partner's cells, so it stays here.
             self._log(f"cannot score: {error}")
@@ -112,25 +132,37 @@ class Answerer:
     def _log(self, line: str) -> None:
         sys.stderr.write(f"job {self._job.id[:8]}: {printable(line)}\n")
 
-    def _table(self) -> ScoringTable:
-        file, status = self._job.folder / TABLE, self._path.stat()
-        # A query's rows change without its file, so they are read again each day.
-        source = [self._part.run, str(self._path), status.st_size, status.st_mtime_ns, repr(self._job.dataset.data)]
-        stamp = hashlib.sha256(json.dumps([source, self._path.suffix == ".sql" and _today()]).encode()).digest()
-        if not file.exists() or np.fromfile(file, np.uint8, 32).tobytes() != stamp:
-            made = self._new_table()
-            replace_durably(file, [stamp, made.salt, made.secret, made.cells.data.cast("B")])
+    def _current_table(self) -> ScoringTable:
+        """Return the stored table, after making it anew if this member's data has changed."""
+        file = self._job.folder / TABLE
+        stamp = self._stamp()
+        if not file.exists() or np.fromfile(file, np.uint8, _STAMP_END).tobytes() != stamp:
+            table = self._new_table()
+            replace_durably(file, [stamp, table.salt, table.secret, table.cells.data.cast("B")])
         data = np.memmap(file, np.uint8, "r")
-        cells = data[_HEADER:].view("<u8").reshape(-1, self._part.words)
-        return ScoringTable(data[32:64].tobytes(), data[64:_HEADER].tobytes(), cells)
+        return ScoringTable(
+            salt=data[_STAMP_END:_SALT_END].tobytes(),
+            secret=data[_SALT_END:_KEY_END].tobytes(),
+            cells=data[_KEY_END:].view("<u8").reshape(-1, self._part.words),
+        )
+
+    def _stamp(self) -> bytes:
+        """Return a hash that changes with the model, the member's file, or how that is read."""
+        status = self._path.stat()
+        source = [self._part.run, str(self._path), status.st_size, status.st_mtime_ns, repr(self._job.dataset.data)]
+        # A query's rows change without its file, so they are read again each day.
+        day = _today() if self._path.suffix == ".sql" else False
+        return hashlib.sha256(json.dumps([source, day]).encode()).digest()
 
     def _new_table(self) -> ScoringTable:
         def progress(_: str, done: int, total: int) -> None:
             self._percent = 100 * done // total
 
-        part, self._percent = self._part, 0
+        self._percent = 0
+        part = self._part
         rows = read_table(self._path, part.columns, options_of(self._job.dataset.data), texts=part.id, every_row=True)
-        for problem in list(rows.problems.values())[:1]:
-            self._log(f"{len(rows.problems):,} rows cannot be read, so their people count as unknown: {problem}")
-        people = by_person(self._path, rows, part.columns, self._terms.keep, is_single=True)
+        if rows.problems:
+            first = next(iter(rows.problems.values()))
+            self._log(f"{len(rows.problems):,} rows cannot be read, so their people count as unknown: {first}")
+        people = by_person(self._path, rows, part.columns, self._terms.keep, refuses_duplicates=True)
         return scoring_table(self._suite, part, people, os.urandom, progress)

@@ -9,6 +9,7 @@ import numpy as np
 from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.crypto.draws import Array
 from p2pfl.node.disk.store import read_bytes, replace_durably
 from p2pfl.node.disk.table_files import as_csv
 from p2pfl.vertical.models import Model, Part
@@ -16,8 +17,14 @@ from p2pfl.vertical.people import People
 from p2pfl.vertical.protocol import Outcome
 from p2pfl.vertical.report import Report
 
-REPORT, MODEL, COMMON, RUN = "report.json", "model.json", "common.csv", "run.json"
+REPORT = "report.json"
+MODEL = "model.json"
+COMMON = "common.csv"
+"""The ids of the common people."""
+RUN = "run.json"
+"""The salt of the attempt from which the three files above are."""
 ROWS = "rows.json"
+"""A hash of the rows of the first attempt."""
 T = TypeVar("T")
 
 
@@ -29,12 +36,16 @@ def pin_rows(folder: Path, people: People) -> None:
     Raises:
         InvalidConfig: an earlier attempt had other rows.
     """
-    digest, order = hashlib.sha256(b"\n".join(people.ids)), np.argsort(people.person, kind="stable")
-    for values in (*people.x, *([] if people.y is None else [people.person, people.y])):
-        digest.update(values[order].tobytes())
+    digest = hashlib.sha256(b"\n".join(people.ids))
+    columns = list(people.x)
+    if people.y is not None:
+        columns += [people.person, people.y]
+    by_person = np.argsort(people.person, kind="stable")
+    for values in columns:
+        digest.update(values[by_person].tobytes())
     if not (folder / ROWS).exists():
         replace_durably(folder / ROWS, [json.dumps(digest.hexdigest()).encode()])
-    elif loaded(folder / ROWS, TypeAdapter(str)) != digest.hexdigest():
+    elif load_json(folder / ROWS, TypeAdapter(str)) != digest.hexdigest():
         raise InvalidConfig(
             "the table has changed since the job began, and a second attempt would reveal more than was approved; "
             "propose the job again"
@@ -48,37 +59,42 @@ def keep(folder: Path, people: People, outcome: Outcome | None) -> None:
             (folder / name).unlink(missing_ok=True)
         return
     if outcome.common is not None:
-        rows = np.flatnonzero(np.isin(people.person, outcome.common))
-        first = rows[np.unique(people.person[rows], return_index=True)[1]].tolist()
-        ids = {name: [cells[row] for row in first] for name, cells in people.written.items()}
-        replace_durably(folder / COMMON, [as_csv(ids).encode()])
+        replace_durably(folder / COMMON, [as_csv(_ids_as_written(people, outcome.common)).encode()])
     if outcome.model is not None:
         replace_durably(folder / MODEL, [outcome.model.model_dump_json().encode()])
     replace_durably(folder / REPORT, [outcome.report.model_dump_json(indent=1).encode()])
     replace_durably(folder / RUN, [json.dumps(outcome.run.hex()).encode()])
 
 
+def _ids_as_written(people: People, places: Array) -> dict[str, list[str]]:
+    """Return the columns of ids for the people at these places, as the first row of each has them in the file."""
+    rows = np.flatnonzero(np.isin(people.person, places))
+    _, first_of_each = np.unique(people.person[rows], return_index=True)
+    first_rows = rows[first_of_each].tolist()
+    return {name: [cells[row] for row in first_rows] for name, cells in people.written.items()}
+
+
 def kept_run(folder: Path) -> bytes | None:
     """Return `Outcome.run` of what is stored; None if nothing is."""
-    return bytes.fromhex(loaded(folder / RUN, TypeAdapter(str))) if (folder / RUN).exists() else None
+    return bytes.fromhex(load_json(folder / RUN, TypeAdapter(str))) if (folder / RUN).exists() else None
 
 
 def load_report(folder: Path) -> Report:
     """Return the stored report."""
-    return loaded(folder / REPORT, TypeAdapter(Report))
+    return load_json(folder / REPORT, TypeAdapter(Report))
 
 
 def load_model(folder: Path) -> Model | Part | None:
     """Return the stored model or part; None if the job has left this member none."""
     kinds: TypeAdapter[Model | Part] = TypeAdapter(Annotated[Model | Part, Field(discriminator="kind")])
-    return loaded(folder / MODEL, kinds) if (folder / MODEL).exists() else None
+    return load_json(folder / MODEL, kinds) if (folder / MODEL).exists() else None
 
 
-def loaded(path: Path, kind: TypeAdapter[T]) -> T:
+def load_json(path: Path, kind: TypeAdapter[T]) -> T:
     """Return the content of a JSON file.
 
     Raises:
-        InvalidConfig: it is missing, damaged, or of a later release.
+        InvalidConfig: the file is missing, damaged, or of a later release.
     """
     try:
         return kind.validate_json(read_bytes(path, "a job's result"))

@@ -32,6 +32,12 @@ STEPS = "steps.json"
 """In a partner's folder of a job from the moment at which it may give scores: to whom, and how many for a person."""
 STEPS_ALLOWED = "steps-allowed"
 """Beside it once an attempt has passed the check against other jobs, so that scores may have left."""
+ROOM_FOR_IDS = 1.1
+"""The label holder's table may grow by this factor between the proposal and the start."""
+NOTABLE_SECONDS = 60
+"""An approver is told how long matching takes, if it is longer."""
+PAILLIER_BITS_IN_A_SECOND = 9600
+"""One encryption with a key of this size would take a second. The time grows with the cube of the size."""
 Own = OwnJob[VerticalCharter]
 
 
@@ -46,9 +52,8 @@ class VerticalKind(Kind[VerticalCharter]):
         own = {"holder": request.home.config.name, "id_parts": max(1, len(request.options.id))}
         terms = validate(VerticalTerms, {"most_ids": MAX_IDS, **own, **request.values}, "the job")
         if "most_ids" not in request.values:
-            room = math.ceil(1.1 * len(_people(request.dataset, terms, request.options, is_holder=True).ids))
-            unit = 10 ** max(len(str(room)) - 2, 0)
-            terms = terms.model_copy(update={"most_ids": min(-(-room // unit) * unit, MAX_IDS)})
+            ids = len(_people(request.dataset, terms, request.options, is_holder=True).ids)
+            terms = terms.model_copy(update={"most_ids": _most_ids_for(ids)})
         return summary.title(terms), {"vertical": terms.model_dump(mode="json", exclude_none=True)}
 
     def charter(self, values: Values, proposer: str, conditions: Any) -> VerticalCharter:
@@ -73,27 +78,24 @@ class VerticalKind(Kind[VerticalCharter]):
     def check(self, job: Own) -> Checked:
         """Read the table as the job will, and ask for the consent that the job needs."""
         from p2pfl.crypto.homomorphic import paillier
-        from p2pfl.crypto.matching import curve_of
 
-        terms, members = job.charter.vertical, len(job.charter.members)
-        is_holder, warnings = job.member == terms.holder, []
-        if job.min_members < members:
+        terms = job.charter.vertical
+        is_holder = job.member == terms.holder
+        if job.min_members < len(job.charter.members):
             raise InvalidConfig(
                 "a vertical job needs all who are invited; choose them with --member, without a minimum"
             )
         if terms.scheme == "paillier":
-            paillier.library()
+            paillier.library()  # Raises if the extra is not installed.
         if not is_holder:
             _verify_consent(job)
         people = _people(job.dataset, terms, job.options, is_holder=is_holder)
         notes = [f"{len(people.ids):,} ids ({people.shape})", *people.notes]
         if terms.has_model:
             notes.append(f"the model may use: {', '.join(people.columns) or 'no column of this member'}")
-        if (seconds := (len(people.ids) + terms.most_ids) * curve_of(job.charter.security.suite).seconds) > 60:
-            notes.append(f"matching takes about {elapsed_text(seconds)} of processor time")
-        if terms.scheme == "paillier" and is_holder:
-            seconds = len(people.ids) * (terms.steps if terms.action == "train" else 1) * (terms.key_bits / 9600) ** 3
-            notes.append(f"Paillier's scheme takes about {elapsed_text(seconds)} if all people are common")
+        notes += _notes_on_time(job, len(people.ids))
+        warnings = []
+        # Each score is a linear equation about a person's columns. Half as many as columns leave little unknown.
         if _gives_scores(job) and 2 * terms.steps > len(people.columns):
             warnings.append(
                 f"{terms.steps} scores for each person show {terms.holder} nearly everything about "
@@ -111,19 +113,20 @@ class VerticalKind(Kind[VerticalCharter]):
         from p2pfl.vertical.protocol import Outcome, script
         from p2pfl.vertical.side import Side
 
-        charter, terms = job.charter, job.charter.vertical
+        charter = job.charter
+        terms = charter.vertical
         partners = tuple(sorted(set(charter.names()) - {terms.holder}))
         side = Side(terms, job.member, partners, suite(charter.security.suite), os.urandom, charter.hash())
         side = replace(side, before_scores=partial(_count_steps, job))
-        read = cache(partial(_people, job.dataset, terms, job.options, is_holder=side.is_holder))
+        read_once = cache(partial(_people, job.dataset, terms, job.options, is_holder=side.is_holder))
 
         def keep(outcome: Outcome | None) -> None:
             if outcome is None:  # An attempt begins, and only sizes have left so far.
-                files.pin_rows(job.folder, read())
-            files.keep(job.folder, read(), outcome)
+                files.pin_rows(job.folder, read_once())
+            files.keep(job.folder, read_once(), outcome)
 
         def attempt() -> Script[object]:
-            people = yield from computed(read, text="reading the table")
+            people = yield from computed(read_once, text="reading the table")
             return (yield from script(side, people, keep))
 
         others = {PeerId(each.peer_id): each.name for each in charter.members if each.name != job.member}
@@ -161,7 +164,8 @@ class VerticalKind(Kind[VerticalCharter]):
         from p2pfl.node.jobs.vertical.answerer import lookups_today
         from p2pfl.node.jobs.vertical.files import MODEL
 
-        result, terms = self.result(job), job.charter.vertical
+        result = self.result(job)
+        terms = job.charter.vertical
         lines = result.report.lines()
         if result.common_file is not None:
             lines.append(f"the common ids: {result.common_file}")
@@ -173,6 +177,32 @@ class VerticalKind(Kind[VerticalCharter]):
         elif (job.folder / MODEL).exists():
             lines.append(f"to score: p2pfl predict FOLDER FILE --job {job.id[:8]}")
         return lines
+
+
+def _most_ids_for(ids: int) -> int:
+    """Return the limit to propose for a table of so many ids.
+
+    All members of the consortium see it in the ledger, so it is rounded up to two digits, and tells no exact number.
+    """
+    room = math.ceil(ROOM_FOR_IDS * ids)
+    unit: int = 10 ** max(len(str(room)) - 2, 0)
+    return min(math.ceil(room / unit) * unit, MAX_IDS)
+
+
+def _notes_on_time(job: Own, ids: int) -> list[str]:
+    """Return lines on the slow parts of a job, for a member with so many ids."""
+    from p2pfl.crypto.matching import curve_of
+
+    terms = job.charter.vertical
+    notes = []
+    matching_seconds = (ids + terms.most_ids) * curve_of(job.charter.security.suite).seconds
+    if matching_seconds > NOTABLE_SECONDS:
+        notes.append(f"matching takes about {elapsed_text(matching_seconds)} of processor time")
+    if terms.scheme == "paillier" and job.member == terms.holder:
+        products = terms.steps if terms.action == "train" else 1
+        seconds = ids * products * (terms.key_bits / PAILLIER_BITS_IN_A_SECOND) ** 3
+        notes.append(f"Paillier's scheme takes about {elapsed_text(seconds)} if all people are common")
+    return notes
 
 
 def _path_of(dataset: Dataset) -> Path:
@@ -189,6 +219,7 @@ def _people(dataset: Dataset, terms: VerticalTerms, choices: Choices, *, is_hold
 
 
 def _gives_scores(job: Own) -> bool:
+    """Return whether this member is a partner in a scorecard or regression."""
     terms = job.charter.vertical
     return terms.action == "train" and not terms.has_trees and job.member != terms.holder
 
@@ -203,6 +234,7 @@ def _verify_consent(job: Own) -> None:
         )
     if not _gives_scores(job) or "more-steps" in job.options.consent:
         return
+    # All jobs on this data set count. Otherwise the label holder would get further scores by proposing again.
     files = [each.folder / STEPS for each in job.earlier() if each.datasets.get(job.member) == job.dataset.name]
     given = sum(json.loads(file.read_bytes()).get(terms.holder, 0) for file in files if file.exists())
     if given + terms.steps > USUAL_STEPS:

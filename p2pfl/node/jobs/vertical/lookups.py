@@ -22,13 +22,20 @@ from p2pfl.node.network.requests import PRINTABLE, Hash, Message, decode, encode
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.vertical.matching import pieces
 from p2pfl.vertical.models import Model
-from p2pfl.vertical.scoring import MAX_TABLE_BYTES, found_in, words_of
+from p2pfl.vertical.scoring import MAX_TABLE_BYTES, SALT_BYTES, WORD_BYTES, Answers, answers_in, words_of
 from p2pfl.vertical.terms import MAX_IDS, VerticalCharter
 
-PIECE, LENGTH_BYTES = 1 << 20, 4
+PIECE = 1 << 20
+"""The most bytes of data in a message."""
+LENGTH_BYTES = 4
 MAX_FRAME = PIECE + 64
-SILENCE, PREPARING = 60.0, 4 * 3600.0
-"""Seconds for the next frame, and for a partner to make its table."""
+"""With room for a message's own fields."""
+SILENCE = 60.0
+"""Seconds to wait for the next frame."""
+PREPARING = 4 * 3600.0
+"""Seconds to wait for a partner that makes its table, which takes a curve multiplication for each of its ids."""
+PIECES_FOR_A_LINE = 8
+"""A line of progress follows so many pieces of ids: one every few seconds."""
 
 
 @dataclass(frozen=True)
@@ -93,36 +100,41 @@ async def receive(stream: DuplexStream, *kinds: type[Message]) -> Any:
 
 
 class Asker:
-    """Looks people up at all partners of a job."""
+    """Looks people up at all partners of a job. `tell` gets lines on the progress."""
 
     def __init__(self, job: OwnJob[VerticalCharter], model: Model, entropy: Entropy, tell: Callable[[str], None]):
-        self._job, self._model, self._entropy, self._tell = job, model, entropy, tell
+        self._job = job
+        self._model = model
+        self._entropy = entropy
+        self._tell = tell
         self._suite = suite(job.charter.security.suite)
 
-    def __call__(self, ids: Sequence[bytes]) -> dict[str, tuple[Array, Array] | str]:
+    def __call__(self, ids: Sequence[bytes]) -> dict[str, Answers | str]:
         """See `p2pfl.vertical.scoring.Lookup`."""
-        found: dict[str, tuple[Array, Array] | str] = dict.fromkeys(self._model.widths, "")
+        answers: dict[str, Answers | str] = dict.fromkeys(self._model.widths, "")
 
-        async def one(partner: str) -> None:
+        async def ask_one(partner: str) -> None:
             try:
                 async with self._job.ask(partner) as stream:
-                    found[partner] = await self._ask(stream, partner, ids)
+                    answers[partner] = await self._ask(stream, partner, ids)
             except (TransportError, trio.TooSlowError):
-                found[partner] = found[partner] or f"{partner} is absent: its peer, or this member's, does not answer"
+                if not answers[partner]:  # An error while the stream is closed spoils no answer.
+                    answers[partner] = f"{partner} is absent: its peer, or this member's, does not answer"
             except RemoteError as error:
-                found[partner] = f"{partner} broke the protocol: {error.reason}"
+                answers[partner] = f"{partner} broke the protocol: {error.reason}"
             except P2pflError as error:
-                found[partner] = f"{partner} was not asked: {error}"
+                answers[partner] = f"{partner} was not asked: {error}"
 
-        async def everybody() -> None:
+        async def ask_all() -> None:
             async with trio.open_nursery() as nursery:
-                for partner in found:
-                    nursery.start_soon(one, partner)
+                for partner in answers:
+                    nursery.start_soon(ask_one, partner)
 
-        trio.run(everybody)
-        return found
+        trio.run(ask_all)
+        return answers
 
-    async def _ask(self, stream: DuplexStream, partner: str, ids: Sequence[bytes]) -> tuple[Array, Array] | str:
+    async def _ask(self, stream: DuplexStream, partner: str, ids: Sequence[bytes]) -> Answers | str:
+        """Return one partner's answers, or why it refuses."""
         await send(stream, Open(bytes.fromhex(self._model.run), len(ids)))
         with trio.fail_after(PREPARING):
             while isinstance(answer := await receive(stream, Preparing, Ready, Refused), Preparing):
@@ -131,25 +143,31 @@ class Asker:
             return f"{partner} refuses: {answer.reason}"
         words = words_of(self._model, partner)
         cells = await self._table(stream, self._job.folder / f"table-of-{partner}.bin", answer, words)
-        key, parts, tags = Key.new(self._suite, answer.salt, self._entropy), pieces(self._suite.name, len(ids)), []
-        for part in parts:
-            await send(stream, Data(await trio.to_thread.run_sync(key.blind, ids[part])))
+        key = Key.new(self._suite, answer.salt, self._entropy)
+        tags = []
+        for piece in pieces(self._suite.name, len(ids)):
+            await send(stream, Data(await trio.to_thread.run_sync(key.blind, ids[piece])))
             points = (await receive(stream, Data)).data
-            if len(points) != POINT_BYTES * len(ids[part]):
+            if len(points) != POINT_BYTES * len(ids[piece]):
                 raise Malformed("it returns another number of points")
             tags.append(await trio.to_thread.run_sync(key.unblind, points, words))
-            if len(tags) % 8 == 0:
-                self._tell(f"{partner} has answered for {part.stop:,} of {len(ids):,} people")
-        return found_in(cells, np.concatenate(tags), self._model, partner)
+            if len(tags) % PIECES_FOR_A_LINE == 0:
+                self._tell(f"{partner} has answered for {piece.stop:,} of {len(ids):,} people")
+        return answers_in(cells, np.concatenate(tags), self._model, partner)
 
     async def _table(self, stream: DuplexStream, path: Path, ready: Ready, words: int) -> Array:
-        """Return the partner's table. The copy on the disk looks random, and serves until there is a new one."""
-        size = 32 + 8 * ready.cells * words
+        """Return the cells of the partner's table, uint64 [cells, words].
+
+        The whole table is fetched, because asking for single cells would tell the partner who is scored. The copy at
+        `path` begins with the table's salt, looks random, and serves until the partner names another salt.
+        """
+        size = SALT_BYTES + WORD_BYTES * ready.cells * words
         if size > MAX_TABLE_BYTES:
             raise Malformed("its table is too large")
-        data = np.memmap(path, np.uint8, "r") if path.exists() and path.stat().st_size == size else None
-        if data is not None and data[:32].tobytes() == ready.salt:
-            return data[32:].view("<u8").reshape(-1, words)
+        if path.exists() and path.stat().st_size == size:
+            copy = np.memmap(path, np.uint8, "r")
+            if copy[:SALT_BYTES].tobytes() == ready.salt:
+                return copy[SALT_BYTES:].view("<u8").reshape(-1, words)
         await send(stream, Fetch())
         content = bytearray(ready.salt)
         while len(content) < size:
@@ -157,4 +175,4 @@ class Asker:
         if len(content) != size:
             raise Malformed("its table is longer than it said")
         await trio.to_thread.run_sync(write_atomic, path, bytes(content), 0o600)
-        return np.frombuffer(content, "<u8", offset=32).reshape(-1, words)
+        return np.frombuffer(content, "<u8", offset=SALT_BYTES).reshape(-1, words)

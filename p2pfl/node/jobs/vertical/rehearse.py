@@ -1,7 +1,7 @@
 """A vertical job on files, in one process."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -16,12 +16,12 @@ from p2pfl.gossip.vertical.script import Progress
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.vertical.files import keep
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
-from p2pfl.vertical.ids import lots
+from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.models import Model
 from p2pfl.vertical.people import People, read_people
-from p2pfl.vertical.protocol import Outcome
+from p2pfl.vertical.protocol import Outcome, unknown_count_note
 from p2pfl.vertical.rehearsal import rehearse
-from p2pfl.vertical.report import Report, measured
+from p2pfl.vertical.report import Report, metrics_of
 from p2pfl.vertical.terms import MAX_IDS, MAX_MEMBERS, Choices, VerticalTerms
 
 
@@ -53,51 +53,85 @@ def rehearse_files(
     """
     if not 2 <= len(files) <= MAX_MEMBERS:
         raise InvalidConfig(f"name 2 to {MAX_MEMBERS} tables: first the label holder's, then one for each partner")
-    names = [path.name.partition(".")[0] or "table" for path in files]
-    names = names if len(set(names)) == len(names) else [f"{name}-{place + 1}" for place, name in enumerate(names)]
-    choices = [validate(Choices, dict(each), "the options") for each in [holder] + [partner] * (len(files) - 1)]
-    values = {"most_ids": MAX_IDS, "holder": names[0], "id_parts": len(choices[0].id), **terms}
+    names = _member_names(files)
+    holder_choices = validate(Choices, dict(holder), "the options")
+    partner_choices = validate(Choices, dict(partner), "the options")
+    values = {"most_ids": MAX_IDS, "holder": names[0], "id_parts": len(holder_choices.id), **terms}
     agreed = validate(VerticalTerms, values, "the job")
     if agreed.holder != names[0]:
         raise InvalidConfig("holder: the label holder is the one whose table comes first; leave it out")
-    members = {
-        name: read_people(path, agreed, own, is_holder=name == agreed.holder, options=options)
-        for name, path, own in zip(names, files, choices, strict=True)
-    }
+    members = {}
+    for name, path in zip(names, files, strict=True):
+        is_holder = name == agreed.holder
+        choices = holder_choices if is_holder else partner_choices
+        members[name] = read_people(path, agreed, choices, is_holder=is_holder, options=options)
+
     with ThreadPoolExecutor(os.cpu_count()) as pool:
 
         def run(people: Mapping[str, People]) -> dict[str, Outcome]:
             return rehearse(agreed, people, suites.suite(suite), progress, pool.map)
 
         outcomes = run(members)
-        found = _transferred(agreed, members, run) if agreed.action == "transfer" else {}
-    for name in names if output is not None else ():
-        make_folder(folder := Path(str(output)) / name)
-        keep(folder, members[name], None)
-        keep(folder, members[name], outcomes[name])
-    notes = {
-        note: name for name in reversed(names) for note in outcomes[name].report.notes if "learns the count" not in note
-    }
-    told = (*(f"{name}: {note}" for note, name in reversed(notes.items())), *found.pop("notes", ()))
-    return outcomes[agreed.holder].report.model_copy(update={"notes": told, **found})
+        report = outcomes[agreed.holder].report.model_copy(update={"notes": _all_notes(names, outcomes)})
+        if agreed.action == "transfer":
+            report = _with_partners_metrics(report, agreed, members, run)
+
+    if output is not None:
+        for name in names:
+            make_folder(output / name)
+            keep(output / name, members[name], None)  # Removes what an earlier rehearsal left.
+            keep(output / name, members[name], outcomes[name])
+    return report
 
 
-def _transferred(terms: VerticalTerms, members: Mapping[str, People], run: Any) -> dict[str, Any]:
-    """Measure a transfer, which real members cannot: repeat it without some people, and score these."""
-    own = members[terms.holder]
-    common = set.intersection(*(set(each.ids) for each in members.values()))
-    is_held = (lots(own.ids, terms.seed) < terms.held_out) & np.array([each in common for each in own.ids])
-    kept, held = np.flatnonzero(~is_held), np.flatnonzero(is_held)
-    (rows, person), (held_rows, _), y = own.rows_of(kept), own.rows_of(held), np.asarray(own.y)
-    fewer = replace(own, ids=[own.ids[at] for at in kept], person=person, x=own.x[:, rows], y=y[rows])
+def _member_names(files: Sequence[Path]) -> list[str]:
+    """Name members after their files, with numbers if two files have the same name."""
+    names = [path.name.partition(".")[0] or "table" for path in files]
+    if len(set(names)) == len(names):
+        return names
+    return [f"{name}-{place + 1}" for place, name in enumerate(names)]
+
+
+def _all_notes(names: Sequence[str], outcomes: Mapping[str, Outcome]) -> tuple[str, ...]:
+    """Return all members' notes. One that several members have stands once, under the first of them."""
+    members_by_note: dict[str, str] = {}
+    for name in names:
+        for note in outcomes[name].report.notes:
+            # In a rehearsal the user is all members, and so does learn the count.
+            if note != unknown_count_note(names[0]):
+                members_by_note.setdefault(note, name)
+    return tuple(f"{name}: {note}" for note, name in members_by_note.items())
+
+
+def _with_partners_metrics(
+    report: Report,
+    terms: VerticalTerms,
+    members: Mapping[str, People],
+    run: Callable[[Mapping[str, People]], dict[str, Outcome]],
+) -> Report:
+    """Measure a transfer, which real members cannot: repeat it without some common people, and score these."""
+    holder = members[terms.holder]
+    y = np.asarray(holder.y)
+    common = set.intersection(*(set(people.ids) for people in members.values()))
+    is_common = np.array([each in common for each in holder.ids])
+    is_held_out = is_common & (uniform_hashes(holder.ids, terms.seed) < terms.held_out)
+
+    kept = np.flatnonzero(~is_held_out)
+    rows, person = holder.rows_of(kept)
+    smaller = replace(holder, ids=[holder.ids[place] for place in kept], person=person, x=holder.x[:, rows], y=y[rows])
     try:
-        outcomes = run({**members, terms.holder: fewer})
+        outcomes = run({**members, terms.holder: smaller})
     except RoundFailed:
-        return {"notes": ["the common people are too few to hold some out and measure the partners' models"]}
-    found = {}
+        note = "the common people are too few to hold some out and measure the partners' models"
+        return report.model_copy(update={"notes": (*report.notes, note)})
+
+    held_out_rows, _ = holder.rows_of(np.flatnonzero(is_held_out))
+    held_out_ids = [holder.ids[place] for place in holder.person[held_out_rows]]
+    metrics = {}
     for name, people in members.items():
         if isinstance(model := outcomes[name].model, Model):
-            row_of = {people.ids[each]: row for row, each in enumerate(people.person.tolist())}
-            x = people.x[:, [row_of[own.ids[each]] for each in own.person[held_rows]]]
-            found[name] = measured(y[held_rows], model.predict(x), bool(own.classes))
-    return {"model": "each partner's own regression", "held_out": len(held), "partners": found}
+            row_of_id = {people.ids[place]: row for row, place in enumerate(people.person.tolist())}
+            x = people.x[:, [row_of_id[each] for each in held_out_ids]]
+            metrics[name] = metrics_of(y[held_out_rows], model.predict(x), bool(holder.classes))
+    entries = {"model": "each partner's own regression", "held_out": int(is_held_out.sum()), "partners": metrics}
+    return report.model_copy(update=entries)

@@ -64,13 +64,18 @@ class VerticalResult:
         """The model with which this member scores.
 
         Raises:
-            InvalidConfig: it has none.
+            InvalidConfig: this member has none.
         """
         if isinstance(model := files.load_model(self._job.folder), Model):
             return model
         terms = self._job.charter.vertical
-        who = {"train": f"only {terms.holder} scores with it", "transfer": "only the partners have models"}
-        raise InvalidConfig(f"job {self._job.id[:8]}: {who.get(terms.action, f'a {terms.action} leaves no model')}")
+        if terms.action == "train":
+            reason = f"only {terms.holder} scores with it"
+        elif terms.action == "transfer":
+            reason = "only the partners have models"
+        else:
+            reason = f"a {terms.action} leaves no model"
+        raise InvalidConfig(f"job {self._job.id[:8]}: {reason}")
 
     def predict(self, rows: Any, tell: Callable[[str], None] = lambda _: None) -> Table:
         """Score people, together with the partners whose peers are up.
@@ -90,7 +95,8 @@ class VerticalResult:
         if isinstance(rows, str | os.PathLike):
             return self._predict(Path(rows), options, tell)
         records = rows.to_dict("records") if hasattr(rows, "to_dict") else list(rows)
-        cells = {str(name): [_cell(each.get(name)) for each in records] for name in {k: 0 for r in records for k in r}}
+        names = dict.fromkeys(name for record in records for name in record)
+        cells = {str(name): [_as_text(record.get(name)) for record in records] for name in names}
         # Through a file, so that a value means exactly what it meant in training.
         with tempfile.TemporaryDirectory(dir=self._job.folder) as folder:
             path = Path(folder) / "rows.parquet"
@@ -106,16 +112,17 @@ class VerticalResult:
         Raises:
             InvalidConfig: also if a value cannot be read.
         """
-        value, model, note = (column[0] for column in list(self.predict([applicant]).values())[-3:])
+        *_, values, models, notes = self.predict([applicant]).values()  # The columns of the id come first.
+        model, note = str(models[0]), str(notes[0])
         if not model:
             raise InvalidConfig(f"the applicant cannot be scored: {note}")
-        return Score(float(value), str(model), str(note))
+        return Score(float(values[0]), model, note)
 
     def export(self, path: Path) -> None:
         """Write this member's part: the label holder's trees for XGBoost, and else a table of points or questions.
 
         Raises:
-            InvalidConfig: it has none, or the file cannot be written.
+            InvalidConfig: this member has none, or the file cannot be written.
         """
         part = files.load_model(self._job.folder) or self.model  # Without a file, `self.model` says why.
         if isinstance(part, Model) and isinstance(part.together, Trees):
@@ -131,14 +138,15 @@ class VerticalResult:
         ids, _ = ids_of(path, table, self._job.charter.vertical.keep)
         asker = Asker(self._job, model, os.urandom, tell)
         scores = score(model, numbers_of(table, model.columns), ids, table.problems, asker)
-        found: Table = {
-            f"p_{model.classes[1]}" if model.classes else f"predicted {model.target}": scores.values,
-            "model": scores.models,
-            "note": scores.notes,
-        }
-        return {**{f"{name} (id)" if name in found else name: each for name, each in table.texts.items()}, **found}
+        predicted = f"p_{model.classes[1]}" if model.classes else f"predicted {model.target}"
+        answers: Table = {predicted: scores.values, "model": scores.models, "note": scores.notes}
+        id_columns = {f"{name} (id)" if name in answers else name: cells for name, cells in table.texts.items()}
+        return {**id_columns, **answers}
 
 
-def _cell(value: object) -> str | None:
-    is_missing = value is None or (isinstance(value, float | np.floating) and np.isnan(value))
-    return None if is_missing or str(value) in ("<NA>", "NaT") else str(value)
+def _as_text(value: object) -> str | None:
+    """Return a value as a cell of a file would have it; None for whatever Python or pandas means by missing."""
+    is_nan = isinstance(value, float | np.floating) and np.isnan(value)
+    if value is None or is_nan or str(value) in ("<NA>", "NaT"):
+        return None
+    return str(value)

@@ -1,0 +1,111 @@
+"""Fits a linear or logistic regression with an L2 penalty, by Newton's method, on one member's machine.
+
+A matrix is float32 [inputs, rows], to save memory. Sums over rows are made block by block in float64.
+"""
+
+import numpy as np
+from scipy.special import expit
+
+from p2pfl.crypto.draws import Array
+from p2pfl.vertical.inputs import Input, Linear, matrix_of
+
+L2 = 1.0
+"""The penalty on weights: scikit-learn's C = 1."""
+INTERCEPT_L2 = 1e-9
+"""No real penalty, but it keeps the Hessian invertible if all predictions are 0 or 1."""
+BLOCK = 4096
+"""Rows that are copied to float64 at once: 66 MB with 2,000 inputs."""
+MAX_ITERATIONS = 100
+"""Only a bound: the loss is strictly convex, and the tolerance is reached long before."""
+TOLERANCE = 1e-11
+"""The fit ends when a step would lower the loss by about this share of it, which is near the rounding of the sum."""
+MIN_STEP_SIZE = 1e-6
+"""A step is halved until it lowers the loss, but no further than this."""
+
+
+def blocks(matrix: Array) -> list[slice]:
+    """Return the blocks of a matrix's rows."""
+    return [slice(start, start + BLOCK) for start in range(0, matrix.shape[1], BLOCK)]
+
+
+def with_ones(*matrices: Array) -> Array:
+    """Return the inputs of several matrices after a first input of ones, for the intercept."""
+    return np.concatenate([np.ones((1, matrices[0].shape[1]), np.float32), *matrices], dtype=np.float32)
+
+
+def gram(matrix: Array, row_weights: Array | None = None) -> Array:
+    """Return the sums of products of the inputs, float64 [inputs, inputs], perhaps with a weight for each row."""
+    total = np.zeros((len(matrix), len(matrix)))
+    for block in blocks(matrix):
+        part = matrix[:, block].astype(np.float64)
+        if row_weights is not None:
+            part *= np.sqrt(row_weights[block], dtype=np.float64)
+        total += part @ part.T
+    return total
+
+
+def weighted_sum(weights: Array, matrix: Array) -> Array:
+    """Return `weights` [inputs] times `matrix`, float64 [rows]."""
+    return np.concatenate([weights @ matrix[:, block] for block in blocks(matrix)])
+
+
+def predictions_of(margins: Array, is_logistic: bool) -> Array:
+    """Return the probabilities for log-odds; the margins of a linear model are its predictions already."""
+    return np.asarray(expit(margins)) if is_logistic else margins
+
+
+def fit(matrix: Array, y: Array, is_logistic: bool, start: Array | None = None, l2: float = L2) -> tuple[Array, Array]:
+    """Return the weights [inputs] of a penalized regression, and its residuals [rows]: predictions less targets.
+
+    Args:
+        matrix: the inputs, of which the first is all ones.
+        y: the targets, [rows].
+        is_logistic: whether the loss is the logistic one, or else half the squared error.
+        start: the first weights to begin with. All others begin at 0.
+        l2: the penalty on all weights but the intercept.
+    """
+    penalty = np.full(len(matrix), l2)
+    penalty[0] = INTERCEPT_L2
+    weights = np.zeros(len(matrix))
+    if start is not None:
+        weights[: len(start)] = start
+
+    def loss_at(weights: Array, margins: Array) -> float:
+        by_row = np.logaddexp(0, margins) - y * margins if is_logistic else (margins - y) ** 2 / 2
+        return float(by_row.sum() + penalty @ weights**2 / 2)
+
+    margins = weighted_sum(weights, matrix)
+    hessian = None
+    decrement = np.inf  # Newton's decrement, squared: twice what the last step promised to gain.
+    for _ in range(MAX_ITERATIONS):
+        predictions = predictions_of(margins, is_logistic)
+        residuals = predictions - y
+        gradient = sum(matrix[:, block] @ residuals[block] for block in blocks(matrix)) + penalty * weights
+        # The Hessian costs most, so the last one serves for as long as it gains a digit in each step.
+        if hessian is None or gradient @ np.linalg.solve(hessian, gradient) > decrement / 10:
+            curvature = predictions * (1 - predictions) if is_logistic else None
+            hessian = gram(matrix, curvature) + np.diag(penalty)
+        step = np.linalg.solve(hessian, gradient)
+        decrement = gradient @ step
+        loss = loss_at(weights, margins)
+        if decrement <= TOLERANCE * abs(loss):
+            break
+
+        margin_step = weighted_sum(step, matrix)
+        size = 1.0
+        while loss_at(weights - size * step, margins - size * margin_step) > loss and size > MIN_STEP_SIZE:
+            size /= 2
+        weights = weights - size * step
+        margins = margins - size * margin_step
+    return weights, predictions_of(margins, is_logistic) - y
+
+
+def linear_of(inputs: tuple[Input, ...], weights: Array) -> Linear:
+    """Return the model of `inputs` from weights that begin with the intercept. Further weights are ignored."""
+    return Linear(inputs=inputs, weights=tuple(weights[1 : 1 + len(inputs)].tolist()), intercept=float(weights[0]))
+
+
+def fitted(inputs: tuple[Input, ...], x: Array, y: Array, is_logistic: bool) -> Linear:
+    """Return the regression of `y` on one member's inputs."""
+    weights, _ = fit(with_ones(matrix_of(inputs, x)), y, is_logistic)
+    return linear_of(inputs, weights)
