@@ -24,7 +24,7 @@ from p2pfl.crypto.matching import (
 from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
 from p2pfl.vertical.people import People
 from p2pfl.vertical.side import Side, receive_array, receive_message, send_array, send_message
-from p2pfl.vertical.terms import MAX_IDS
+from p2pfl.vertical.terms import MAX_IDS, too_few_ids
 
 PIECE_SECONDS = 0.25
 """The processor time of one task. Short tasks spread over threads, and let a member show progress."""
@@ -54,7 +54,7 @@ def greet(side: Side, people: People) -> Script[tuple[Side, dict[str, Size]]]:
     """Return this member's side with the attempt's salt (step 1), and the sizes of the members with which it matches.
 
     Raises:
-        RoundFailed: the label holder has more ids than the terms allow.
+        RoundFailed: the label holder has more ids than the terms allow, or too few for a count.
     """
     holder = side.terms.holder
     salt = yield from _joint_random(side, sorted([holder, *side.partners]))
@@ -72,6 +72,8 @@ def greet(side: Side, people: People) -> Script[tuple[Side, dict[str, Size]]]:
             f"{holder} has {holder_ids:,} ids, and the job allows {side.terms.most_ids:,}; "
             "it must propose the job again"
         )
+    if fault := too_few_ids(side.terms, holder_ids):
+        raise RoundFailed(fault)
     return replace(side, salt=salt), sizes
 
 

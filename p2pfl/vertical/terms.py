@@ -9,6 +9,8 @@ from p2pfl.core.settings import Settings
 
 MAX_MEMBERS = 8
 """Of a job. The label holder multiplies each of its points once for each partner, and holds a table of each."""
+MIN_COUNTED_IDS = 10
+"""The fewest ids that a label holder brings to a count. It can still fill them up with ids that nobody has."""
 MAX_IDS = 20_000_000
 """Most ids of a member. A million take about 400 MB."""
 USUAL_STEPS = 4
@@ -143,3 +145,13 @@ class Choices(Settings):
     id: Annotated[tuple[Text, ...], Field(max_length=8), _LISTED] = ()
     consent: Annotated[tuple[Literal["trees", "more-steps"], ...], _LISTED] = ()
     columns: Annotated[tuple[Text, ...], BeforeValidator(_split_at_commas)] = ()
+
+
+def too_few_ids(terms: VerticalTerms, holder_ids: int) -> str:
+    """Return why a job cannot run with so few ids of its label holder; empty if it can."""
+    if terms.action != "count" or holder_ids >= MIN_COUNTED_IDS:
+        return ""
+    return (
+        f"a count needs at least {MIN_COUNTED_IDS} ids, or it would show single people, and {terms.holder} has "
+        f"{holder_ids}; it must bring more, or propose a match"
+    )

@@ -78,13 +78,21 @@ def test_partners_cap_the_label_holders_ids():
         play({name: matching.greet(sides[name], members[name]) for name in members})
 
 
+def test_a_partner_answers_no_count_of_fewer_than_ten_ids():
+    members = members_of(range(9), range(50))
+    sides = sides_of(terms_of("count"), members, suite("aes"))
+    sides["bank"] = replace(sides["bank"], terms=terms_of("match"))
+    with pytest.raises(RoundFailed, match=r"shop: a count needs at least 10 ids.*bank has 9"):
+        play({name: matching.greet(sides[name], members[name]) for name in members})
+
+
 def test_few_common_people_are_explained():
     members = {name: replace(each, shape=f"{len(name)} digits: 98 %") for name, each in made_up(99).items()}
     with pytest.raises(RoundFailed, match=r"only 99 ids are common .*bank has 4 digits: 98 %.*needs 100"):
         run(terms_of(), members)
     with pytest.raises(RoundFailed, match="the 21 columns of shop need 105"):
         run(terms_of(), made_up(100, (1, 21)))
-    assert "no ids are common" in run(terms_of("count"), members_of([1], [2]))["bank"].report.notes[0]
+    assert "no ids are common" in run(terms_of("count"), members_of(range(10), [20]))["bank"].report.notes[0]
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from p2pfl.node.disk.store import replace_durably
 from p2pfl.node.jobs.kind import Checked, Job, JobFailed, Kind, OwnJob, Request, Result, Runtime, Summary, Values
 from p2pfl.node.network.transport import StreamHandler
 from p2pfl.vertical import summary
-from p2pfl.vertical.terms import MAX_IDS, USUAL_STEPS, Choices, VerticalCharter, VerticalTerms
+from p2pfl.vertical.terms import MAX_IDS, USUAL_STEPS, Choices, VerticalCharter, VerticalTerms, too_few_ids
 from p2pfl.vertical.verdict import judge_vertical
 
 if TYPE_CHECKING:
@@ -90,6 +90,8 @@ class VerticalKind(Kind[VerticalCharter]):
         if not is_holder:
             _verify_consent(job)
         people = _people(job.dataset, terms, job.options, is_holder=is_holder)
+        if is_holder and (fault := too_few_ids(terms, len(people.ids))):
+            raise InvalidConfig(fault)
         notes = [f"{len(people.ids):,} ids ({people.shape})", *people.notes]
         if terms.has_model:
             notes.append(f"the model may use: {', '.join(people.columns) or 'no column of this member'}")
