@@ -170,8 +170,7 @@ def rehearse(banks: Sequence[Bank], run: Path, seed: int) -> None:
     meet(founders)
 
     chapter(f"{a.name} proposes a training, and {b.name} a second one on other columns")
-    long = ("--set", f"training.rounds={ROUNDS}", "--set", f"training.patience={ROUNDS}")
-    first = propose(a, tuple(RANGES), *long)
+    first = propose(a, tuple(RANGES), "--set", f"training.rounds={ROUNDS}")
     second = propose(b, SECOND_COLUMNS, "--columns", ",".join(SECOND_COLUMNS), "--min-members", "3")
     d.types("p2pfl", "jobs", d.name)
     chapter(f"All approve the first. {REFUSES} refuses the second, and the other three run it")

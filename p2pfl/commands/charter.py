@@ -15,6 +15,7 @@ from p2pfl.commands.common import (
     Changes,
     CharterFile,
     ConfigFile,
+    EpsilonOption,
     ReadingConfig,
     ScenarioName,
     data_of,
@@ -26,6 +27,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, quoted
 
 if TYPE_CHECKING:
+    from p2pfl.core.table_terms import TableTerms
     from p2pfl.tables.draft import TableDraft
     from p2pfl.tables.read_options import ReadOptions
 
@@ -53,7 +55,11 @@ def charter_new(
     folder: Annotated[Path, typer.Argument(help="The folder for charter.toml and initial.safetensors.")],
     name: Annotated[str, typer.Option(help="The consortium's name.")] = "federation",
     task: Annotated[
-        str, typer.Option(help="A built-in task, file.py:ClassName in that folder, or script for p2pfl.join.")
+        str,
+        typer.Option(
+            help="A built-in task, a version of it such as tabular@2, file.py:ClassName in that folder, or script for "
+            "p2pfl.join."
+        ),
     ] = "digits",
     topology: Annotated[
         str,
@@ -63,11 +69,15 @@ def charter_new(
         ),
     ] = "groups",
     regroup: Annotated[
-        str,
-        typer.Option(help="each-round: draw groups from all members. never: members stay together in fixed cohorts."),
-    ] = "each-round",
+        str | None,
+        typer.Option(
+            help="each-round: draw groups from all members. never: members stay together in fixed cohorts. Default: "
+            "never, if those named with --member make several groups."
+        ),
+    ] = None,
     masks: Annotated[bool, typer.Option("--masks/--no-masks", help=MASKS_HELP)] = True,
     rounds: Annotated[int, typer.Option(help="Number of rounds of local training and averaging.")] = 60,
+    epsilon: EpsilonOption = None,
     suite: Annotated[str, typer.Option(help=SUITES_HELP)] = "aes",
     seed: Annotated[int, typer.Option(help=SEED_HELP)] = 0,
     data: Annotated[
@@ -88,22 +98,38 @@ def charter_new(
     start: Start = None,
 ) -> None:
     """Write a new charter, with task, initial model and settings, but without members."""
-    from p2pfl.node.charter.new_charter import draft_charter, topology_terms
+    from p2pfl.node.charter.new_charter import draft_charter, source_and_version, topology_terms
+    from p2pfl.node.charter.noise_terms import (
+        COST_OF_NOISE,
+        epsilon_from,
+        refuse_noise_beside,
+        task_against_noise,
+        with_noise,
+    )
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 
     path = folder / CHARTER_FILE
     if path.exists():
         raise InvalidConfig(f"{path}: exists already; name another folder")
-    if (not data) != (target is None) or (task == "tabular" and not data):
+    source, version = source_and_version(task)
+    if (not data) != (target is None) or (source == "tabular" and not data):
         raise InvalidConfig("--task tabular needs both --data FILE and --target COLUMN; other tasks need neither")
-    if regroup != "each-round" and topology != "groups":
+    if regroup not in (None, "each-round") and topology != "groups":
         raise InvalidConfig("--regroup: applies to --topology groups only; leave it out")
     if read and not data:
         raise InvalidConfig("--read: is for a table; add --task tabular --data FILE --target COLUMN")
+    budget = epsilon_from(epsilon) or "none"
     drafted = _draft_columns(data, target, answers_of(config, read)) if data and target is not None else None
-    averaging = {**topology_terms(topology), "regroup": regroup, **({} if masks else {"masks": "off"})}
+    averaging = {**topology_terms(topology), "masks": "on" if masks else "off"}
+    if regroup is not None:
+        averaging["regroup"] = regroup
     terms = {"training": {"rounds": rounds}, "averaging": averaging, "security": {"suite": suite}, "invited": invited}
     columns = drafted.terms if drafted is not None else None
+    if budget != "none":
+        refuse_noise_beside(task_against_noise(source, version))
+        terms = with_noise(terms, budget)
+        if columns is not None:
+            columns = _scaled(columns, data or (), answers_of(config, read))
     charter = draft_charter(folder, name, task, terms, seed, columns, data_of(config), start=start, tell=say)
     save_charter(path, charter)
     say(f"{path}: a draft of {charter.name}: {task}, {charter.model.parameters} parameters, no members yet")
@@ -114,8 +140,23 @@ def charter_new(
             say(READ_HINT)
         say("these columns have wide ranges, and no values of fewer than 10 rows. Read them in that file, and check")
         say("that they reveal nothing confidential. After a change, run p2pfl charter model")
+    if budget != "none":
+        say(COST_OF_NOISE)
     say(EDIT_NOW)
     say(f"next: every member runs p2pfl charter join {quoted(path)} --config THEIR-FOLDER, and passes the folder on")
+
+
+def _scaled(columns: "TableTerms", files: Sequence[Path], options: "ReadOptions") -> "TableTerms":
+    """Return the columns with the rounded means and deviations of the first table. A summary has none."""
+    from p2pfl.node.disk.summary_file import SUFFIX
+    from p2pfl.tables.draft import with_scales
+
+    table = next((file for file in files if file.suffix.lower() != SUFFIX), None)
+    if table is None:
+        say("- summaries have no means, so numbers are scaled by their ranges; a table in --data gives a better model")
+    else:
+        say(f"- the numbers are scaled by the rounded means and deviations of {table}, which all members see")
+    return columns.model_validate(with_scales(columns.model_dump(exclude_none=True), table, options))
 
 
 def _draft_columns(files: Sequence[Path], target: str, options: "ReadOptions") -> "TableDraft":

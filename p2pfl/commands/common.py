@@ -49,6 +49,15 @@ Changes = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help="Change a setting, e.g. training.rounds=100. Repeatable."),
 ]
+EpsilonOption = Annotated[
+    str | None,
+    typer.Option(
+        "--epsilon",
+        metavar="NUMBER|none",
+        help="Add noise that protects each row within this budget; smaller protects more. Default: 3 for a proposed "
+        "training on a table, otherwise none.",
+    ),
+]
 AsJson = Annotated[bool, typer.Option("--json", help=f"Print one JSON object; see {page('reference/json.md')}.")]
 
 TOPOLOGIES_HELP = (

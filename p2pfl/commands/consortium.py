@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from p2pfl.commands.common import AsJson, Changes, MemberFolder, emit, say
+from p2pfl.commands.common import AsJson, Changes, EpsilonOption, MemberFolder, emit, say
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
@@ -75,7 +75,10 @@ def propose(
     columns: Annotated[
         list[str] | None, typer.Option("--columns", "--column", help="Predict from these: a,b,c. Default: from all.")
     ] = None,
-    task: Annotated[str | None, typer.Option(help="A built-in task, or file.py:ClassName.")] = None,
+    task: Annotated[
+        str | None, typer.Option(help="A built-in task, a version of it such as tabular@2, or file.py:ClassName.")
+    ] = None,
+    epsilon: EpsilonOption = None,
     contributions: Annotated[
         bool, typer.Option("--contributions", help="End with each member's share. Fees: --set contributions.fee=100.")
     ] = False,
@@ -99,6 +102,7 @@ def propose(
     if task is not None and file is not None and ":" in task:  # it is named from here, not from the job's file
         task = str(Path(task).absolute())
     named: dict[str, Any] = {"target": target, "columns": listed, "task": None if task is None else {"source": task}}
+    named["epsilon"] = epsilon
     named["contributions"] = {} if contributions else None
     settings = merged({key: value for key, value in named.items() if value is not None}, settings_from(changes or ()))
     tell = _aside if as_json else say

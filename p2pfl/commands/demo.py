@@ -75,8 +75,13 @@ def demo(
         typer.Option(help="Noise in sums: its standard deviation, as a multiple of the largest norm of an update."),
     ] = 0.0,
     epsilon: Annotated[
-        float, typer.Option(help="Choose the noise so that the whole run stays within this epsilon.")
-    ] = 0.0,
+        str,
+        typer.Option(
+            metavar="NUMBER|none",
+            help="Choose the noise so that the whole run stays within this epsilon: for each row with --task tabular, "
+            "otherwise for each member's whole data.",
+        ),
+    ] = "none",
     example_noise: Annotated[
         float,
         typer.Option(help="Noise in gradients, to protect single examples: a multiple of the largest gradient norm."),
@@ -111,7 +116,8 @@ def demo(
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
     with interrupted_by_signals():
         if vertical or study or with_page:
-            kind = "vertical" if vertical else "study" if study else "page"
+            chosen = {"vertical": vertical, "study": study, "page": with_page}
+            kind = next(name for name, is_chosen in chosen.items() if is_chosen)
             _run_jobs(context, kind, path, run is None, suite, seed)
             return
         # Peers load torch and libp2p while the charter is made here.
@@ -136,11 +142,19 @@ def demo(
             bits=bits,
             parts=parts,
             noise=noise,
-            epsilon=epsilon,
+            epsilon=_number_for(epsilon),
             example_noise=example_noise,
             chaos=chaos,
             liar=liar,
         )
+
+
+def _number_for(epsilon: str) -> float:
+    """Return the value of `--epsilon`; 0 for none."""
+    try:
+        return 0.0 if epsilon.lower() == "none" else float(epsilon)
+    except ValueError:
+        raise InvalidConfig(f"--epsilon {epsilon}: is no number; give one such as 3, or none") from None
 
 
 def _run_jobs(context: typer.Context, kind: str, path: Path, numbered: bool, suite: str, seed: int) -> None:

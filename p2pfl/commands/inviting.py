@@ -23,7 +23,7 @@ from p2pfl.commands.agreeing import (
     under_present_charter,
     verify_key,
 )
-from p2pfl.commands.common import Changes, charter_file, say
+from p2pfl.commands.common import Changes, EpsilonOption, charter_file, say
 from p2pfl.commands.new_member import MemberOptions, open_member, verify_table, with_member_options, with_table
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
@@ -32,12 +32,13 @@ if TYPE_CHECKING:
     from p2pfl.core.charter import BaseCharter
     from p2pfl.core.invitation import Invitation
     from p2pfl.node.charter.drafts import DraftStore
+    from p2pfl.node.charter.noise_terms import Epsilon
     from p2pfl.node.disk.home import Home
 
 inviting_app = typer.Typer()
 
 
-class _Wishes(NamedTuple):
+class _DraftOptions(NamedTuple):
     """The options of `invite` that decide about a first draft."""
 
     members: Sequence[str]
@@ -45,6 +46,7 @@ class _Wishes(NamedTuple):
     target: str | None
     name: str | None
     changes: Sequence[str]
+    epsilon: "Epsilon | None"
 
 
 @inviting_app.command(epilog="Next: the others run p2pfl join; when all have joined, every member runs p2pfl sign.")
@@ -62,6 +64,7 @@ def invite(
         typer.Option(help="The column of --data to predict. Without it and --charter, members only run jobs."),
     ] = None,
     name: Annotated[str | None, typer.Option(help="The consortium's name. Default: federation.")] = None,
+    epsilon: EpsilonOption = None,
     changes: Changes = None,
     free: Annotated[
         str | None, typer.Option(metavar="NAME", help="Free a name under which somebody has joined by mistake.")
@@ -76,9 +79,10 @@ def invite(
     after an interruption; it goes on where it was. Until somebody has signed the first charter, you can also run it
     again with other options.
     """
+    from p2pfl.node.charter.noise_terms import epsilon_from
     from p2pfl.node.disk.home import CONFIG_FILE, open_home
 
-    wishes = _Wishes(member or (), charter, target, name, changes or ())
+    options = _DraftOptions(member or (), charter, target, name, changes or (), epsilon_from(epsilon))
     if charter and target:
         raise InvalidConfig("--target does not apply to --charter, which has its task already; leave one of them out")
     known = open_home(folder) if (folder / CONFIG_FILE).exists() else None
@@ -86,36 +90,36 @@ def invite(
         raise InvalidConfig("--member is missing; name each member to invite")
     if known is not None and is_in_force(known):
         verify_key(known)
-        if charter or target or name:
+        if charter or target or name or epsilon:
             raise InvalidConfig(
-                f"{known.charter_path}: is in force, so --target, --name and --charter do not apply; to begin a second "
-                f"task with the same members, run p2pfl propose {quoted(folder)}"
+                f"{known.charter_path}: is in force, so --target, --epsilon, --name and --charter do not apply; to "
+                f"begin a second task with the same members, run p2pfl propose {quoted(folder)}"
             )
     home = under_present_charter(open_member(folder, given))
     if is_in_force(home):
-        desk = _next_draft(home, wishes, free)
+        store = _next_draft(home, options, free)
     else:
-        home, desk = _first_draft(home, wishes, free)
-    join_draft(home, desk)
-    invitation = _invitation(home, desk)
-    say_cautions(desk.read())
+        home, store = _first_draft(home, options, free)
+    join_draft(home, store)
+    invitation = _invitation(home, store)
+    say_cautions(store.read())
     say("send this line to those whom you invite; whoever has it can ask to join:")
     say("")
     say(str(invitation))
     say("")
-    say(f"they run: p2pfl join INVITATION; the line is also in {desk.path.parent / 'invitation'}")
-    agree(home, desk, code, wait)
+    say(f"they run: p2pfl join INVITATION; the line is also in {store.path.parent / 'invitation'}")
+    agree(home, store, code, wait)
 
 
-def _next_draft(home: "Home", wishes: _Wishes, free: str | None) -> "DraftStore":
+def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "DraftStore":
     """Return the draft of a change that lets members in."""
     from p2pfl.node.charter.drafts import Drafts
 
     drafts = Drafts(home)
     own = next((change for change in drafts.open() if drafts.name in change.proposers and change.desk.invitation), None)
-    if drafts.name in wishes.members:
+    if drafts.name in options.members:
         raise InvalidConfig(f"--member {drafts.name}: is this member; another one must invite it with a new key")
-    invited = wishes.members or (sorted(own.members - {*own.record.kept}) if own else ())
+    invited = options.members or (sorted(own.members - {*own.record.kept}) if own else ())
     if not invited:
         raise InvalidConfig("--member is missing; name each member to invite")
     if free is not None:
@@ -125,73 +129,93 @@ def _next_draft(home: "Home", wishes: _Wishes, free: str | None) -> "DraftStore"
         say("the draft has changed: whoever has joined it runs p2pfl join again, with the same invitation")
     for name in sorted({*invited} & {*drafts.present.names()}):
         say(f"{name} is a member already: it has to join again, and its present key is void then")
-    desk = (
+    store = (
         own.desk
-        if own and not (wishes.members or wishes.changes or free)
-        else propose(home, wishes.changes, invite=invited)
+        if own and not (options.members or options.changes or free)
+        else propose(home, options.changes, invite=invited)
     )
-    if own is not None and desk.invitation is None and (earlier := own.desk.invitation) is not None:
-        desk.keep(earlier)
-    return desk
+    if own is not None and store.invitation is None and (earlier := own.desk.invitation) is not None:
+        store.keep(earlier)
+    return store
 
 
-def _first_draft(home: "Home", wishes: _Wishes, free: str | None) -> "tuple[Home, DraftStore]":
+def _first_draft(home: "Home", options: _DraftOptions, free: str | None) -> "tuple[Home, DraftStore]":
     """Write the first draft, or give it other members or settings. Then everybody has to join it again."""
     from p2pfl.core.charter import Charter
-    from p2pfl.node.charter.change import verify_enough
     from p2pfl.node.charter.drafts import DraftStore, draft_folder
-    from p2pfl.node.charter.new_charter import change_draft
-    from p2pfl.node.disk.charter_file import CHARTER_FILE, files_of, save_charter
+    from p2pfl.node.charter.new_charter import change_draft, change_epsilon
+    from p2pfl.node.charter.noise_terms import COST_OF_NOISE
+    from p2pfl.node.disk.charter_file import CHARTER_FILE
     from p2pfl.node.disk.home import remember_charter
 
-    desk = DraftStore(draft_folder(home, 1) / CHARTER_FILE, home.config.name)
-    before = desk.read() if desk.path.exists() else None
-    if before is None and (free or not wishes.members):
+    store = DraftStore(draft_folder(home, 1) / CHARTER_FILE, home.config.name)
+    before = store.read() if store.path.exists() else None
+    if before is None and (free or not options.members):
         raise InvalidConfig("nobody is invited yet; name each member to invite with --member, and leave out --free")
-    if before is None and not (wishes.charter or wishes.target) and sys.stdin.isatty():
+    if before is None and not (options.charter or options.target) and sys.stdin.isatty():
         asked = typer.prompt("the column to predict (none, if members only run jobs)", default="", show_default=False)
-        wishes = wishes._replace(target=str(asked).strip() or None)
-    home = with_table(home) if wishes.target else home
-    values: dict[str, Any] = {"name": wishes.name} if wishes.name else {}
-    values |= {"invited": sorted({home.config.name, *wishes.members})} if wishes.members else {}
-    desk.path.parent.mkdir(exist_ok=True)
+        options = options._replace(target=str(asked).strip() or None)
+    home = with_table(home) if options.target else home
+    values: dict[str, Any] = {"name": options.name} if options.name else {}
+    values |= {"invited": sorted({home.config.name, *options.members})} if options.members else {}
+    store.path.parent.mkdir(exist_ok=True)
     # A change that is refused must leave the initial model as it is.
-    with tempfile.TemporaryDirectory(prefix=".draft-", dir=desk.path.parent) as made:
-        draft = _drafted(Path(made), home, wishes, desk, before)
-        kept = {} if before is None else {"invited": before.invited} | ({} if wishes.charter else {"name": before.name})
-        changed = change_draft(Path(made), draft, kept | values, wishes.changes)
-        with desk.changing():
-            before = desk.read() if before is not None else None
-            if before is None or changed.hash() != _without_members(before).hash():
-                if before is not None and before.signatures:
-                    raise InvalidConfig(
-                        f"{desk.path}: {min(before.signatures)} has signed it, so its members and settings stay; sign "
-                        "it too, or begin again in new folders"
-                    )
-                verify_enough(changed)
-                for name in files_of(changed):
-                    Path(made, name).replace(desk.path.parent / name)
-                save_charter(desk.path, changed)
-                if before is not None:
-                    say("the draft has changed: whoever has joined it runs p2pfl join again, with the same invitation")
-    if (
-        isinstance(draft, Charter)
-        and isinstance(changed, Charter)
-        and draft.training.patience
-        and not changed.training.patience
-    ):
+    with tempfile.TemporaryDirectory(prefix=".draft-", dir=store.path.parent) as made:
+        draft = _drafted(Path(made), home, options, store, before)
+        if options.epsilon is not None and isinstance(draft, Charter):
+            draft = change_epsilon(Path(made), draft, options.epsilon, home.data, say)
+        elif options.epsilon not in (None, "none"):
+            raise InvalidConfig("--epsilon applies to a training; add --target, or give it later to p2pfl propose")
+        kept: dict[str, Any] = {}
+        if before is not None:
+            kept["invited"] = before.invited
+            if not options.charter:
+                kept["name"] = before.name
+        changed = change_draft(Path(made), draft, kept | values, options.changes)
+        _save(store, Path(made), changed)
+    if _patience_of(draft) and not _patience_of(changed):
         say("these settings do not allow training.patience: every round trains, also if the model overfits")
+    if options.epsilon not in (None, "none"):
+        say(COST_OF_NOISE)
     if free is not None:
-        desk.free(free)
+        store.free(free)
         say(f"the name {free} is free again")
     if "path" in home.data:
-        verify_table(home, desk.path, "widen the ranges with --set")
-    remember_charter(home, desk.path)
-    return home, desk
+        verify_table(home, store.path, "widen the ranges with --set")
+    remember_charter(home, store.path)
+    return home, store
+
+
+def _save(store: "DraftStore", folder: Path, draft: "BaseCharter") -> None:
+    """Replace the stored draft by one whose files are in `folder`, unless both say the same."""
+    from p2pfl.node.charter.change import verify_enough
+    from p2pfl.node.disk.charter_file import files_of, save_charter
+
+    with store.changing():
+        before = store.read() if store.path.exists() else None
+        if before is not None and draft.hash() == _without_members(before).hash():
+            return
+        if before is not None and before.signatures:
+            raise InvalidConfig(
+                f"{store.path}: {min(before.signatures)} has signed it, so its members and settings stay; sign it "
+                "too, or begin again in new folders"
+            )
+        verify_enough(draft)
+        for name in files_of(draft):
+            (folder / name).replace(store.path.parent / name)
+        save_charter(store.path, draft)
+    if before is not None:
+        say("the draft has changed: whoever has joined it runs p2pfl join again, with the same invitation")
+
+
+def _patience_of(draft: "BaseCharter") -> int | None:
+    from p2pfl.core.charter import Charter
+
+    return draft.training.patience if isinstance(draft, Charter) else None
 
 
 def _drafted(
-    folder: Path, home: "Home", wishes: _Wishes, desk: "DraftStore", before: "BaseCharter | None"
+    folder: Path, home: "Home", options: _DraftOptions, store: "DraftStore", before: "BaseCharter | None"
 ) -> "BaseCharter":
     """Return a draft without members, whose files are in `folder`: a given one, the earlier one, or a new one."""
     from p2pfl.core.charter import Charter, ConsortiumCharter
@@ -202,16 +226,16 @@ def _drafted(
     from p2pfl.tables.read_options import options_of
 
     table = before.task.table if isinstance(before, Charter) else None
-    if wishes.target and (table is None or table.target.column != wishes.target):
-        drafted = draft_table(Path(home.data["path"]), wishes.target, options_of(home.data))
+    if options.target and (table is None or table.target.column != options.target):
+        drafted = draft_table(Path(home.data["path"]), options.target, options_of(home.data))
         for line in drafted.review:
             say(f"- {line}")
         say("these columns come from your file, with rounded ranges; all whom you invite will see them")
         return draft_charter(folder, "federation", "tabular", {}, table=drafted.terms)
-    if wishes.charter is None and before is None:
+    if options.charter is None and before is None:
         say("without --target, this consortium has no task of its own: its members propose jobs")
         return ConsortiumCharter(name="federation")
-    path = desk.path if wishes.charter is None else charter_file(wishes.charter)
+    path = store.path if options.charter is None else charter_file(options.charter)
     draft = load_any_charter(path)
     for name in files_of(draft):
         if not is_plain_name(name):
@@ -224,21 +248,21 @@ def _without_members(draft: "BaseCharter") -> "BaseCharter":
     return draft.model_copy(update={"members": (), "signatures": {}, "salts": {}})
 
 
-def _invitation(home: "Home", desk: "DraftStore") -> "Invitation":
+def _invitation(home: "Home", store: "DraftStore") -> "Invitation":
     """Return the invitation to a draft. It is made once, and kept beside the draft."""
     from p2pfl.core.invitation import CHANNEL_BYTES, SECRET_BYTES, Invitation
 
-    draft, addresses = desk.read(), tuple(home.config.announce)
-    if (known := desk.invitation) is not None:
+    draft, addresses = store.read(), tuple(home.config.announce)
+    if (known := store.invitation) is not None:
         own = draft.member(home.config.name)
         if own is not None and own.peer_id == known.peer:  # its address may have been corrected, or the draft
             known = replace(known, federation=draft.name, addresses=addresses, suite=draft.security.suite)
-            desk.keep(known)
+            store.keep(known)
         return known
     # Peers that run accept only connections under their charter.
     channel = os.urandom(CHANNEL_BYTES) if draft.continues is None else bytes.fromhex(draft.continues)
     made = Invitation(
         draft.name, home.identity().peer_id, addresses, draft.security.suite, channel, os.urandom(SECRET_BYTES)
     )
-    desk.keep(made)
+    store.keep(made)
     return made

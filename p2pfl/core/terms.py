@@ -369,8 +369,7 @@ class ExampleTerms(Settings):
         """Return the largest probability, at any member, that an example is in a step."""
         if self.samples_min is not None:
             return min(1.0, batch_size / self.samples_min)
-        assert self.rate is not None
-        return self.rate
+        return self.rate or 1.0
 
 
 class PrivacyTerms(Settings):

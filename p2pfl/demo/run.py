@@ -42,9 +42,11 @@ from p2pfl.gossip.overlay.topology import overlay
 from p2pfl.gossip.round.rules import MIN_MASKED
 from p2pfl.learning.credit import TABLE
 from p2pfl.learning.task import load_task, read_data
+from p2pfl.node.charter.noise_terms import with_noise
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.store import write_atomic
+from p2pfl.tables.draft import with_scales
 from p2pfl.tables.read_options import options_of
 
 DATA_FOLDER = "data"
@@ -79,7 +81,8 @@ class DemoSettings:
         parts: into how many random parts the model is divided, of which each round averages one.
         alpha: the Dirichlet concentration of the peers' shares of data; smaller values make them differ more.
         noise: in sums, as a multiple of `CLIP_NORM`; 0 for none, or for what `epsilon` needs if that is set.
-        epsilon: the privacy budget at a delta of 1e-5; 0 for what all rounds spend.
+        epsilon: the privacy budget at a delta of 1e-5; 0 for what all rounds spend. For the task `tabular` it is that
+            of each row, as in `p2pfl propose`; for other tasks that of a member's whole data.
         example_noise: in gradients, as a multiple of `EXAMPLE_CLIP`; 0 for none.
         chaos: whether peers are killed, frozen and disconnected during the run.
         liar: what the second peer does, see `p2pfl.simulation.liars.LIES`; `none` for a run to compare with; empty for
@@ -114,6 +117,16 @@ class DemoSettings:
     target: str = ""
     reading: Mapping[str, Any] | None = None
     patience: int | None = None
+
+    @property
+    def has_noise_for_rows(self) -> bool:
+        """Whether the run has the noise that `p2pfl propose` drafts for a table."""
+        return self.task == "tabular" and bool(self.epsilon) and not self.noise
+
+    @property
+    def has_noise_in_sums(self) -> bool:
+        """Whether noise protects each member's whole data."""
+        return bool(self.noise or self.epsilon) and not self.has_noise_for_rows
 
 
 class View(Protocol):
@@ -183,14 +196,12 @@ def _verify_data(settings: DemoSettings) -> None:
 
 
 def _verify_noise(settings: DemoSettings) -> None:
-    if (settings.noise or settings.epsilon) and not settings.masks:
+    if settings.has_noise_in_sums and not settings.masks:
         raise InvalidConfig("--noise and --epsilon need masked sums; leave out --no-masks")
     if settings.example_noise < 0:
         raise InvalidConfig(f"--example-noise: must not be negative, but is {settings.example_noise:g}")
     if settings.example_noise and settings.task == "tabular":
-        raise InvalidConfig(
-            "--example-noise: not possible with the task tabular, which first shares statistics without noise"
-        )
+        raise InvalidConfig("--example-noise: not possible with the task tabular; give --epsilon in its place")
     if settings.noise < 0 or not 0 <= settings.epsilon <= MAX_EPSILON:
         raise InvalidConfig(f"--noise must not be negative, and --epsilon must be 0 to {MAX_EPSILON:g}")
 
@@ -210,27 +221,21 @@ def _make(path: Path) -> bool:
     return True
 
 
-def _clip_norm(settings: DemoSettings) -> float:
-    if settings.noise or settings.epsilon:
-        return CLIP_NORM
-    return LIARS_CLIP_NORM if settings.liar else 0.0
-
-
 def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     source = _bring_task(path, settings.task)
     terms = {
-        "training": {
-            "rounds": settings.rounds,
-            **({} if settings.target else {"local_steps": settings.local_steps, "batch_size": settings.batch_size}),
-            "clip_norm": _clip_norm(settings),
-            **_patience(settings),
-        },
+        "training": _training(settings),
         "averaging": _averaging(settings),
         "security": {"suite": settings.suite},
         "deadlines": CHAOS_DEADLINES if settings.chaos else _deadlines(settings.peers),
     }
     table, data, notes = _table_and_data(path, settings)
-    terms |= _privacy(settings, partial(_fewest_examples, source, path, data))
+    if table is not None and settings.has_noise_for_rows:
+        terms = with_noise(terms, settings.epsilon)
+        first_table = path / DATA_FOLDER / Path(data[0]["path"]).name  # the first peer stands for the proposer
+        table = TableTerms.model_validate(with_scales(table.model_dump(exclude_none=True), first_table))
+    else:
+        terms |= _privacy(settings, partial(_fewest_examples, source, path, data))
     addresses = gated_addresses(settings.peers) if settings.chaos else None
     # From the seed, so that equal seeds give equal groups. In a demo no member has to distrust another.
     salts = [hashlib.sha256(f"p2pfl/demo/{settings.seed}/{index}".encode()).digest() for index in range(settings.peers)]
@@ -242,6 +247,20 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     chosen = {name: value for name, value in asdict(settings).items() if value is not None}
     write_atomic(path / "settings.toml", tomlkit.dumps({"p2pfl": __version__, **chosen}).encode())
     return replace(federation, notes=notes)
+
+
+def _training(settings: DemoSettings) -> dict[str, Any]:
+    """Return the charter's `[training]`, without what its draft is to choose."""
+    training: dict[str, Any] = {"rounds": settings.rounds}
+    if not settings.target and not settings.has_noise_for_rows:
+        training |= {"local_steps": settings.local_steps, "batch_size": settings.batch_size}
+    if settings.has_noise_in_sums:
+        training["clip_norm"] = CLIP_NORM
+    elif settings.liar:
+        training["clip_norm"] = LIARS_CLIP_NORM
+    if settings.patience is not None or not settings.target or settings.liar:
+        training["patience"] = settings.patience or None
+    return training
 
 
 def _deadlines(peers: int) -> dict[str, float]:
@@ -300,7 +319,7 @@ def _fewest_examples(source: str, path: Path, data: Sequence[Mapping[str, Any]])
 
 def _noise_in_sums(settings: DemoSettings) -> dict[str, Any]:
     """Return the settings of noise in sums, sized so that one member of a group may be absent."""
-    if not settings.noise and not settings.epsilon:
+    if not settings.has_noise_in_sums:
         return {}
     noise, epsilon = settings.noise, settings.epsilon
     noise = noise or noise_for(settings.rounds, epsilon, DELTA)
@@ -308,12 +327,6 @@ def _noise_in_sums(settings: DemoSettings) -> dict[str, Any]:
     fewest = settings.peers // max(1, settings.peers // min(settings.group_size, settings.peers))
     survivors = {"survivors": fewest - 1} if settings.topology == "groups" and fewest > MIN_MASKED else {}
     return {"noise": noise, "epsilon": epsilon, "delta": DELTA, **survivors}
-
-
-def _patience(settings: DemoSettings) -> dict[str, int | None]:
-    """Return the charter's `training.patience`, unless its draft is to choose it."""
-    is_left_open = settings.patience is None and settings.target and not settings.liar
-    return {} if is_left_open else {"patience": settings.patience or None}
 
 
 def _averaging(settings: DemoSettings) -> dict[str, Any]:

@@ -64,10 +64,16 @@ CONTRIBUTIONS = (
         "with_contributions",
         "Estimate what each member contributes",
         "flag",
-        "All then see how good each one's data is.",
+        "All then see how good each one's data is, and the training has no noise.",
     ),
     Field("contributions.fee", "Fee of each member", "number", "With contributions. No money moves.", is_rare=True),
     Field("contributions.price", "What a member earns for each round", "number", is_rare=True),
+)
+EPSILON = Field(
+    "epsilon",
+    "Privacy budget (epsilon)",
+    "text",
+    "Leave it empty for 3. A larger one protects each row less, and costs less accuracy. Write none for no noise.",
 )
 MODELS = {"": "the usual one", "regression": "regression", "trees": "trees"}
 CONSENTS = {
@@ -94,7 +100,8 @@ FORMS = {
     "trees": Form("Boosted trees", "A strong model for tables, from exact sums.", (
         TARGET, COLUMNS, Field("trees", "Number of trees", "whole", is_rare=True), *STUDY)),
     "training": Form("Training", "A neural network that predicts a column.", (
-        TARGET, COLUMNS, *CONTRIBUTIONS, Field("training.rounds", "Rounds", "whole", is_rare=True), FEWEST)),
+        TARGET, COLUMNS, EPSILON, *CONTRIBUTIONS, Field("training.rounds", "Rounds", "whole", is_rare=True),
+        FEWEST)),
     "vertical": Form("Vertical job", "For members with different columns about the same people.", (
         Field("action", "What to do", "choice", choices=ACTIONS), IDS,
         Field("target", "Column to predict", "column", "Only for a model."), OWN_COLUMNS,
@@ -138,7 +145,8 @@ def _value(field: Field, given: list[str]) -> object:
                 return number
         except (ValueError, OverflowError):
             pass
-        raise InvalidConfig(f"{field.label}: must be a {'whole ' * (field.kind == 'whole')}number")
+        wanted = "a whole number" if field.kind == "whole" else "a number"
+        raise InvalidConfig(f"{field.label}: must be {wanted}")
     return given if field.kind in ("columns", "members", "choices") else field.kind == "flag" or given[0]
 
 

@@ -8,6 +8,7 @@ import pytest
 from p2pfl.commands.agreeing import join_draft
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.invitation import Invitation, read_invitation, text_of_mail
+from p2pfl.demo.run import DemoSettings, prepare_demo
 from p2pfl.node.charter.drafts import DraftStore
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import load_any_charter, load_charter
@@ -36,6 +37,7 @@ def _elsewhere(tmp_path, monkeypatch):
         ("replay --seed 1 --save out --round 1", "--round"),
         ("charter new fed --topology ring --regroup never", "--regroup"),
         ("demo --topology ring --group-size 3", "--group-size"),
+        ("demo --epsilon three", "--epsilon"),
         ("invite a --member b --charter fed --target x", "--target"),
         ("privacy fed --config a", "--config"),
         ("init a --announce 0.0.0.0:4001", "--announce"),
@@ -119,3 +121,39 @@ def test_an_invitation_is_found_in_a_saved_mail(saved):
 def test_the_help_shows_no_type_for_a_flag(capsys):
     run("change", "--help")
     assert not {"<bool>", "<list[str]>"} & {*capsys.readouterr().out.split()}
+
+
+def _write_ages():
+    rows = (f"{20 + number % 50},{'xy'[number % 2]}" for number in range(200))
+    Path("t.csv").write_text("\n".join(["age,purpose", *rows]))
+
+
+def test_an_invitation_has_noise_only_if_asked_and_it_follows_the_settings():
+    _write_ages()
+    words = ("invite", "a", "--member", "b", "--member", "c", "--data", "t.csv", *addresses(), "--wait", "0")
+    path = Path("a/charter-1/charter.toml")
+    run(*words, "--target", "purpose", code=1)
+    assert load_charter(path).privacy is None
+    run(*words, "--epsilon", "3", code=1)
+    draft = load_charter(path)
+    assert (draft.privacy.examples.noise, draft.training.batch_size, draft.training.patience) == (4.29, 1024, None)
+    assert (draft.task.table.columns["age"].mean, draft.task.table.columns["age"].deviation) == (45, 10)
+    run(*words, "--set", "training.rounds=200", code=1)
+    assert load_charter(path).rounds == 200
+    run(*words, "--epsilon", "none", code=1)
+    assert (load_charter(path).privacy, load_charter(path).training.patience) == (None, 30)
+
+
+@pytest.mark.parametrize("task", ["--task digits", "--task tabular --data t.csv --target purpose"])
+def test_a_new_charter_has_noise_only_if_asked(task):
+    _write_ages()
+    run("charter", "new", "plain", *task.split())
+    assert load_charter(Path("plain/charter.toml")).privacy is None
+    run("charter", "new", "noisy", *task.split(), "--epsilon", "3")
+    assert load_charter(Path("noisy/charter.toml")).privacy.examples.noise == 4.29
+
+
+def test_a_demo_of_a_table_has_the_noise_of_a_proposal():
+    prepare_demo(Path("run"), DemoSettings(peers=3, task="tabular", epsilon=3.0))
+    charter = load_charter(Path("run/charter.toml"))
+    assert (charter.privacy.noise, charter.privacy.examples.noise, charter.training.batch_size) == (None, 4.29, 1024)

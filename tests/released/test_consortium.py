@@ -100,6 +100,8 @@ def run_job(mixed, release, proposer, keys):
 @pytest.mark.parametrize("proposer", [OLD, "bank-a"])
 def test_a_peer_of_the_release_trains_with_today_s(mixed, release, proposer):
     keys = {"target": "default", "training": {"rounds": 12}}
+    if proposer != OLD:  # as the manual says for members with that release
+        keys["task"] = "tabular@2"
     job = run_job(mixed, release, proposer, keys)
     folder = mixed.folders["bank-a"]
     quality = python(None, "-m", "p2pfl", "evaluate", folder, "--job", job.id)

@@ -35,7 +35,7 @@ from p2pfl.learning.trainers.trial import constant_buffers
 from p2pfl.learning.vector import flatten, layout, save_model, untrained
 from p2pfl.node.charter.change import with_settings
 from p2pfl.node.charter.cohorts import with_cohorts
-from p2pfl.node.charter.noise_terms import Epsilon, with_epsilon
+from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilon
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
@@ -179,7 +179,9 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
     return result.model_copy(update=changed)
 
 
-def change_epsilon(folder: Path, draft: Charter, epsilon: Epsilon, data: Mapping[str, Any]) -> Charter:
+def change_epsilon(
+    folder: Path, draft: Charter, epsilon: Epsilon, data: Mapping[str, Any], tell: Callable[[str], None]
+) -> Charter:
     """Return a draft with noise for each row, or without. If its scaling changes, its model is created again.
 
     Args:
@@ -187,6 +189,7 @@ def change_epsilon(folder: Path, draft: Charter, epsilon: Epsilon, data: Mapping
         draft: without members.
         epsilon: what `--epsilon` says.
         data: the drafter's `[data]`, whose table gives the means and deviations.
+        tell: is called with a line if the draft takes them.
 
     Raises:
         InvalidConfig: the task or a setting does not work with noise.
@@ -195,6 +198,8 @@ def change_epsilon(folder: Path, draft: Charter, epsilon: Epsilon, data: Mapping
     if epsilon != "none" and draft.task.all_member_rounds:
         path = Path(data["path"]) if "path" in data else None
         values["task"]["table"] = with_scales(values["task"]["table"], path, options_of(data))
+        if path is not None:
+            tell(f"- {SCALES_ARE_SEEN}")
     changed = validate(Charter, values, "draft")
     if changed.task != draft.task:
         changed = redraw_model(folder / CHARTER_FILE, changed, changed.model.seed or 0)

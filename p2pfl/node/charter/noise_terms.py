@@ -12,7 +12,7 @@ from typing import Any, Literal
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import least_noise
-from p2pfl.core.settings import merged, validate
+from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.terms import MAX_EPSILON, MAX_WITH_PATIENCE, TABULAR_3, ExampleTerms, TrainingTerms, can_stop
 from p2pfl.tables.draft import training_for
 
@@ -28,8 +28,15 @@ COST_OF_NOISE = (
     "noise protects each row, and costs accuracy, most of all with small tables; a larger --epsilon costs less, and "
     "with --epsilon none other members can rebuild rows"
 )
+SCALES_ARE_SEEN = "the numbers are scaled by your table's rounded means and deviations, which all members see"
 FEW_ROWS = 1000
 """With fewer rows at each member, noise costs much accuracy; see `docs/design/benchmarks.md`."""
+
+
+class _WithTraining(Settings):
+    """Gives a wrong key of `[training]` the name that it has in an error of the whole charter."""
+
+    training: TrainingTerms
 
 
 def epsilon_from(given: object) -> Epsilon | None:
@@ -104,8 +111,8 @@ def with_least_noise(terms: Mapping[str, Any]) -> dict[str, Any]:
     given = privacy.get("examples") if isinstance(privacy, dict) else None
     if not isinstance(given, dict) or given.get("rate") is None:
         return dict(terms)
-    examples = validate(ExampleTerms, {**given, "noise": 1.0}, "privacy.examples")
-    training = validate(TrainingTerms, terms.get("training", {}), "training")
+    examples = validate(ExampleTerms, {**given, "noise": 1.0}, "draft: privacy.examples")
+    training = validate(_WithTraining, {"training": terms.get("training", {})}, "draft").training
     return merged(terms, {"privacy": {"examples": {"noise": _least_noise(examples, training)}}})
 
 
@@ -136,7 +143,7 @@ def with_epsilon(charter: Charter, epsilon: Epsilon) -> dict[str, Any]:
     if epsilon != "none":
         refuse_noise_beside(task_against_noise(charter.task.source, charter.task.sha256))
     values = charter.model_dump(exclude_none=True)
-    if epsilon != "none" and _has_rate(charter):
+    if epsilon != "none" and charter.hides_examples:
         return with_least_noise(merged(values, {"privacy": {"examples": {"epsilon": epsilon}}}))
     if charter.budget is None:
         values.pop("privacy", None)
@@ -157,18 +164,13 @@ def plain_training(charter: Charter) -> TrainingTerms:
 
     Baselines train with it: the few steps that suit noise would make a model without noise look worse than it is.
     """
-    if not _has_rate(charter):
+    if not charter.hides_examples:
         return charter.training
     chosen = {key for key, value in TRAINING.items() if getattr(charter.training, key) != value}
     usual = {key: value for key, value in _usual_training(charter).items() if key not in chosen}
     if charter.training.rounds > MAX_WITH_PATIENCE:
         usual.pop("patience", None)
     return charter.training.model_copy(update=usual)
-
-
-def _has_rate(charter: Charter) -> bool:
-    examples = None if charter.privacy is None else charter.privacy.examples
-    return examples is not None and examples.rate is not None
 
 
 def _usual_training(charter: Charter) -> dict[str, Any]:
@@ -180,7 +182,7 @@ def _usual_training(charter: Charter) -> dict[str, Any]:
 
 def few_rows_notes(charter: Charter, rows: int) -> tuple[str, ...]:
     """Return a line for the operator of a member whose rows are few for the noise. It must not leave the member."""
-    if not _has_rate(charter) or rows >= FEW_ROWS:
+    if not charter.hides_examples or rows >= FEW_ROWS:
         return ()
     return (
         f"{rows} rows are few for a training with noise: they are protected like all others, but add little to the "

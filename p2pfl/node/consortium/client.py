@@ -181,13 +181,15 @@ class Consortium:
             tell: called with lines about the draft and this member's data.
             confirm: called before anything is signed; it raises to call the proposal off.
             settings: the same as `keys`.
-            **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`.
+            **keys: further keys of a job's file, such as `target="default"` or `training={"rounds": 20}`. A training
+                on a table has noise for each row at `epsilon=3`; give another number, or `epsilon="none"`.
 
         Raises:
             InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
         """
         values, beside, where = _values_of(job)
-        invited = None if members is None else [members] if isinstance(members, str) else list(members)
+        members = [members] if isinstance(members, str) else members
+        invited = None if members is None else list(members)
         given = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
         values = merged(
             merged(values, settings or {}), keys | {key: each for key, each in given.items() if each is not None}

@@ -30,8 +30,7 @@ _TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar
 def oldest_release(charter: BaseCharter) -> tuple[str, str]:
     """Return the oldest release that can read a charter, and why none before it can; no reason for the first."""
     if isinstance(charter, Charter):
-        examples = None if charter.privacy is None else charter.privacy.examples
-        if examples is not None and examples.rate is not None:
+        if charter.hides_examples:
             return "0.3.0", "it has privacy.examples.rate"
         if charter.task.is_tabular_3:
             return "0.3.0", "it has version 3 of the task tabular"

@@ -21,7 +21,7 @@ def propose(banks, *file, **values):
 def test_a_table_needs_no_file_and_leaves_room_for_other_members_rows(banks):
     with (banks.folders["bank-b"] / "loans.csv").open("a") as file:
         file.write(",900000,0.5,east,no\n")
-    job = propose(banks, target="default", columns=["age", "income", "region"])
+    job = propose(banks, target="default", columns=["age", "income", "region"], epsilon="none")
     summary = job.summary()
     assert summary.reads == "all rows of your table: age, income, region, to predict default"
     assert "under masks" in summary.sends
@@ -34,7 +34,7 @@ def test_a_table_needs_no_file_and_leaves_room_for_other_members_rows(banks):
 
 
 def test_a_member_whose_numbers_do_not_fit_learns_each_column_and_what_to_do(banks):
-    job = propose(banks, target="default", columns=["age", "income"])
+    job = propose(banks, target="default", columns=["age", "income"], task="tabular@2")
     with (banks.folders["bank-b"] / "loans.csv").open("a") as file:
         file.write("5000,900000000,0.5,east,no\n" * 30)
     with pytest.raises(InvalidConfig, match=r"'age': outside.*'income': outside.*proposed again with a wider range$"):
@@ -45,7 +45,9 @@ def test_a_range_that_is_set_replaces_the_drafted_one_in_what_is_printed(banks, 
     folder = banks.folders["bank-a"]
     with (folder / "loans.csv").open("a") as file:
         file.write("900,900000,0.5,north,no\n")
-    said = p2pfl("propose", folder, "--target", "default", "--set", "task.table.columns.income.high=500000")
+    said = p2pfl(
+        "propose", folder, "--target", "default", "--epsilon", "none", "--set", "task.table.columns.income.high=500000"
+    )
     assert [line.split(":")[0] for line in said.splitlines() if "drafted range" in line] == ["- age"]
     assert "'income': outside 0 to 500000 in row 201" in said
 
@@ -90,7 +92,7 @@ def test_two_members_train_only_without_masks_which_no_policy_approves(banks):
 
 def test_a_full_batch_is_a_warning(banks):
     with pytest.warns(UserWarning, match="has no randomness"):
-        propose(banks, target="default", training={"batch_size": 160}).approve()
+        propose(banks, target="default", epsilon="none", training={"batch_size": 160}).approve()
 
 
 def test_a_large_delta_buys_no_smaller_cost(banks):

@@ -1,0 +1,198 @@
+"""The terms that a proposer gets: noise for each row by default, and what changes or excludes it."""
+
+import shutil
+
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.charter.noise_terms import few_rows_notes, plain_training
+from p2pfl.node.disk.first_release import oldest_release
+from p2pfl.node.disk.run_files import AVERAGE_FILE
+from p2pfl.web.forms import job_of
+from tests.living import make_consortium
+from tests.node.consortium.offline import Offline
+from tests.node.homes import TASK
+
+VERSION_2 = list(BUILT_IN["tabular"])[1]
+OWN_PRIVACY = {"examples": {"noise": 2.0, "clip": 0.5, "epsilon": 6.0, "samples_min": 100}}
+EXCLUDING = [
+    {"training": {"patience": 5}},
+    {"training": {"algorithm": "local-sgd"}},
+    {"task": {"table": {"scaling": "session"}}},
+    {"contributions": True},
+    {"task": "tabular@2"},
+    {"task": {"sha256": VERSION_2}},
+]
+
+
+def propose(banks, *file, told=None, **values):
+    return banks["bank-a"].propose(*file, tell=print if told is None else told.append, **values)
+
+
+def terms(banks, *file, **values):
+    return propose(banks, *file, **values).terms().charter
+
+
+def finished(banks, **values):
+    """Return a job that counts as done, with its initial model as its result."""
+    job = propose(banks, target="default", **values)
+    banks.carry()
+    for name in ("bank-b", "bank-c"):
+        banks[name].job(job.id).approve(tell=print)
+    banks.carry()
+    own = job.terms()
+    (own.folder / "run").mkdir(exist_ok=True)
+    shutil.copy(own.files / own.charter.model.file, own.folder / "run" / AVERAGE_FILE)
+    banks.run(job)
+    return job
+
+
+def test_a_table_gets_noise_for_each_row_without_any_setting(banks):
+    told = []
+    charter = terms(banks, target="default", told=told)
+    examples, training = charter.privacy.examples, charter.training
+    assert (examples.epsilon, examples.delta, examples.clip, examples.rate, examples.noise) == (3, 1e-5, 1, 0.25, 4.29)
+    assert (charter.rounds, training.local_steps, training.batch_size, training.patience) == (60, 2, 1024, None)
+    assert charter.task.is_tabular_3
+    assert charter.model.seed == 0
+    income = charter.task.table.columns["income"]  # evenly from 20,000 to 90,000
+    assert (income.mean, income.deviation) == (55_000, 20_000)
+    assert any("costs accuracy" in line for line in told)
+    assert any("bank-b, bank-c must run p2pfl 0.3.0" in line and "tabular@2" in line for line in told)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"epsilon": 8},
+        {"epsilon": "0.5"},
+        {"training": {"rounds": 200}},
+        {"training": {"local_steps": 5, "batch_size": 64}},
+        {"privacy": {"examples": {"rate": 0.5, "delta": 1e-7}}},
+        {"privacy": {"examples": {"epsilon": 1}}},
+        {"members": ["bank-b"], "averaging": {"masks": "off"}},
+    ],
+)
+def test_the_noise_is_the_least_that_pays_for_all_rounds(banks, values):
+    charter = terms(banks, target="default", **values)
+    budget = charter.example_budget
+    assert charter.rounds == charter.training.rounds
+    assert budget.spent(charter.rounds * budget.steps) == pytest.approx(budget.epsilon, rel=0.02)
+
+
+def test_the_command_a_file_and_the_page_take_epsilon(banks, p2pfl, tmp_path):
+    p2pfl("propose", banks.folders["bank-a"], "--target", "default", "--epsilon", "8")
+    (view,) = banks["bank-a"].views()
+    assert banks["bank-a"].job(view.id).terms().charter.privacy.examples.epsilon == 8
+    (tmp_path / "job.toml").write_text('target = "default"\nepsilon = "none"\n')
+    assert terms(banks, tmp_path / "job.toml").privacy is None
+    form = {"target": ["default"], "members": ["bank-b", "bank-c"]}
+    assert terms(banks, job_of("training", form | {"epsilon": ["1.5"]})[0]).privacy.examples.epsilon == 1.5
+    assert terms(banks, job_of("training", form | {"epsilon": [""]})[0]).privacy.examples.epsilon == 3
+
+
+def test_baselines_train_like_a_job_without_noise(banks):
+    plain = terms(banks, target="default", epsilon="none", training={"batch_size": 256})
+    assert (plain.privacy, plain.task.table.scaling, plain.training.patience) == (None, "session", 30)
+    assert plain_training(terms(banks, target="default")) == plain.training
+    assert plain_training(terms(banks, target="default", training={"local_steps": 7})).local_steps == 7
+
+
+@pytest.mark.parametrize("values", EXCLUDING)
+def test_a_setting_that_excludes_noise_wins_unless_epsilon_is_named(banks, values):
+    told = []
+    assert terms(banks, target="default", told=told, **values).privacy is None
+    assert any("has no noise" in line for line in told)
+    with pytest.raises(InvalidConfig, match="epsilon does not work with"):
+        propose(banks, target="default", epsilon=3, **values)
+
+
+def test_an_initial_model_without_noise_keeps_its_scaling(banks):
+    earlier = propose(banks, target="default", epsilon="none").terms()
+    charter = terms(banks, target="default", model={"file": str(earlier.files / earlier.charter.model.file)})
+    assert (charter.privacy, charter.model.seed) == (None, None)
+
+
+def test_own_privacy_is_kept(banks):
+    charter = terms(banks, target="default", privacy=OWN_PRIVACY, training={"batch_size": 10})
+    assert charter.privacy.examples.model_dump(exclude_defaults=True) == OWN_PRIVACY["examples"]
+    assert charter.training.local_steps == 4
+
+
+@pytest.mark.parametrize(
+    ("values", "fault"),
+    [
+        *(({"epsilon": bad}, "give a number above 0") for bad in (0, -1, 129, "nan", "three", True, [3], 10**400)),
+        ({"epsilon": 1e-4}, "too small for 120 local steps"),
+        ({"epsilon": 3, "privacy": OWN_PRIVACY}, "both epsilon and"),
+        ({"epsilon": "none", "privacy": {"examples": {"clip": 2}}}, "both epsilon = none and"),
+        ({"training": {"rounds": "many"}}, "rounds"),
+        ({"task": "tabular@9"}, "has no version '9'"),
+    ],
+)
+def test_a_wrong_epsilon_is_refused(banks, values, fault):
+    with pytest.raises(InvalidConfig, match=fault):
+        propose(banks, target="default", **values)
+
+
+def test_naming_a_version_gives_terms_that_release_0_2_reads(banks):
+    assert oldest_release(terms(banks, target="default", task="tabular@2", epsilon="none"))[0] == "0.2.0"
+    assert oldest_release(terms(banks, target="default", epsilon="none"))[0] == "0.3.0"
+
+
+def test_a_task_of_ones_own_has_noise_only_if_asked(banks, tmp_path):
+    (tmp_path / "own.py").write_text(TASK.format(inputs=3), "utf-8")
+    task = f"{tmp_path / 'own.py'}:Größe"
+    assert terms(banks, task=task).privacy is None
+    noisy = terms(banks, task=task, epsilon=3)
+    assert (noisy.privacy.examples.noise, noisy.model.seed) == (4.29, None)
+
+
+def test_a_continued_training_keeps_its_noise_which_follows_the_new_terms(banks):
+    earlier = finished(banks)
+    shorter = terms(banks, continues=earlier, training={"rounds": 10})
+    assert (shorter.privacy.examples.epsilon, shorter.rounds, shorter.model.seed) == (3, 10, None)
+    assert shorter.example_budget.spent(20) == pytest.approx(3, rel=0.01)
+    assert terms(banks, continues=earlier, training={"rounds": 200}).rounds == 200
+    assert terms(banks, continues=earlier, epsilon=8).example_budget.spent(120) == pytest.approx(8, rel=0.01)
+    plain = terms(banks, continues=earlier, epsilon="none")
+    assert (plain.privacy, plain.training.local_steps, plain.training.patience) == (None, 4, 30)
+
+
+def test_a_continued_training_keeps_its_lack_of_noise(banks):
+    earlier = finished(banks, epsilon="none")
+    assert terms(banks, continues=earlier).privacy is None
+    with pytest.raises(InvalidConfig, match="propose a new training"):
+        propose(banks, continues=earlier, epsilon=3)
+
+
+def test_noise_on_a_model_without_it_does_not_cover_that_model(banks):
+    earlier, told = finished(banks, epsilon="none", task={"table": {"scaling": "charter"}}), []
+    assert terms(banks, continues=earlier, epsilon=3, told=told).privacy.examples.noise == 4.29
+    assert any("earlier model was trained without noise" in line for line in told)
+
+
+def test_a_column_that_few_rows_fill_gets_a_scale_that_does_not_show_them(banks):
+    scales = []
+    for amount in (7, 900):
+        rows = [f"{number},{amount if number < 9 else 0},{'yes' if number % 3 else 'no'}\n" for number in range(90)]
+        (banks.folders["bank-a"] / "loans.csv").write_text("age,fine,default\n" + "".join(rows))
+        ranges = {"table": {"columns": {"fine": {"low": 0, "high": 1000}}}}
+        fine = terms(banks, target="default", task=ranges).task.table.columns["fine"]
+        scales.append((fine.mean, fine.deviation))
+    assert scales == [(0, 200), (0, 200)]
+
+
+def test_a_member_with_few_rows_is_told_what_to_expect(banks):
+    charter = terms(banks, target="default")
+    assert "200 rows are few" in few_rows_notes(charter, 200)[0]
+    assert few_rows_notes(charter, 5000) == ()
+
+
+def test_several_groups_get_cohorts_that_work_for_each_number_of_members(tmp_path):
+    banks = Offline(make_consortium(tmp_path, ["bank-a", *(f"bank-{number}" for number in range(11))]))
+    small = {"target": "default", "averaging": {"group_size": 4}}
+    assert terms(banks, **small).averaging.regroup == "never"
+    assert terms(banks, **small, min_members=8).averaging.regroup == "each-round"
+    assert terms(banks, target="default").averaging.regroup == "each-round"
