@@ -47,7 +47,7 @@ COMMANDS = [
     ["vertical"],
     *(["vertical", name] for name in ("count", "match", "train", "transfer", "rehearse")),
     ["data"],
-    *(["data", name] for name in ("describe", "check")),
+    *(["data", name] for name in ("describe", "check", "reading")),
     ["scenario"],
     *(["scenario", name] for name in ("list", "explain")),
     *([name] for name in ("simulate", "sweep", "compare")),

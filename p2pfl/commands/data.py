@@ -12,7 +12,11 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted
 
 if TYPE_CHECKING:
+    from p2pfl.core.table_terms import TableTerms
+    from p2pfl.tables.faults import Fault
+    from p2pfl.tables.notes import Note
     from p2pfl.tables.profile import ColumnProfile
+    from p2pfl.tables.read_options import ReadOptions
 
 data_app = typer.Typer(
     help="Describe a member's table to the others, and check it before the member takes part.",
@@ -54,7 +58,7 @@ def data_describe(
     save_summary(path, described.summary)
     for note in described.notes:
         say(f"- {note}")
-    if any("reading." in note for note in described.notes):
+    if any(note.setting for note in described.notes):
         say(READ_HINT)
     columns = described.summary.columns.values()
     unused = sum(column.kind == "unused" for column in columns)
@@ -69,29 +73,110 @@ def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = No
     Prints a line for each problem; the exit code is 2 if there are any. The data stays on this machine.
     """
     from p2pfl.node.disk.charter_file import load_charter
+
+    task = load_charter(charter).task
+    if task.table is None:
+        raise InvalidConfig(f"{charter}: describes no table (task.table), so there is nothing to check a file against")
+    if task.is_tabular_3:
+        _show_translation(data, task.table, answers_of(config, read), config)
+    else:
+        _show_check(data, task.table, answers_of(config, read))
+    say("next: set path under [data] in peer.toml to this file, then run p2pfl doctor FOLDER")
+
+
+@data_app.command("reading", epilog="Next: overrule an answer with reading under [data] in peer.toml.")
+def data_reading(
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The member's folder, or its peer.toml.")],
+    dataset: Annotated[str, typer.Option(help="The data set, by its name in peer.toml.")] = "default",
+    again: Annotated[bool, typer.Option("--again", help="Guess again, from the tables as they are now.")] = False,
+) -> None:
+    """Show how a member's tables are read in trainings with noise: encoding, delimiter, decimal marks and more.
+
+    These answers are guessed once and kept, so that no row changes how another one is read.
+    """
+    from p2pfl.node.disk.home import open_home
+    from p2pfl.node.disk.kept_answers import guess_again, kept_answers, misfit_warnings, tables_of
+    from p2pfl.tables.answers import described
+    from p2pfl.tables.read_options import options_of
+
+    home = open_home(folder)
+    data = home.dataset(dataset).data
+    options = options_of(data)
+    tables = tables_of(data)
+    if not tables:
+        raise InvalidConfig(f"the data set {dataset} names no table; give it a path in peer.toml")
+    for table in tables:
+        answers = guess_again(home.path, table, options) if again else kept_answers(home.path, table, options)
+        say(f"{table}: {counted(len(answers.names), 'column')}")
+        for line in described(answers):
+            say(f"  {line}")
+        for line in _overruled(options):
+            say(f"  overruled by {line}")
+        for warning in misfit_warnings(home.path, table, options):
+            say(f"warning: {warning}")
+
+
+def _overruled(options: "ReadOptions") -> Iterator[str]:
+    """Yield the member's own answers that take the place of guessed ones."""
+    from p2pfl.tables.read_options import setting
+
+    for key in ("decimal", "dates"):
+        if answer := getattr(options, key):
+            yield f'reading.{key} = "{answer}"'
+        for name, column in options.columns.items():
+            if answer := getattr(column, key):
+                yield setting(name, key, f'"{answer}"')
+
+
+def _show_check(path: Path, terms: "TableTerms", options: "ReadOptions") -> None:
     from p2pfl.tables.check import check_table
 
-    table = load_charter(charter).task.table
-    if table is None:
-        raise InvalidConfig(f"{charter}: describes no table (task.table), so there is nothing to check a file against")
-    found = check_table(data, table, answers_of(config, read), with_inputs=False)
-    for line in _lines(found.profiles):
+    checked = check_table(path, terms, options, with_inputs=False)
+    warnings = [warning for profile in checked.profiles for warning in profile.warnings]
+    _show(checked.profiles, checked.notes, warnings, checked.problems, checked.unread)
+    if checked.faults:
+        raise InvalidConfig(f"{path}: does not fit the charter: {counted(len(checked.faults), 'problem')}")
+    say(f"{path}: fits the charter: {checked.rows} rows")
+
+
+def _show_translation(path: Path, terms: "TableTerms", options: "ReadOptions", config: Path | None) -> None:
+    """Show a table as version 3 of the task reads it; with a member's folder, by the answers that are kept there."""
+    from p2pfl.node.disk.home import open_home
+    from p2pfl.node.disk.kept_answers import kept_answers, misfit_warnings
+    from p2pfl.tables.translate import translate_table
+
+    warnings = []
+    if config is not None:
+        folder = open_home(config).path
+        warnings = misfit_warnings(folder, path, options)
+        options = options.model_copy(update={"kept": {str(path): kept_answers(folder, path, options)}})
+    table = translate_table(path, terms, options)
+    warnings += [note for note in table.notes if note.is_warning]
+    _show(table.profiles, [note for note in table.notes if not note.is_warning], warnings, (), table.unread)
+    if not len(table.targets):
+        raise InvalidConfig(f"{path}: no row has a usable target; see the warnings")
+    say(f"{path}: fits the charter: {len(table.targets)} rows")
+
+
+def _show(
+    profiles: Sequence["ColumnProfile"],
+    notes: Sequence["Note"],
+    warnings: Sequence["Note"],
+    faults: Sequence["Fault"],
+    unread: Sequence[str],
+) -> None:
+    for line in _lines(profiles):
         say(line)
-    for note in found.notes:
+    for note in notes:
         say(f"read: {note}")
-    for warning in (warning for profile in found.profiles for warning in profile.warnings):
+    for warning in warnings:
         say(f"warning: {warning}")
-    for fault in found.faults:
-        say(f"- {fault}")
-    if found.unread:
-        say(f"ignored columns, which the charter does not name: {_names(found.unread)}")
-    warnings = [warning for profile in found.profiles for warning in profile.warnings]
-    if any("reading." in line for line in (*found.faults, *warnings)):
+    for fault in faults:
+        say(f"- {fault.line}")
+    if unread:
+        say(f"ignored columns, which the charter does not name: {_names(unread)}")
+    if any(fault.setting for fault in faults) or any(warning.setting for warning in warnings):
         say(READ_HINT)
-    if found.faults:
-        raise InvalidConfig(f"{data}: does not fit the charter: {counted(len(found.faults), 'problem')}")
-    say(f"{data}: fits the charter: {found.rows} rows")
-    say("next: set path under [data] in peer.toml to this file, then run p2pfl doctor FOLDER")
 
 
 def _names(names: Iterable[str]) -> str:
@@ -114,4 +199,8 @@ def _lines(profiles: Sequence["ColumnProfile"]) -> Iterator[str]:
 
 
 def _percent(share: float | None) -> str:
-    return "" if share is None else "-" if not share else "< 0.1 %" if share < 0.001 else f"{100 * share:.1f} %"
+    if share is None:
+        return ""
+    if not share:
+        return "-"
+    return "< 0.1 %" if share < 0.001 else f"{100 * share:.1f} %"

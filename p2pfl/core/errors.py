@@ -26,6 +26,12 @@ class P2pflError(Exception):
         else:
             self.problem, _, self.advice = str(args[0] if args else "").partition("; ")
 
+    def rename(self, old: str, new: str) -> None:
+        """Put another name in place of one that means nothing to the reader, such as a temporary file's."""
+        self.problem = self.problem.replace(old, new)
+        self.advice = self.advice.replace(old, new)
+        self.args = (str(self).replace(old, new),)
+
 
 class LocalError(P2pflError):
     """The caller passed a wrong argument."""

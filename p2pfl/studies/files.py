@@ -20,6 +20,7 @@ from p2pfl.tables.columns import Columns, read_columns
 from p2pfl.tables.draft import draft_terms
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING
+from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN, ColumnSummary, describe_table
 from p2pfl.tables.table import Table, read_column, read_table
@@ -35,7 +36,7 @@ def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[St
 
     def usable() -> Schema:
         terms, review = draft_terms(paths, None, options)
-        notes.extend(line for line in review if ": left out: " in line)
+        notes.extend(note for note in review if note.kind == "column_left_out")
         return terms
 
     study = study.completed(usable)
@@ -45,9 +46,8 @@ def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[St
     files = [_opened(path, needs.names(), options) for path in paths]
     described = [describe_table(path, None, options, needs.names()) for path in paths]
     # Of the notes, only those matter here that say how to have a column read otherwise.
-    notes += dict.fromkeys(
-        note for each in described for note in each.notes if ", set " in note and "if it is none" not in note
-    )
+    advice = (note for each in described for note in each.notes if note.setting and note.column)
+    notes += dict.fromkeys(note for note in advice if note.kind != "maybe_no_key")  # a study may name a key
     schema = {}
     for name in needs.names():
         seen = [each.summary.columns[name] for each in described]
@@ -142,7 +142,7 @@ def rows_of(table: Table) -> Rows:
     }
 
 
-def read_rows(path: Path, schema: Schema, options: ReadOptions) -> tuple[Rows, tuple[str, ...]]:
+def read_rows(path: Path, schema: Schema, options: ReadOptions) -> tuple[Rows, tuple[Note, ...]]:
     """Return a member's rows, and how its file was read.
 
     Raises:

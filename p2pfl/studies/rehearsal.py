@@ -115,8 +115,9 @@ def rehearse(
                     rare = [v for path in paths for v in unlisted(every, {name: terms}, path, options).get(name, ())]
                     notes.append(_rare_note(name, sorted(set(rare)), study.min_rows))
         except InvalidConfig as error:
-            raise InvalidConfig(str(error).replace(f"{folder}{os.sep}", "")) from error
-    told = [f"{name}: {note}" for name, (_, own) in read.items() for note in own if "counts as other" not in note]
+            error.rename(f"{folder}{os.sep}", "")
+            raise
+    told = [f"{name}: {note}" for name, (_, own) in read.items() for note in own if note.kind != "other"]
     try:
         answer = rehearse_rows(study, {name: rows for name, (rows, _) in read.items()}, tell)
     except InvalidConfig as error:

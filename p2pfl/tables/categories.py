@@ -5,12 +5,13 @@ from collections import Counter
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables.columns import Columns, TextColumn
-from p2pfl.tables.faults import MISSING_ADVICE, QUOTED_VALUES, Fault, listed, quoted, rows_text
+from p2pfl.core.text import counted
+from p2pfl.tables.columns import Columns, NoText, TextColumn
+from p2pfl.tables.faults import QUOTED_VALUES, Fault, listed, missing_advice, quoted, subject
 from p2pfl.tables.matching import exact_pattern, folded, folded_pattern, same_texts
 from p2pfl.tables.missing import ALL_MISSING, MARKS
+from p2pfl.tables.notes import Note, NoteKind
 from p2pfl.tables.numerals import NO, YES
 
 MISSING_CODE, UNKNOWN_CODE = -1, -2
@@ -19,38 +20,51 @@ MISSING_CODE, UNKNOWN_CODE = -1, -2
 
 def read_codes(
     columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool
-) -> tuple[NDArray[np.int64], NDArray[np.bool_], tuple[Fault, ...], tuple[str, ...]]:
+) -> tuple[NDArray[np.int64], NDArray[np.bool_], tuple[Fault, ...], tuple[Note, ...]]:
     """Return the position of each row's value among those of a category; other values come after them.
 
     Returns:
         The positions, int64 [rows], -1 if the row has none; which cells are missing, bool [rows]; what is wrong; and
         how cells were read where that is not plain.
     """
-    what, values = f"{'target' if is_target else 'column'} {name!r}", terms.values or ()
+    what = subject(name, is_target=is_target)
+    values = terms.values or ()
     try:
-        column = columns.text(name)
-    except InvalidConfig as error:
-        return np.full(len(columns), -1), np.zeros(len(columns), np.bool_), (Fault(str(error)),), ()
+        column = columns.text(name, values=values)
+    except NoText as error:
+        return np.full(len(columns), -1), np.zeros(len(columns), np.bool_), (Fault(error.problem, error.advice),), ()
+    places, notes = places_among(columns, column, terms)
+    missing = places == MISSING_CODE
+    unknown = places == UNKNOWN_CODE
+    faults: list[Fault] = []
+    if missing.any() and terms.missing == "refuse":
+        advice = missing_advice(is_target=is_target)
+        faults.append(Fault(f"{what}: missing in {columns.where(missing)}", advice, missing, f"{what}: missing"))
+    if unknown.any():
+        problem = f"{what}: {unknown_text(columns, column, unknown)}"
+        reason = f"{what}: a value that the charter does not have"
+        faults.append(Fault(problem, f"the charter has {listed(values)}", unknown, reason))
+    return places.clip(min=MISSING_CODE), missing, tuple(faults), tuple(notes)
+
+
+def places_among(columns: Columns, column: TextColumn, terms: ColumnTerms) -> tuple[NDArray[np.int64], list[Note]]:
+    """Return each row's position among a category's values, or one of the two codes above; and how cells were read."""
+    values = terms.values or ()
     meant, same = _codes(column.values, terms)
-    notes = [_told(same)] if same else []
+    notes = [Note("spelling", _told(same))] if same else []
     for code, text in enumerate(column.values):
         if text in (terms.missing_codes or ()) or (text in MARKS and text not in values and text not in same):
             how = "is read as missing" if meant[code] == MISSING_CODE else "counts as other"
-            notes.append(f"{text!r} {how} in {columns.where(column.codes == code)}")
+            kind: NoteKind = "missing" if meant[code] == MISSING_CODE else "other"
+            notes.append(Note(kind, f"{text!r} {how} in {columns.where(column.codes == code)}"))
     # The code of an empty cell is -1, which selects the last entry.
-    slots = np.array([*meant, MISSING_CODE], np.int64)[column.codes]
-    missing, unknown = slots == MISSING_CODE, slots == UNKNOWN_CODE
+    places = np.array([*meant, MISSING_CODE], np.int64)[column.codes]
     is_mark = np.array([text in MARKS for text in column.values] + [True])[column.codes]
-    if (others := (slots == len(values)) & ~is_mark).any():
-        notes.append(f"a value that the charter does not list counts as other in {columns.where(others)}")
-    faults: list[Fault] = []
-    if missing.any() and terms.missing == "refuse":
-        advice = MISSING_ADVICE[is_target]
-        faults.append(Fault(f"{what}: missing in {columns.where(missing)}; {advice}", missing, f"{what}: missing"))
-    if unknown.any():
-        line = f"{what}: {_unknown(columns, column, unknown)}; the charter has {listed(values)}"
-        faults.append(Fault(line, unknown, f"{what}: a value that the charter does not have"))
-    return slots.clip(min=MISSING_CODE), missing, tuple(faults), tuple(notes)
+    if (others := (places == len(values)) & ~is_mark).any():
+        notes.append(
+            Note("other", f"a value that the charter does not list counts as other in {columns.where(others)}")
+        )
+    return places, notes
 
 
 def _codes(texts: tuple[str, ...], terms: ColumnTerms) -> tuple[list[int], dict[str, str]]:
@@ -84,7 +98,7 @@ def code_patterns(terms: ColumnTerms) -> dict[int, str]:
     return patterns
 
 
-def _same_answers(found: tuple[str, ...], values: tuple[str, ...]) -> dict[str, str]:
+def _same_answers(texts: tuple[str, ...], values: tuple[str, ...]) -> dict[str, str]:
     """Return the charter's value for each text that says yes or no in other words, if the charter has just the two."""
     words = (YES | {"1"}, NO | {"0"})
     meant = [[value for value in values if folded(value) in each] for each in words]
@@ -93,7 +107,7 @@ def _same_answers(found: tuple[str, ...], values: tuple[str, ...]) -> dict[str, 
     return {
         text: mine[0]
         for each, mine in zip(words, meant, strict=True)
-        for text in found
+        for text in texts
         if folded(text) in each and text not in values
     }
 
@@ -109,13 +123,13 @@ def _told(same: dict[str, str]) -> str:
     return f"{read} is read as {meant}"
 
 
-def _unknown(columns: Columns, column: TextColumn, unknown: NDArray[np.bool_]) -> str:
+def unknown_text(columns: Columns, column: TextColumn, unknown: NDArray[np.bool_]) -> str:
     """Describe the values that are not in the charter, the most frequent first, with the first row of each."""
     codes, firsts, counts = np.unique(column.codes[unknown], return_index=True, return_counts=True)
     rows = columns.numbers_of_rows[unknown]
     order = sorted(range(len(codes)), key=lambda each: (-counts[each], firsts[each]))
     told = [
-        f"{quoted(column.values[codes[each]])} in {rows_text(int(counts[each]))} (first row {rows[firsts[each]]})"
+        f"{quoted(column.values[codes[each]])} in {counted(int(counts[each]), 'row')} (first row {rows[firsts[each]]})"
         for each in order[:QUOTED_VALUES]
     ]
     more = len(codes) - len(told)

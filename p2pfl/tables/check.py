@@ -9,7 +9,9 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.tables.columns import read_columns
+from p2pfl.tables.faults import Fault
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
+from p2pfl.tables.notes import Note
 from p2pfl.tables.profile import ColumnProfile, profile_of
 from p2pfl.tables.read_options import ReadOptions, current_options, remember_file
 from p2pfl.tables.table import Column, ReadColumn, notes_of, read_each, shape_faults, target_column
@@ -30,6 +32,7 @@ class CheckedTable:
             target was requested.
         notes: how the file was read, where that is not plain, one line each.
         profiles: what the model learns from each column, the target last.
+        problems: the `faults` as values.
     """
 
     rows: int
@@ -37,8 +40,9 @@ class CheckedTable:
     unread: tuple[str, ...] = ()
     inputs: NDArray[np.float32] | None = None
     targets: NDArray[np.int64] | NDArray[np.float32] | None = None
-    notes: tuple[str, ...] = ()
+    notes: tuple[Note, ...] = ()
     profiles: tuple[ColumnProfile, ...] = ()
+    problems: tuple[Fault, ...] = ()
 
 
 def check_table(
@@ -62,14 +66,17 @@ def check_table(
         with_inputs: whether to return inputs and targets, which take more memory than the check.
         clips_target: whether a target beyond the charter's range is returned as the nearer end.
     """
-    target, layout, places = terms.target.column, InputLayout.of(terms), places_of(terms)
+    target = terms.target.column
+    layout = InputLayout.of(terms)
+    places = places_of(terms)
     wanted = {name: terms.columns[name] for name in (*layout.numbers, *layout.categories)}
     if with_target:
         wanted[target] = target_column(terms.target)
     try:
         columns = read_columns(path, wanted, options or current_options())
     except InvalidConfig as error:
-        return CheckedTable(0, (str(error),))
+        fault = Fault(error.problem, error.advice, setting=getattr(error, "setting", None))
+        return CheckedTable(0, (fault.line,), problems=(fault,))
     inputs = np.zeros((layout.width, len(columns)), np.float32).T if with_inputs else None
 
     def use(read: ReadColumn) -> tuple[ReadColumn, ColumnProfile]:
@@ -81,18 +88,22 @@ def check_table(
         return replace(read, column=Column(read.column.terms, np.empty(0), np.empty(0, np.bool_))), profile
 
     used = read_each(columns, wanted, use, target)
-    found, profiles = [read for read, _ in used], tuple(profile for _, profile in used)
-    faults = [*shape_faults(columns, sorted(wanted)), *(fault for read in found for fault in read.faults)]
+    read = [column for column, _ in used]
+    profiles = tuple(profile for _, profile in used)
+    faults = [*shape_faults(columns, sorted(wanted)), *(fault for column in read for fault in column.faults)]
+    problems = tuple(replace(fault, problem=f"{path}: {fault.problem}") for fault in faults)
     unread = tuple(name for name in columns.names if name not in wanted and name != target)
-    lines, notes = tuple(f"{path}: {fault.line}" for fault in faults), notes_of(columns, found)
+    notes = notes_of(columns, read)
     remember_file(path.name, notes)
-    if lines or inputs is None:
-        return CheckedTable(len(columns), lines, unread, notes=notes, profiles=profiles)
-    targets = _targets(found[-1].column, clips_target) if with_target else None
+    if problems or inputs is None:
+        lines = tuple(fault.line for fault in problems)
+        return CheckedTable(len(columns), lines, unread, notes=notes, profiles=profiles, problems=problems)
+    targets = targets_of(read[-1].column, clips=clips_target) if with_target else None
     return CheckedTable(len(columns), (), unread, np.ascontiguousarray(inputs), targets, notes, profiles)
 
 
-def _targets(column: Column, clips: bool) -> NDArray[np.int64] | NDArray[np.float32]:
+def targets_of(column: Column, *, clips: bool) -> NDArray[np.int64] | NDArray[np.float32]:
+    """Return a target's class numbers, or its values; with `clips`, those beyond its range as the nearer end."""
     if column.terms.kind == "category":
         return column.values.astype(np.int64)
     return (column.clipped() if clips else column.values.clip(-1e30, 1e30)).astype(np.float32)

@@ -16,8 +16,10 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import size_text
+from p2pfl.tables.answers import TextAnswers
 from p2pfl.tables.encoding import encoding_of, open_bytes
 from p2pfl.tables.header import header_of, is_remark, name_of
+from p2pfl.tables.notes import Note
 from p2pfl.tables.numerals import decimal_mark
 from p2pfl.tables.quotes import may_span_lines, verify_quotes
 from p2pfl.tables.read_options import ReadOptions
@@ -29,6 +31,8 @@ BLOCK_BYTES = 1 << 20
 """How much Arrow parses at once, and so the longest row, unless the header is long. Larger blocks are slower."""
 _ROW_COUNT = re.compile(r"\(\d+ (?:rows?|row\(s\)|Zeilen?)(?: affected| betroffen)?\)|\d+ rows? selected\.")
 """What the programs of databases write below a result."""
+_AROUND = '"` \r\n\t\x1a'
+"""What is no content of a line: a chat puts ``` below a table, and DOS a Ctrl-Z."""
 _COMMENTS = re.compile(r"\A(?:#.*\n\s*)+")
 
 
@@ -38,23 +42,22 @@ class Layout:
 
     Attributes:
         encoding: as Python names it.
-        delimiter: between cells.
-        names: the cells of the header.
-        lines: how many lines end with the header.
+        text: the delimiter, and the lines of the header.
+        names: of the columns.
         decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
-        notes: what a reader of the file should know, one line each.
-        quotes: whether quotes enclose cells.
-        spare: whether each row ends with a separator that the header lacks.
+        notes: what a reader of the file should know.
     """
 
     encoding: str
-    delimiter: str
+    text: TextAnswers
     names: tuple[str, ...]
-    lines: int
     decimal: str | None
-    notes: tuple[str, ...]
-    quotes: bool = True
-    spare: bool = False
+    notes: tuple[Note, ...]
+
+    @property
+    def width(self) -> int:
+        """The number of cells in a row, with the empty one after a spare separator."""
+        return len(self.names) + max(0, self.text.spare)
 
 
 @dataclass(frozen=True)
@@ -73,62 +76,113 @@ class Cells:
     ragged: tuple[int, ...]
     others: Mapping[int, str]
 
-    def numbers(self) -> NDArray[np.int64]:
-        """Return the number of each row of the table in the file, int64 [rows]."""
-        numbers = np.arange(len(self.table) + len(self.ragged) + len(self.others)) + 1
-        return numbers[~np.isin(numbers, [*self.ragged, *self.others])]
+
+def row_numbers(rows: int, absent: Collection[int]) -> NDArray[np.int64]:
+    """Return the number in the file of each row of a table, int64 [rows], from the numbers of those that it lacks."""
+    numbers = np.arange(rows + len(absent)) + 1
+    return numbers[~np.isin(numbers, list(absent))]
 
 
-def read_layout(path: Path, options: ReadOptions, found: tuple[str, str] | None = None) -> Layout:
+def read_layout(path: Path, options: ReadOptions, known: tuple[str, list[Note]] | None = None) -> Layout:
     """Find the encoding, the separator and the header of a file.
 
     Args:
         path: the file.
         options: the member's answers.
-        found: what `encoding_of` returned, if the whole file was looked at already.
+        known: what `encoding_of` returned, if the whole file was looked at already.
 
     Raises:
         InvalidConfig: the file is empty, or its encoding is unclear.
     """
+    head = read_head(path)
+    encoding, notes = known or _encoding(path, head, options)
+    layout = layout_of(path, codecs.getincrementaldecoder(encoding)().decode(head), encoding, options)
+    return replace(layout, notes=(*notes, *layout.notes))
+
+
+def read_head(path: Path) -> bytes:
+    """Return the start of a file, which shows its layout."""
     with open_bytes(path) as file:
-        head = bytes(file.read(SAMPLE_BYTES))
-    encoding, note = found or _encoding(path, head, options)
-    notes = (note,) if note else ()
-    text = codecs.getincrementaldecoder(encoding)().decode(head).removeprefix("\ufeff")
-    if not text.strip():
-        raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
-    lines, marked = 0, None
-    first = text.partition("\n")[0].strip().strip('"')
-    if first.lower().startswith("sep=") and len(first) == 5:  # written by and for Excel
-        text, lines, marked = text.partition("\n")[2], 1, first[4]
-    if options.header is not None:
-        above = re.match(rf"(?:[^\r\n]*(?:\r\n|\r|\n)){{0,{max(0, options.header - 1 - lines)}}}", text)
-        text, lines = text[above.end() if above else 0 :], max(lines, options.header - 1)
+        return bytes(file.read(SAMPLE_BYTES))
+
+
+def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Layout:
+    """Find the separator and the header in the start of a file.
+
+    Raises:
+        InvalidConfig: the file is empty.
+    """
+    text, skipped, marked = _from_header(head.removeprefix("\ufeff"), options)
     quotes = options.quotes is not False
-    delimiter = marked or _delimiter(_COMMENTS.sub("", text, 1) or text)
+    delimiter = options.delimiter or marked or _delimiter(_COMMENTS.sub("", text, 1) or text)
     rows = _rows(text, delimiter, quotes)
     if not rows:
         raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
     place = 0 if options.header else header_of([row for row, _ in rows])
     header, end = rows[place]
+    notes = []
+    above = skipped
     if place:
-        notes = (*notes, f"the header is in line {end + lines}; the lines above it are skipped")
-    cells = [cell for row, _ in rows[place + 1 :] for cell in row][:SAMPLE_CELLS]
-    names = tuple(name_of(cell) for cell in header)
+        notes.append(Note("layout", f"the header is in line {skipped + end}; the lines above it are skipped"))
+        above += rows[place - 1][1]
+
+    names = tuple(map(name_of, header))
     below = [row for row, _ in rows[place + 1 :]]
     width = Counter(map(len, below)).most_common(1)[0][0] if below else len(names)
-    spare = width == len(names) + 1 and not any(row[-1].strip() for row in below if len(row) == width)
+    spare = 0
+    row_names = False
     if width == len(names) - 1 and not names[-1]:
         names = names[:-1]
-    elif width == len(names) + 1 and not spare and _has_row_names(text, end, delimiter, below):
-        names, notes = ("", *names), (*notes, "the first cell of each row has no column, and is its name, as R writes")
-    return Layout(encoding, delimiter, names, end + lines, decimal_mark(cells), notes, quotes, spare)
+        spare = -1
+    elif width == len(names) + 1 and not any(row[-1].strip() for row in below if len(row) == width):
+        spare = 1
+    elif width == len(names) + 1 and _has_row_names(text, end, delimiter, below):
+        names = ("", *names)
+        row_names = True
+        notes.append(Note("layout", "the first cell of each row has no column, and is its name, as R writes"))
+    answers = TextAnswers(
+        delimiter=delimiter, header=skipped + end, above=above, quotes=quotes, row_names=row_names, spare=spare
+    )
+    decimal = decimal_mark([cell for row in below for cell in row][:SAMPLE_CELLS])
+    return Layout(encoding, answers, names, decimal, tuple(notes))
+
+
+def _from_header(text: str, options: ReadOptions) -> tuple[str, int, str | None]:
+    """Return the text without the lines that are known to be above the header, their number, and a marked separator."""
+    skipped = 0
+    marked = None
+    first, _, rest = text.partition("\n")
+    first = first.strip().strip('"')
+    if first.lower().startswith("sep=") and len(first) == 5:  # written by and for Excel
+        text = rest
+        skipped = 1
+        marked = first[4]
+    if options.header is not None and (more := options.header - 1 - skipped) > 0:
+        text = re.sub(rf"\A(?:[^\r\n]*(?:\r\n|\r|\n)){{0,{more}}}", "", text)
+        skipped += more
+    return text, skipped, marked
 
 
 def _has_row_names(text: str, header_lines: int, delimiter: str, rows: list[list[str]]) -> bool:
     """Return whether rows begin with a name. Decimal commas without quotes also make them longer than the header."""
     is_marked = delimiter != "," or all(line.startswith('"') for line in text.splitlines()[: header_lines + 1][-2:])
     return is_marked and len({row[0] for row in rows}) == len(rows)
+
+
+def other_line(line: str, delimiter: str, cells: int) -> str:
+    """Return what a line with too few or too many cells has, if it belongs to no table; else nothing."""
+    text = line.strip(delimiter + _AROUND)
+    if not text:
+        return "no content"
+    if _ROW_COUNT.fullmatch(text):
+        return "a count of rows"
+    is_comment = text.startswith("# ") or (text.startswith("#") and cells == 1)
+    return "a comment" if is_comment else ""
+
+
+def is_remark_line(line: str, delimiter: str, cells: int, width: int) -> bool:
+    """Return whether a line with too few cells looks like a footnote."""
+    return 2 * cells < width and is_remark(line.strip(delimiter + _AROUND).partition(delimiter)[0])
 
 
 def read_cells(path: Path, layout: Layout, places: Collection[int], options: ReadOptions) -> Cells:
@@ -141,25 +195,28 @@ def read_cells(path: Path, layout: Layout, places: Collection[int], options: Rea
     """
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    def check_quotes() -> None:
-        verify_quotes(path, layout.encoding, layout.delimiter, layout.lines, trusts_pairs=bool(options.quotes))
+    text = layout.text
 
-    read = [*places, *([len(layout.names)] * layout.spare)]
+    def check_quotes() -> None:
+        verify_quotes(path, layout.encoding, text.delimiter, text.header, trusts_pairs=bool(options.quotes))
+
+    read = [*places, *range(len(layout.names), layout.width)]
     try:
         cells = _rows_alike(path, layout, read) or _rows_with_numbers(path, layout, read)
     except pa.ArrowInvalid as error:
-        if layout.encoding == "utf-8" and (found := encoding_of(path, options.encoding))[0] != "utf-8":
-            return read_cells(path, read_layout(path, options, found), places, options)  # beyond ASCII only far below
-        if layout.quotes:
+        if layout.encoding == "utf-8" and (whole := encoding_of(path, options.encoding))[0] != "utf-8":
+            return read_cells(path, read_layout(path, options, whole), places, options)  # beyond ASCII only far below
+        if text.quotes:
             check_quotes()
+        # Arrow has one class for all these errors, so only its words tell them apart.
         if "skip initial" in str(error):
             raise InvalidConfig(f"{path}: has no rows below the header") from error
         if "straddl" in str(error):
             raise InvalidConfig(f"{path}: has a row of more than {size_text(BLOCK_BYTES)}; shorten it") from error
         raise
-    if layout.quotes and may_span_lines(path, layout.lines + len(cells.table) + len(cells.ragged) + len(cells.others)):
+    if text.quotes and may_span_lines(path, text.header + len(cells.table) + len(cells.ragged) + len(cells.others)):
         check_quotes()
-    return _without_spare(cells) if layout.spare else cells
+    return _without_spare(cells) if text.spare > 0 else cells
 
 
 def _without_spare(cells: Cells) -> Cells:
@@ -168,7 +225,7 @@ def _without_spare(cells: Cells) -> Cells:
 
     name = str(len(cells.layout.names))
     fits = pc.equal(pc.utf8_trim_whitespace(cells.table[name]), "")
-    longer = cells.numbers()[~fits.to_numpy()].tolist()
+    longer = row_numbers(len(cells.table), [*cells.ragged, *cells.others])[~fits.to_numpy()].tolist()
     return replace(
         cells, table=cells.table.drop_columns(name).filter(fits), ragged=tuple(sorted([*cells.ragged, *longer]))
     )
@@ -199,15 +256,12 @@ def _rows_with_numbers(path: Path, layout: Layout, places: Collection[int]) -> C
     remarks: set[int] = set()
 
     def skip(row: Any) -> str:
-        number = row.number - layout.lines
-        text = row.text.strip(layout.delimiter + '"` \r\n\t\x1a')  # a chat puts ``` below a table, and DOS a Ctrl-Z
-        if not text or _ROW_COUNT.fullmatch(text):
-            others[number] = "a count of rows" if text else "no content"
-        elif text.startswith("# ") or (text.startswith("#") and row.actual_columns == 1):
-            others[number] = "a comment"
+        number = row.number - layout.text.header
+        if what := other_line(row.text, layout.text.delimiter, row.actual_columns):
+            others[number] = what
         else:
             ragged.append(number)
-            if 2 * row.actual_columns < len(layout.names) and is_remark(text.partition(layout.delimiter)[0]):
+            if is_remark_line(row.text, layout.text.delimiter, row.actual_columns, len(layout.names)):
                 remarks.add(number)
         return "skip"
 
@@ -220,31 +274,31 @@ def _rows_with_numbers(path: Path, layout: Layout, places: Collection[int]) -> C
     return Cells(layout, table, tuple(ragged), others)
 
 
-def _encoding(path: Path, head: bytes, options: ReadOptions) -> tuple[str, str]:
+def _encoding(path: Path, head: bytes, options: ReadOptions) -> tuple[str, list[Note]]:
     try:
         codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
         return encoding_of(path, options.encoding)
-    return ("utf-8", "") if head.count(0) == 0 else encoding_of(path, options.encoding)
+    return ("utf-8", []) if head.count(0) == 0 else encoding_of(path, options.encoding)
 
 
 def _parse(path: Path, layout: Layout, places: Collection[int], skip: Any, *, use_threads: bool) -> Any:
     import pyarrow as pa  # noqa: PLC0415
     import pyarrow.csv as arrow_csv  # noqa: PLC0415
 
-    names = [str(place) for place in range(len(layout.names) + layout.spare)]
+    names = [str(place) for place in range(layout.width)]
     with open_bytes(path) as source:
         return arrow_csv.read_csv(
             source,
             # Arrow parses "utf8" without decoding it first.
             read_options=arrow_csv.ReadOptions(
-                column_names=names, skip_rows=layout.lines, use_threads=use_threads,
+                column_names=names, skip_rows=layout.text.header, use_threads=use_threads,
                 block_size=max(BLOCK_BYTES, 8 * sum(map(len, layout.names))),
                 encoding="utf8" if layout.encoding in {"utf-8", "utf-8-sig"} else layout.encoding,
             ),
             parse_options=arrow_csv.ParseOptions(
-                delimiter=layout.delimiter, newlines_in_values=True, invalid_row_handler=skip,
-                quote_char='"' if layout.quotes else False,
+                delimiter=layout.text.delimiter, newlines_in_values=True, invalid_row_handler=skip,
+                quote_char='"' if layout.text.quotes else False,
                 ignore_empty_lines=len(names) > 1,  # in a single column, an empty line is an empty cell
             ),
             convert_options=arrow_csv.ConvertOptions(

@@ -14,12 +14,14 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
+from p2pfl.tables.arrow import text_array
 from p2pfl.tables.columns import read_columns
 from p2pfl.tables.faults import listed
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.matching import folded
-from p2pfl.tables.numerals import ANSWERS, NO, YES, FileHints, read_numerals
-from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
+from p2pfl.tables.notes import Note
+from p2pfl.tables.numerals import ANSWERS, NO, YES, read_numerals
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.summary import MIN_COUNT, ColumnSummary, Described, TableSummary, describe_table
 from p2pfl.tables.table import Column, read_each, target_column
 
@@ -41,7 +43,7 @@ class TableDraft:
     """The proposed terms, and what their author should review, one line each."""
 
     terms: TableTerms
-    review: tuple[str, ...]
+    review: tuple[Note, ...]
 
 
 def training_for(terms: TableTerms) -> dict[str, Any]:
@@ -116,7 +118,7 @@ def draft_terms(
     names: Sequence[str] | None = None,
     options: ReadOptions = NO_OPTIONS,
     target: str | None = None,
-) -> tuple[dict[str, ColumnTerms], tuple[str, ...]]:
+) -> tuple[dict[str, ColumnTerms], tuple[Note, ...]]:
     """Propose terms for `read_table` that fit all these files; also return what to review, one line each.
 
     Args:
@@ -137,12 +139,12 @@ def draft_terms(
         if name != target and name not in proposed:
             for member in members:
                 member.needed(name)
-            raise InvalidConfig(next(line for line in review if line.startswith(f"{name}: ")))
+            raise InvalidConfig(next(note for note in review if note.column == name))
     terms = {name: validate(ColumnTerms, column, f"column {name!r}") for name, column in proposed.items()}
     if target is not None:
         drafted, told = _target([member.needed(target) for member in members], target)
         terms[target] = target_column(validate(TargetTerms, drafted, f"target {target!r}"))
-        review.insert(0, f"{target}: {told}")
+        review.insert(0, Note("target", told, target))
     return terms, (*review, *(note for each in tables.values() for note in each.notes))
 
 
@@ -159,7 +161,7 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
     members = [_Member(file, each.summary) for file, each in tables.items()]
     wanted, told = _target([member.needed(target) for member in members], target)
     proposed, lines = _inputs(members, target)
-    review = [f"{target}: {told}", *lines, *(note for each in tables.values() for note in each.notes)]
+    review = [Note("target", told, target), *lines, *(note for each in tables.values() for note in each.notes)]
     if not proposed:
         raise InvalidConfig(
             f"{members[0].file}: no column can be an input; {'; '.join(review[1:]) or 'it has none but the target'}"
@@ -167,9 +169,8 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
     terms = validate(TableTerms, {"target": wanted, "columns": proposed}, members[0].file)
     if (width := InputLayout.of(terms).width) > MANY_INPUTS:
         terms = terms.model_copy(update={"hidden": ()})
-        review.append(
-            f"{width:,} inputs: the model is linear; task.table.hidden adds layers, which need many more rows"
-        )
+        advice = "task.table.hidden adds layers, which need many more rows"
+        review.append(Note("review", f"{width:,} inputs: the model is linear; {advice}"))
     return TableDraft(terms, tuple(review))
 
 
@@ -202,33 +203,36 @@ class _Member:
         return self.summary.columns[same[0]] if len(same) == 1 else None
 
 
-def _inputs(members: Sequence[_Member], target: str | None) -> tuple[dict[str, dict[str, Any]], list[str]]:
+def _inputs(members: Sequence[_Member], target: str | None) -> tuple[dict[str, dict[str, Any]], list[Note]]:
     """Return the terms of all columns but the target that all members have, and what to review."""
-    review: list[str] = []
+    review: list[Note] = []
     proposed: dict[str, dict[str, Any]] = {}
     names = {} if target is None else {folded(target): target}
     for member in members:
         for name in member.summary.columns:
             known = names.setdefault(folded(name), name)
             if known != name and known in member.summary.columns:
-                review.append(f"{name}: left out: {member.file} also has {known!r}; rename one")
+                review.append(Note("column_left_out", f"left out: {member.file} also has {known!r}; rename one", name))
     for name in (name for name in names.values() if name != target):
         column, lines = _input(name, members)
-        if column is not None:
+        if column is None:
+            review += [Note("column_left_out", f"left out: {line}", name) for line in lines]
+        else:
             proposed[name] = column
-        review += [f"{name}: {line}" for line in lines]
+            review += [Note("review", line, name) for line in lines]
     return proposed, review
 
 
 def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None, list[str]]:
-    """Return the terms of a column that all members have, or None if it cannot be an input; and what to review."""
+    """Return the terms of a column that all members have, and what to review; or None, and why it is no input."""
     columns = {}
     for member in members:
         column = member.find(name)
         if column is None:
-            return None, [f"left out: {member.file} does not have it"]
+            return None, [f"{member.file} does not have it"]
         if column.kind == "unused":
-            return None, [f"left out: it {column.why}{f' ({member.file})' if len(members) > 1 else ''}"]
+            where = f" ({member.file})" if len(members) > 1 else ""
+            return None, [f"it {column.why}{where}"]
         columns[member.file] = column
     summaries = list(columns.values())
     missing = {"missing": "zero" if any(column.missing for column in summaries) else "refuse", **_codes(summaries)}
@@ -236,7 +240,7 @@ def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None
     if all(column.kind == "number" for column in summaries) or (are_flags and _has_flags(summaries)):
         return {"kind": "number", **_range(summaries), **missing}, _compared(columns)
     if odd := [each for each, column in columns.items() if not column.values]:
-        return None, [f"left out: it holds numbers in {odd[0]}, and text in others"]
+        return None, [f"it holds numbers in {odd[0]}, and text in others"]
     values, lines = _united(summaries)
     terms: dict[str, Any] = {"kind": "category", "values": sorted(values), **missing}
     if any(column.rare for column in summaries):
@@ -268,9 +272,7 @@ def _target(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[str, An
 
 def _size_of(text: str) -> float:
     """Return a number in any notation, to order classes by."""
-    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
-
-    return float(np.nan_to_num(read_numerals(pa.array([text]), FileHints("."), None, ColumnOptions()).values[0]))
+    return float(np.nan_to_num(read_numerals(text_array([text])).values["."][0]))
 
 
 def _codes(summaries: Sequence[ColumnSummary]) -> dict[str, Any]:

@@ -2,14 +2,19 @@
 
 import codecs
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.faults import UnclearReading
+from p2pfl.tables.notes import Note
 
 CHUNK = 1 << 20
 """Bytes that are looked at together."""
+SAMPLE_LINES = 10_000
+"""So many texts beyond ASCII show an encoding well enough."""
 MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -40,22 +45,19 @@ def open_bytes(path: Path) -> Any:
     return pa.input_stream(str(path), compression=compression_of(path))
 
 
-def encoding_of(path: Path, named: str | None) -> tuple[str, str]:
-    """Return the encoding of a whole file, as Python names it, and a line about it if that is a conclusion.
+def encoding_of(path: Path, named: str | None) -> tuple[str, list[Note]]:
+    """Return the encoding of a whole file, as Python names it, and a note if that is a conclusion.
 
     `named` is the member's answer for files that are not UTF-8.
 
     Raises:
-        InvalidConfig: the text is not UTF-8, and could be of several code pages.
+        UnclearReading: the text is not UTF-8, and could be of several code pages.
     """
     decoder = codecs.getincrementaldecoder("utf-8")()
     chunks = chunks_of(path)
     first = next(chunks, b"")
-    for mark, encoding in MARKS:
-        if first.startswith(mark):
-            return encoding, ""
-    if (wide := _wide(first)) is not None:
-        return wide, "read as UTF-16, although it has no byte-order mark"
+    if marked := _marked(first):
+        return marked
     chunk = first
     try:
         while chunk:
@@ -64,8 +66,69 @@ def encoding_of(path: Path, named: str | None) -> tuple[str, str]:
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
         rest = error.object[error.start :] + next(chunks, b"")
-        return _code_page(path, rest, named)
-    return "utf-8", ""
+        if named is not None:
+            return _known(named), []
+        if page := _code_page(rest[: rest.rfind(b"\n") + 1] or rest):
+            return page
+        raise UnclearReading(f"{path}: is not UTF-8", advice=_HOW, setting="encoding") from None
+    return "utf-8", []
+
+
+def usual_encoding(path: Path, named: str | None) -> str:
+    """Return the encoding of most lines of a file. Unlike `encoding_of`, a few do not mislead or stop it."""
+    if marked := _marked(next(chunks_of(path), b"")):
+        return marked[0]
+    valid = 0
+    invalid: list[bytes] = []
+    for chunk in chunks_of(path):
+        lines = [] if chunk.isascii() else [line for line in chunk.splitlines() if not line.isascii()]
+        others = [line for line in lines if not _decodes(line, "utf-8")]
+        valid += len(lines) - len(others)
+        invalid += others
+        if valid + len(invalid) > SAMPLE_LINES:
+            break
+    if valid and valid >= len(invalid):
+        return "utf-8"
+    if not invalid:  # ASCII alone, so that later rows may well be in the member's encoding
+        return named if named is not None and is_like_ascii(named) else "utf-8"
+    return encoding_of_texts(invalid, named, otherwise="utf-8")[0]
+
+
+def encoding_of_texts(texts: Sequence[bytes], named: str | None, *, otherwise: str) -> tuple[str, list[Note]]:
+    """Return the encoding of all texts of a file that are not ASCII, and a note if that is a conclusion."""
+    if texts and all(_decodes(text, "utf-8") for text in texts):
+        return "utf-8", []
+    if named is not None:
+        return _known(named), []
+    if not texts:
+        return "utf-8", []
+    unclear = Note("misfit", f"its encoding is unclear, and is taken for {otherwise}; {_HOW}", setting="encoding")
+    return _code_page(b"\n".join(texts[:SAMPLE_LINES])) or (otherwise, [unclear])
+
+
+def is_like_ascii(encoding: str) -> bool:
+    """Return whether an encoding writes letters, separators and the ends of lines as ASCII does; UTF-16 does not."""
+    with suppress(UnicodeError):
+        return b"a,1\n".decode(_known(encoding)) == "a,1\n"
+    return False
+
+
+def _known(named: str) -> str:
+    try:
+        "a".encode(named)
+    except (LookupError, ValueError) as error:
+        raise InvalidConfig(f"[data] reading.encoding: Python knows no encoding {named!r}; correct it") from error
+    return named
+
+
+def _marked(start: bytes) -> tuple[str, list[Note]] | None:
+    """Return the encoding that the start of a file shows: by a byte-order mark, or by the zeros of UTF-16."""
+    for mark, encoding in MARKS:
+        if start.startswith(mark):
+            return encoding, []
+    if (wide := _wide(start)) is not None:
+        return wide, [Note("layout", "read as UTF-16, although it has no byte-order mark")]
+    return None
 
 
 def chunks_of(path: Path) -> Iterator[bytes]:
@@ -84,33 +147,26 @@ def _wide(text: bytes) -> str | None:
     return None
 
 
-def _code_page(path: Path, text: bytes, named: str | None) -> tuple[str, str]:
-    """Return the encoding that the member named, or tell GBK from Windows' Western European page.
+def _code_page(text: bytes) -> tuple[str, list[Note]] | None:
+    """Tell GBK from Windows' Western European page; None if the text is neither.
 
     Chinese words are pairs of bytes from 0xA1 on. In Western European ones, a letter with an accent stands between
     letters of ASCII, or alone.
     """
-    if named is not None:
-        try:
-            codecs.getincrementaldecoder(named)().decode(b"")
-        except (LookupError, TypeError) as error:
-            raise InvalidConfig(f"[data] reading.encoding: Python knows no encoding {named!r}; correct it") from error
-        return named, ""
-    text = text[: text.rfind(b"\n") + 1] or text
     usual = _FOUR_BYTES.sub(b"", text)
     runs = [run.group() for run in re.finditer(rb"[\x80-\xff]+", usual)]
     inside = len(re.findall(rb"(?<=[A-Za-z])[\xc0-\xff]{2}(?=[A-Za-z])", usual))
     pairs = sum(len(run) % 2 == 0 and min(run) >= 0xA1 for run in runs) - inside
     single = sum(len(run) == 1 for run in runs) + inside
-    found = None
     if pairs >= CLEAR * len(runs) and _decodes(text, "gb18030"):
-        found = "gb18030", "GBK"
+        encoding, name = "gb18030", "GBK"
     elif single >= CLEAR * len(runs) and _is_western(text):
-        found = "cp1252", "Windows-1252"
-    if found is None:
-        raise InvalidConfig(f"{path}: is not UTF-8; {_HOW}")
-    encoding, name = found
-    return encoding, f"is not UTF-8, and is read as {name}; if that is wrong, {_HOW}"
+        encoding, name = "cp1252", "Windows-1252"
+    else:
+        return None
+    return encoding, [
+        Note("layout", f"is not UTF-8, and is read as {name}; if that is wrong, {_HOW}", setting="encoding")
+    ]
 
 
 def _decodes(text: bytes, encoding: str) -> bool:
@@ -125,5 +181,5 @@ def _is_western(text: bytes) -> bool:
     """Return whether all letters beyond ASCII are usual in Western Europe; Polish ones would be ³ and ¿."""
     if not _decodes(text, "cp1252"):
         return False
-    found = {each for each in text.decode("cp1252") if not each.isascii()}
-    return all(each.isalpha() or each in _SIGNS for each in found)
+    letters = {each for each in text.decode("cp1252") if not each.isascii()}
+    return all(each.isalpha() or each in _SIGNS for each in letters)

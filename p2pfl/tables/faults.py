@@ -1,23 +1,53 @@
 """What is wrong with a member's table, in words."""
 
-from dataclasses import dataclass
+from __future__ import annotations
 
-import numpy as np
-from numpy.typing import NDArray
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from p2pfl.core.errors import InvalidConfig
+
+if TYPE_CHECKING:  # notes are made here also by commands that must start quickly
+    import numpy as np
+    from numpy.typing import NDArray
 
 QUOTED_VALUES, QUOTED_LENGTH = 3, 40
 """How many unknown values of a column a message quotes, and the most characters of each, so that it stays readable."""
-MISSING_ADVICE = ("fill or drop them", "drop these rows")
-"""For an input, and for the target."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What is wrong with a file, as a line, and with each of the marked rows, bool [rows], in a few words."""
+    """What is wrong with a file.
 
-    line: str
+    Attributes:
+        problem: what it is, and where.
+        advice: what to do; may be empty.
+        rows: the rows that it concerns, bool [rows]; None for the whole file.
+        reason: what is wrong with each of these rows, in a few words.
+        setting: the key of `reading` that the advice names, if any.
+        needs_wider_range: whether the advice is to correct the numbers or to widen the range.
+    """
+
+    problem: str
+    advice: str = ""
     rows: NDArray[np.bool_] | None = None
     reason: str = ""
+    setting: str | None = None
+    needs_wider_range: bool = False
+
+    @property
+    def line(self) -> str:
+        """The problem and the advice."""
+        return f"{self.problem}; {self.advice}" if self.advice else self.problem
+
+
+class UnclearReading(InvalidConfig):
+    """A file leaves two readings open. `setting` is the key of `reading` that chooses one."""
+
+    def __init__(self, problem: str, *, advice: str = "", setting: str | None = None) -> None:
+        super().__init__(problem, advice=advice)
+        self.setting = setting
 
 
 def listed(values: tuple[str, ...]) -> str:
@@ -31,6 +61,16 @@ def quoted(value: str) -> str:
     return repr(value if len(value) <= QUOTED_LENGTH else value[: QUOTED_LENGTH - 1] + "…")
 
 
-def rows_text(count: int) -> str:
-    """Write a number of rows."""
-    return f"{count} row{'' if count == 1 else 's'}"
+def rows_text(numbers: Sequence[int] | NDArray[np.int64]) -> str:
+    """Write how many rows have these numbers, and the first."""
+    return f"row {numbers[0]}" if len(numbers) == 1 else f"{len(numbers)} rows, the first row {numbers[0]}"
+
+
+def subject(name: str, *, is_target: bool) -> str:
+    """Name a column at the start of a message."""
+    return f"target {name!r}" if is_target else f"column {name!r}"
+
+
+def missing_advice(*, is_target: bool) -> str:
+    """Return what to do about empty cells that the terms refuse."""
+    return "drop these rows" if is_target else "fill or drop them"

@@ -1,13 +1,14 @@
-"""Tells a table's format by its content, and reads the formats whose columns have types: all but text and workbooks."""
+"""Tells a table's format by its content, and reads those that Arrow reads with their types, such as Parquet."""
 
-import codecs
+import csv
 import json
-import math
 import re
 import shutil
 import zipfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
@@ -17,6 +18,7 @@ from urllib.parse import unquote
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import MAX_COLUMNS
 from p2pfl.core.text import size_text
+from p2pfl.tables.arrow import undictionary
 from p2pfl.tables.database import QUERY
 from p2pfl.tables.encoding import compression_of, encoding_of, open_bytes
 from p2pfl.tables.values import column_part, joined
@@ -41,8 +43,55 @@ _NO_TABLES = {
     b"Rar!\x1a": "is packed with RAR; unpack it",
     **{b"\x80" + bytes([n]): "is a pickle, which can run code; save the table as Parquet" for n in range(2, 6)},
 }
-_READ_STAT = {"SAS": "read_sas7bdat", "SAS transport": "read_xport", "Stata": "read_dta", "SPSS": "read_sav"}
 _NO_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+
+
+@dataclass(frozen=True)
+class Source:
+    """A table's file, which may be a temporary one, and its format as `format_of` names it."""
+
+    file: Path
+    format: str
+
+
+@contextmanager
+def opened(path: Path, kind: str | None = None) -> Iterator[Source]:
+    """Yield a table's file; of a zip file, the one in it. Errors of reading within the context become one line.
+
+    Args:
+        path: the table.
+        kind: its format, if its content is not to be asked.
+
+    Raises:
+        InvalidConfig: the file cannot be read, or holds something other than a table.
+    """
+    with _readable(path, "a table"), ExitStack() as stack:
+        file = path
+        if (kind is None or zipfile.is_zipfile(path)) and format_of(path) == "zip":
+            file = stack.enter_context(unpacked(path))
+        kind = kind or format_of(file)
+        if kind == "zip":
+            raise InvalidConfig(f"{path}: has another zip file in it; unpack it")
+        with _readable(path, kind):
+            yield Source(file, kind)
+
+
+@contextmanager
+def _readable(path: Path, kind: str) -> Iterator[None]:
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    damages = (OSError, EOFError, pa.ArrowException, csv.Error, zipfile.BadZipFile, zlib.error, NotImplementedError)
+    try:
+        yield
+    except FileNotFoundError as error:
+        raise InvalidConfig(f"there is no file {path}; correct the path") from error
+    except UnicodeError as error:
+        encoding = getattr(error, "encoding", "that was expected")
+        raise InvalidConfig(f"{path}: is not in the encoding {encoding}; save it as CSV in UTF-8") from error
+    except damages as error:
+        # Arrow's messages quote cells, which may be confidential.
+        what = error.strerror if isinstance(error, OSError) and error.strerror else "it is damaged or incomplete"
+        raise InvalidConfig(f"{path}: cannot be read as {kind}: {what}; check the file") from error
 
 
 def format_of(path: Path) -> str:
@@ -62,16 +111,16 @@ def format_of(path: Path) -> str:
     for signature, what in _NO_TABLES.items():
         if head.startswith(signature) and (signature != b"RDX" or head[4:5] == b"\n"):
             raise InvalidConfig(f"{path}: {what}")
-    found = next((name for signature, name in _SIGNATURES.items() if head.startswith(signature)), None)
-    if found == "Parquet" and head[4:5] not in {b"\x15", b"\x2c"} and path.suffix.lower() != ".parquet":
-        found = None  # a header that begins with a column PAR1
-    if found is None and head[1:4] in {b"\1\1\0", b"\2\1\0"} and 102 <= head[0] <= 115:
-        found = "Stata"  # before version 13
-    if found is None:
+    kind = next((name for signature, name in _SIGNATURES.items() if head.startswith(signature)), None)
+    if kind == "Parquet" and head[4:5] not in {b"\x15", b"\x2c"} and path.suffix.lower() != ".parquet":
+        kind = None  # a header that begins with a column PAR1
+    if kind is None and head[1:4] in {b"\1\1\0", b"\2\1\0"} and 102 <= head[0] <= 115:
+        kind = "Stata"  # before version 13
+    if kind is None:
         return _text_format(path, head)
     if compression_of(path):
-        raise InvalidConfig(f"{path}: is a packed {found} file; unpack it")
-    return "workbook" if found == "zip" and _is_workbook(path) else found
+        raise InvalidConfig(f"{path}: is a packed {kind} file; unpack it")
+    return "workbook" if kind == "zip" and _is_workbook(path) else kind
 
 
 def _text_format(path: Path, head: bytes) -> str:
@@ -114,7 +163,8 @@ def unpacked(path: Path) -> Iterator[Path]:
         try:
             yield inner
         except InvalidConfig as error:
-            raise InvalidConfig(str(error).replace(str(inner), str(path))) from error
+            error.rename(str(inner), str(path))
+            raise
 
 
 def _is_hidden(name: str) -> bool:
@@ -124,7 +174,7 @@ def _is_hidden(name: str) -> bool:
 
 
 def read_typed(
-    path: Path, kind: str, choose: Callable[[list[str]], list[int]], encoding: str | None
+    path: Path, kind: str, choose: Callable[[Sequence[str]], list[int]], encoding: str | None
 ) -> tuple[list[str], Any]:
     """Return the names of all columns, and an Arrow table of those at the positions that `choose` gives for them.
 
@@ -162,9 +212,7 @@ def _read_whole(path: Path, kind: str, encoding: str | None) -> Any:
         case "Arrow":
             with pa.OSFile(str(path)) as file:
                 return pa.ipc.open_stream(file).read_all()
-        case "JSON":
-            return _read_json(path, encoding)
-    return _read_statistics(path, kind, encoding)
+    return _read_json(path, encoding)
 
 
 def _read_parts(folder: Path) -> Any:
@@ -176,21 +224,21 @@ def _read_parts(folder: Path) -> Any:
         raise InvalidConfig(
             f"{folder}: is a table of Delta Lake, whose folder keeps deleted rows; export it as Parquet"
         )
-    found = (
+    visible = (
         file for file in folder.rglob("*") if file.is_file() and not _is_hidden(file.relative_to(folder).as_posix())
     )
-    files = sorted(islice(found, MAX_PARTS + 1))
+    files = sorted(islice(visible, MAX_PARTS + 1))
     if not 0 < len(files) <= MAX_PARTS:
         raise InvalidConfig(f"{folder}: is a folder without 1 to {MAX_PARTS:,} Parquet parts; name a table's file")
     _verify_size(folder, sum(file.stat().st_size for file in files))
     parts: list[Any] = []
     for file in files:
-        with file.open("rb") as opened:
-            if opened.read(4) != b"PAR1":
+        with file.open("rb") as start:
+            if start.read(4) != b"PAR1":
                 raise InvalidConfig(f"{folder}: is a folder, and {file.name} is no Parquet part; name a table's file")
         with pq.ParquetFile(file) as source:
             part = source.read()
-        cells = {name: _plain(_decoded(part[name])) for name in part.column_names}
+        cells = {name: _plain(undictionary(part[name])) for name in part.column_names}
         for name, equals, value in (unquote(each).partition("=") for each in file.relative_to(folder).parts[:-1]):
             if equals:
                 cells.setdefault(name, pa.repeat("" if value == _NO_PARTITION else value, len(part)))
@@ -210,11 +258,11 @@ def _read_json(path: Path, encoding: str | None) -> Any:
     import pyarrow as pa  # noqa: PLC0415
     import pyarrow.json as arrow_json  # noqa: PLC0415
 
-    found, _ = encoding_of(path, encoding)
+    encoding, _ = encoding_of(path, encoding)
     with suppress(pa.ArrowException), open_bytes(path) as file:  # it takes only lines in UTF-8, and one type a column
         return _with_rows(path, arrow_json.read_json(file))
     with open_bytes(path) as file:
-        text = bytes(file.read()).decode(found).strip()
+        text = bytes(file.read()).decode(encoding).strip()
     lines = [text] if text.startswith("[") else text.split("\n")
     rows = []
     for number, line in enumerate(lines, 1):
@@ -249,42 +297,12 @@ def verify_width(path: Path, columns: int) -> None:
         raise InvalidConfig(f"{path}: has {columns:,} columns, and at most {MAX_COLUMNS:,} are read; export fewer")
 
 
-def _read_statistics(path: Path, kind: str, encoding: str | None) -> Any:
-    """Read a file of SAS, Stata or SPSS. Its missing values are missing; a column in which all have a label is text."""
-    import pyarrow as pa  # noqa: PLC0415
-
-    try:
-        import pyreadstat  # noqa: PLC0415 - only needed here
-    except ImportError as error:
-        raise InvalidConfig(f"{path}: files of {kind} need pyreadstat; pip install 'p2pfl-mesh[stats]'") from error
-    if encoding is not None:
-        with suppress(LookupError):  # pyreadstat takes the names of iconv, which lacks many of Python's
-            name = codecs.lookup(encoding).name.replace("_", "-")
-            encoding = {"utf-8-sig": "utf-8", "mac-roman": "macintosh"}.get(name, name)
-    try:
-        columns, about = getattr(pyreadstat, _READ_STAT[kind])(str(path), output_format="dict", encoding=encoding)
-    except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeDecodeError, OverflowError) as error:
-        advice = "check the file, or set reading.encoding"
-        raise InvalidConfig(f"{path}: cannot be read as {kind} ({type(error).__name__}); {advice}") from error
-    table = {}
-    for name, column in columns.items():
-        cells = [None if isinstance(cell, float) and math.isnan(cell) else cell for cell in column]
-        labels = {None: None, **about.variable_value_labels.get(name, {})}
-        table[name] = column_part([labels[cell] for cell in cells] if labels.keys() >= set(cells) else cells)
-    return pa.table(table)
-
-
-def _decoded(cells: Any) -> Any:
-    import pyarrow as pa  # noqa: PLC0415
-
-    return cells.cast(cells.type.value_type) if pa.types.is_dictionary(cells.type) else cells
-
-
 def _plain(cells: Any) -> Any:
     """Return a column in one of the types that all of Arrow's functions take. Lists and records stay what they are."""
     import pyarrow as pa  # noqa: PLC0415
 
-    types, kind = pa.types, cells.type
+    types = pa.types
+    kind = cells.type
     if types.is_string_view(kind) or types.is_null(kind):
         return cells.cast(pa.large_string())
     if types.is_float16(kind):

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.identifiers import is_key
+from p2pfl.tables.notes import Note
 from p2pfl.tables.special_codes import code_warning
 from p2pfl.tables.summary import MIN_COUNT
 from p2pfl.tables.table import Column
@@ -40,7 +41,7 @@ class ColumnProfile:
     missing: float
     other: float | None
     content: str
-    warnings: tuple[str, ...]
+    warnings: tuple[Note, ...]
 
 
 def profile_of(name: str, column: Column, *, is_target: bool) -> ColumnProfile:
@@ -51,36 +52,38 @@ def profile_of(name: str, column: Column, *, is_target: bool) -> ColumnProfile:
 
 
 def _number(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
-    terms, present = column.terms, np.asarray(column.values[np.isfinite(column.values)], np.float64)
+    terms = column.terms
+    present = np.asarray(column.values[np.isfinite(column.values)], np.float64)
     if not len(present):
-        return ColumnProfile(name, kind, missing, None, "", (f"{name!r} has no numbers in this file",))
+        return ColumnProfile(name, kind, missing, None, "", (Note("suspect", f"{name!r} has no numbers in this file"),))
     low, high = terms.low or 0.0, terms.high or 0.0
     least, most = float(present.min()), float(present.max())
     codes = code_warning(name, present, are_dates=terms.notation == "date")
-    warnings = [f"{name!r}: {codes}"] if codes else []
+    warnings = [] if codes is None else [codes.after(repr(name))]
     if kind != "target" and is_key(name, present):
-        warnings.append(
-            f"{name!r} looks like an identifier, which says nothing of new rows; remove it from the charter"
-        )
+        text = f"{name!r} looks like an identifier, which says nothing of new rows; remove it from the charter"
+        warnings.append(Note("suspect", text))
     elif 0 < float(present.std()) * MIN_PART < high - low and not np.isin(present, (0.0, 1.0)).all():
-        warnings.append(
-            f"{name!r} hardly varies within the charter's range, {low:.15g} to {high:.15g}; "
-            "is the unit the same, or a thousand times as large?"
-        )
+        problem = f"{name!r} hardly varies within the charter's range, {low:.15g} to {high:.15g}"
+        warnings.append(Note("unit", f"{problem}; is the unit the same, or a thousand times as large?"))
     notation = f" ({terms.notation})" if terms.notation else ""
     return ColumnProfile(name, kind, missing, None, f"{least:.6g} to {most:.6g}{notation}", tuple(warnings))
 
 
 def _category(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
-    values, rows = column.terms.values or (), max(1, len(column.values))
+    values = column.terms.values or ()
+    rows = max(1, len(column.values))
     counts = np.bincount(column.values[column.values >= 0].astype(np.int64), minlength=len(values) + 1)
     other = counts[len(values)] / rows if column.terms.other else None
     if kind == "target":
-        order, warnings = list(range(len(values))), _rare_classes(name, counts[: len(values)], values)
+        order = list(range(len(values)))
+        warnings = [Note("suspect", line) for line in _rare_classes(name, counts[: len(values)], values)]
     else:
-        order, warnings = np.argsort(-counts[: len(values)], kind="stable").tolist(), []
+        order = np.argsort(-counts[: len(values)], kind="stable").tolist()
+        warnings = []
         if other is not None and other > MAX_OTHER:
-            warnings.append(f"{name!r}: {other:.0%} of the rows count as other; are its values written differently?")
+            text = f"{name!r}: {other:.0%} of the rows count as other; are its values written differently?"
+            warnings.append(Note("suspect", text))
     held = [f"{_short(values[place])} {_percent(counts[place] / rows)}" for place in order[:SHOWN]]
     more = f" and {len(values) - SHOWN} more" if len(values) > SHOWN else ""
     return ColumnProfile(name, kind, float(missing), other, f"{', '.join(held)}{more}", tuple(warnings))

@@ -3,24 +3,31 @@
 import csv
 import io
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.encoding import chunks_of, open_bytes
+from p2pfl.tables.faults import UnclearReading
 
 _HOW = "correct it, or set reading.quotes = false if quotes are plain text in this file"
 
 
 def may_span_lines(path: Path, records: int) -> bool:
     """Return whether a file has quotes, and more lines than the records that were parsed in it."""
-    feeds, returns, has_quotes, last = 0, 0, False, b""
+    feeds = returns = 0
+    has_quotes = False
+    last = b""
     for chunk in chunks_of(path):
         feeds += chunk.count(b"\n")
-        returns += 0 if feeds else chunk.count(b"\r")
-        has_quotes, last = has_quotes or b'"' in chunk, chunk[-1:]
-    return has_quotes and (feeds or returns) + (last not in b"\r\n") > records
+        if not feeds:  # old Macs end a line with a carriage return alone
+            returns += chunk.count(b"\r")
+        has_quotes = has_quotes or b'"' in chunk
+        last = chunk[-1:]
+    lines = feeds or returns
+    if last not in b"\r\n":
+        lines += 1
+    return has_quotes and lines > records
 
 
 def verify_quotes(path: Path, encoding: str, delimiter: str, above: int, *, trusts_pairs: bool) -> None:
@@ -34,7 +41,7 @@ def verify_quotes(path: Path, encoding: str, delimiter: str, above: int, *, trus
         trusts_pairs: whether a cell may hold lines that look like rows.
 
     Raises:
-        InvalidConfig: a quote is never closed, or closed by one that opens another cell or stands in another row.
+        UnclearReading: a quote is never closed, or closed by one that opens another cell or stands in another row.
     """
     lines: list[str] = []
 
@@ -43,28 +50,36 @@ def verify_quotes(path: Path, encoding: str, delimiter: str, above: int, *, trus
             lines.append(line)
             yield line
 
-    row = 0
+    def never_closed() -> UnclearReading:
+        problem = f"a quote in row {row} is never closed, or its cell has over {csv.field_size_limit():,} characters"
+        return UnclearReading(f"{path}: {problem}", advice=_HOW, setting="quotes")
+
+    row = 1
     with open_bytes(path) as source, io.TextIOWrapper(source, encoding, "replace", newline="") as file:
         try:
             for cells in csv.reader(remembered(file), delimiter=delimiter):
-                if len(lines) > 1:
-                    list(csv.reader(map(_without_padding, lines), delimiter=delimiter, strict=True))
-                    if not trusts_pairs and _holds_rows(cells, lines, delimiter):
-                        what = f"quotes in row {row + 1} make one cell of {len(lines)} lines that look like rows"
-                        raise InvalidConfig(f"{path}: {what}; {_HOW}, or true if that cell is right")
-                row += bool(cells)
+                if len(lines) > 1 and not pair_up(lines, delimiter):
+                    raise never_closed()
+                if len(lines) > 1 and not trusts_pairs and holds_rows(cells, lines, delimiter):
+                    problem = f"{path}: quotes in row {row} make one cell of {len(lines)} lines that look like rows"
+                    raise UnclearReading(problem, advice=f"{_HOW}, or true if that cell is right", setting="quotes")
+                if cells:
+                    row += 1
                 lines.clear()
         except csv.Error as error:
-            what = (
-                f"a quote in row {row + 1} is never closed, or its cell has over {csv.field_size_limit():,} characters"
-            )
-            raise InvalidConfig(f"{path}: {what}; {_HOW}") from error
+            raise never_closed() from error
 
 
-def _without_padding(line: str) -> str:
-    return re.sub(r'" +', '"', line)
+def pair_up(lines: Sequence[str], delimiter: str) -> bool:
+    """Return whether each quote that opens a cell in these lines is closed at the end of a cell."""
+    unpadded = (re.sub(r'" +', '"', line) for line in lines)
+    try:
+        list(csv.reader(unpadded, delimiter=delimiter, strict=True))
+    except csv.Error:
+        return False
+    return True
 
 
-def _holds_rows(cells: list[str], lines: list[str], delimiter: str) -> bool:
+def holds_rows(cells: Sequence[str], lines: Sequence[str], delimiter: str) -> bool:
     """Return whether each line of a record has as many cells as the whole, if quotes are plain text."""
     return len(cells) > 1 and all(line.count(delimiter) >= len(cells) - 1 for line in lines if line.strip())

@@ -7,7 +7,7 @@ gets them through a context variable: users' own tasks call `check_table` with n
 import json
 import re
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Annotated, Any, Literal
@@ -17,13 +17,11 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.table_terms import Codes, Notation
+from p2pfl.tables.answers import DateOrder, Decimal, FileAnswers
 from p2pfl.tables.matching import same_texts
+from p2pfl.tables.notes import Note
 
-KEY = "reading"
-
-
-Decimal = Literal[".", ","]
-DateOrder = Literal["day-first", "month-first"]
+KEY, KEPT = "reading", "kept"
 
 
 class ColumnOptions(Settings):
@@ -51,23 +49,29 @@ class ReadOptions(Settings):
 
     Attributes:
         encoding: the encoding of text files that are not UTF-8, as Python names it: `gb18030`, `cp1252`.
+        delimiter: the character between the cells of a text file.
         decimal: the decimal mark of columns in which 1.234 or 1,234 could be either number.
         dates: the order of 01/02/2024.
         sheet: the sheet of a workbook that has several.
         header: the line of a text file, or the row of a sheet, that has the columns' names; from 1.
         skip: rows that are not part of the table, as messages count them.
         quotes: false if quotes in a text file are plain text; true if quoted cells may hold lines that look like rows.
+        line_breaks: whether a quoted cell may go on in the next line, where each row is read by itself.
         columns: answers for single columns, by name.
+        kept: the guessed answers about each file, by its path. p2pfl puts them here, and not the member.
     """
 
     encoding: str | None = None
+    delimiter: Annotated[str, Field(pattern=r"^[\t -!#-~]$")] | None = None
     decimal: Decimal | None = None
     dates: DateOrder | None = None
     sheet: str | None = None
     header: Annotated[int, Field(ge=1, le=1 << 20)] | None = None
     skip: Annotated[tuple[Annotated[int, Field(ge=1, le=1 << 40)], ...], Field(strict=False)] = ()
     quotes: bool | None = None
+    line_breaks: bool | None = None
     columns: dict[str, ColumnOptions] = Field(default_factory=dict)
+    kept: dict[str, FileAnswers] = Field(default_factory=dict)
 
     def of(self, name: str) -> ColumnOptions:
         """Return the answers for a column, whose name may differ in letter case."""
@@ -79,7 +83,7 @@ class ReadOptions(Settings):
 _NO_ANSWERS = ColumnOptions()
 NO_OPTIONS = ReadOptions()
 _current: ContextVar[ReadOptions] = ContextVar("reading", default=NO_OPTIONS)
-_files: ContextVar[dict[str, str] | None] = ContextVar("files", default=None)
+_files: ContextVar[dict[str, list[Note]] | None] = ContextVar("files", default=None)
 
 
 def options_of(data: Mapping[str, object]) -> ReadOptions:
@@ -105,12 +109,18 @@ def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
         table: dict[str, Any] = values
         if column := re.fullmatch(r"columns\.(.+)\.(\w+)", key):
             table, key = values.setdefault("columns", {}).setdefault(column[1].strip('"'), {}), column[2]
-        try:
-            table[key] = text.strip("\"'") if key in {"sheet", "encoding"} else tomllib.loads(f"x = {text}")["x"]
-        except tomllib.TOMLDecodeError:
-            table[key] = [part.strip() for part in text.strip("[]").split(",")] if text.startswith("[") else text
+        table[key] = _value_of(key, text)
         options = validate(ReadOptions, values, f"--read {answer}")
     return options
+
+
+def _value_of(key: str, text: str) -> Any:
+    if key in {"sheet", "encoding"}:  # names, also if they look like numbers
+        return text.strip("\"'")
+    try:
+        return tomllib.loads(f"x = {text}")["x"]
+    except tomllib.TOMLDecodeError:
+        return [part.strip() for part in text.strip("[]").split(",")] if text.startswith("[") else text
 
 
 def key_of(column: str) -> str:
@@ -128,16 +138,17 @@ def current_options() -> ReadOptions:
     return _current.get()
 
 
-def remember_file(name: str, notes: Iterable[str]) -> None:
-    """Remember in one line how a file was read, for the caller of a task that read it."""
-    if (files := _files.get()) is not None and (told := "; ".join(notes)):
-        files[name] = f"{name}: {told}"
+def remember_file(name: str, notes: Sequence[Note], warnings: Sequence[Note] = ()) -> None:
+    """Remember how a file was read, for the caller of a task that read it: one line, and one for each warning."""
+    if (files := _files.get()) is not None:
+        plain = [Note("layout", "; ".join(notes))] if notes else []
+        files[name] = [note.after(name) for note in (*plain, *warnings)]
 
 
 @contextmanager
-def files_read() -> Iterator[dict[str, str]]:
-    """Yield a line for each table that is read within the context, by its name, where its reading is not plain."""
-    files: dict[str, str] = {}
+def files_read() -> Iterator[dict[str, list[Note]]]:
+    """Yield the notes on each table that is read within the context, by its name."""
+    files: dict[str, list[Note]] = {}
     token = _files.set(files)
     try:
         yield files

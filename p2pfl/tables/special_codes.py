@@ -1,10 +1,13 @@
 """Warns of numbers that look like codes for a missing value. Only their owner knows, so none is read as missing."""
 
 import re
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.text import counted
+from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import setting
 
 _CODE = re.compile(r"-?(?:9+[0-9]|8{2,}|7{2,}|9+\.9+)|-[1-9]")
@@ -16,29 +19,42 @@ ODD_YEARS = (1900.0, 2200.0)
 """Dates up to the first and from the second on stand for none: 1899-12-30, 1900-01-01, 9999-12-31."""
 
 
-def code_warning(name: str, values: NDArray[np.float64], *, are_dates: bool) -> str:
-    """Return a line if the least or the greatest of a column's numbers, float64 [n], look like codes; else nothing."""
-    if not len(values):
-        return ""
+def code_warning(name: str, values: NDArray[np.float64], *, are_dates: bool) -> Note | None:
+    """Return a warning if the least or the greatest of a column's numbers, float64 [n], look like codes."""
     if are_dates:
         odd = values[(values <= ODD_YEARS[0]) | (values >= ODD_YEARS[1])]
         if len(odd) < 2 or len(np.unique(odd)) > MAX_CODES:
-            return ""
+            return None
         how = setting(name, "missing", '["9999-12-31"]')
-        return f"{len(odd)} dates such as one in {int(odd[0])} may stand for none; if so, list them as written: {how}"
-    rest, codes = values, list[float]()
-    for end in (np.min, np.max):
-        found, inner = list[float](), rest
-        while len(inner) and len(found) < MAX_CODES and _CODE.fullmatch(f"{(value := float(end(inner))):.15g}"):
-            found.append(value)
-            inner = inner[inner != value]
-            if len(inner) and _stands_apart(value, inner, float(end(inner)), len(rest) - len(inner)):
-                codes, rest, found = [*codes, *found], inner, []
+        text = f"{len(odd)} dates such as one in {int(odd[0])} may stand for none; if so, list them as written: {how}"
+        return Note("suspect", text, setting="missing")
+    low_codes = _codes_at(np.min, values)
+    codes = [*low_codes, *_codes_at(np.max, values[~np.isin(values, low_codes)])]
     if not codes:
-        return ""
-    listed, rows = ", ".join(f"{code:.15g}" for code in sorted(codes)), len(values) - len(rest)
+        return None
+    listed = ", ".join(f"{code:.15g}" for code in sorted(codes))
+    rows = counted(int(np.isin(values, codes).sum()), "row")
     how = setting(name, "missing", f"[{listed}]")
-    return f"{listed} in {rows} row{'s' * (rows > 1)} may stand for a missing value; if so, set {how}"
+    return Note("suspect", f"{listed} in {rows} may stand for a missing value; if so, set {how}", setting="missing")
+
+
+def _codes_at(end: Callable[[NDArray[np.float64]], np.float64], values: NDArray[np.float64]) -> list[float]:
+    """Return the codes at one end of the numbers. Several in a row, such as 97, 98 and 99, stand apart together."""
+    codes: list[float] = []
+    candidates: list[float] = []
+    inner = values
+    rows_before = len(values)
+    while len(inner) and len(candidates) < MAX_CODES:
+        value = float(end(inner))
+        if not _CODE.fullmatch(f"{value:.15g}"):
+            break
+        candidates.append(value)
+        inner = inner[inner != value]
+        if len(inner) and _stands_apart(value, inner, float(end(inner)), rows_before - len(inner)):
+            codes += candidates
+            candidates.clear()
+            rows_before = len(inner)
+    return codes
 
 
 def _stands_apart(value: float, others: NDArray[np.float64], nearest: float, rows: int) -> bool:

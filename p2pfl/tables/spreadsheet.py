@@ -1,15 +1,19 @@
 """Reads the cells of a sheet in a workbook of Excel or LibreOffice, as its owner sees them."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import ParseError
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.answers import SheetAnswers
+from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.header import MAX_TITLES, header_of, name_of
+from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.sheet_scan import Scan, scan_sheets
+from p2pfl.tables.sheet_scan import Cell, Scan, scan_sheets, without_far_cells
 from p2pfl.tables.values import cell_text, column_part, joined
 
 CHUNK_CELLS = 1_000_000
@@ -20,46 +24,101 @@ Row = tuple[int, list[Any]]
 """A row's place in the sheet from 0, and its cells."""
 
 
-def read_sheet(path: Path, options: ReadOptions) -> tuple[tuple[str, ...], Any, tuple[str, ...]]:
-    """Read the sheet that the member named, or the visible one with the most cells.
+@dataclass(frozen=True)
+class Sheet:
+    """The table in a sheet.
 
-    Returns:
-        The names in the header; an Arrow table of the rows below it, whose columns are named by their position and hold
-        numbers, or text if a column has any; and notes, one line each.
+    Attributes:
+        names: those in the header.
+        table: an Arrow table of the rows below it, whose columns are named by their position and hold numbers, or text
+            if a column has any.
+        notes: how it was read, where that is not plain.
+        answers: the same for a later reading.
+        shown_in_percent: the positions of the columns in which most numbers are shown in percent.
+    """
+
+    names: tuple[str, ...]
+    table: Any
+    notes: tuple[Note, ...]
+    answers: SheetAnswers
+    shown_in_percent: frozenset[int]
+
+
+def read_sheet(path: Path, options: ReadOptions, kept: SheetAnswers | None = None) -> Sheet:
+    """Read the sheet as the `kept` answers say; or else the one that the member named, or the largest visible one.
 
     Raises:
         InvalidConfig: the workbook cannot be read, or has no such sheet.
     """
-    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
-    from python_calamine import CalamineError, CalamineWorkbook  # noqa: PLC0415
+    from python_calamine import CalamineError, CalamineWorkbook  # noqa: PLC0415 - few commands read workbooks
 
     try:
         scans = scan_sheets(path)
-        with path.open("rb") as file, CalamineWorkbook.from_filelike(file) as book:  # whatever the name's ending
-            sheet, notes = _chosen(path, book, options.sheet, scans)
-            rows = _as_seen(sheet, scans.get(sheet.name), notes)
-            first = (options.header or 1) - 1
-            rows = dropwhile(lambda row: row[0] < first or all(cell == "" for cell in row[1]), rows)
-            above = list(islice(rows, 10 * MAX_TITLES))
-            shown = [(place, [cell_text(cell) for cell in row]) for place, row in above]
-            if not (shown := [(place, row) for place, row in shown if any(row)]):
-                raise InvalidConfig(f"{path}: the sheet {sheet.name!r} is empty; it needs a header and rows")
-            place, header = shown[0 if options.header else header_of([row for _, row in shown])]
-            if place:
-                notes.append(f"the header is in row {place + 1} of the sheet; the rows above it are skipped")
-            below = (row for at, row in chain(above, rows) if at > place)
-            chunks: list[list[Any]] = [[] for _ in header]
-            while block := list(islice(below, 1 + CHUNK_CELLS // len(header))):
-                for column, cells in zip(chunks, zip(*block, strict=True), strict=True):
-                    column.append(column_part(cells))
+        source: Any = path
+        if kept is not None and kept.name in scans and scans[kept.name].far:  # one row must not make it unreadable
+            source = without_far_cells(path, scans[kept.name], kept.header)
+            scans = scan_sheets(source)
+        with path.open("rb") as file:
+            content = file if source is path else source
+            content.seek(0)
+            with CalamineWorkbook.from_filelike(content) as book:  # whatever the name's ending
+                sheet, notes = _chosen(path, book, kept.name if kept else options.sheet, scans)
+                return _table_in(
+                    path, sheet, scans.get(sheet.name), notes, kept.header if kept else options.header, kept
+                )
     except (CalamineError, ParseError) as error:
         advice = "check the file, and remove its password if it has one"
-        raise InvalidConfig(f"{path}: cannot be read as a workbook ({type(error).__name__}); {advice}") from error
-    columns = {str(place): joined(column) for place, column in enumerate(chunks)}
-    return tuple(map(name_of, header)), pa.table(columns), tuple(notes)
+        raise InvalidConfig(f"{path}: cannot be read as a workbook ({type(error).__name__})", advice=advice) from error
 
 
-def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]) -> tuple[Any, list[str]]:
+def _table_in(
+    path: Path, sheet: Any, scan: Scan | None, notes: list[Note], header_row: int | None, kept: SheetAnswers | None
+) -> Sheet:
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    are_zeros_stale = kept.uncalculated if kept else bool(scan and scan.is_uncalculated)
+    uncalculated = [] if scan is None else list(scan.without_result)
+    if scan is not None and are_zeros_stale:
+        uncalculated += scan.zeros
+    if uncalculated:
+        problem = f"formulas were never calculated, the first in row {min(uncalculated)[0] + 1} of the sheet"
+        notes.append(Note("suspect", f"{problem}; open the workbook in a spreadsheet, and save it"))
+    merged = _merged(sheet) if kept is None or kept.merged else {}
+    if merged:
+        notes.append(Note("layout", "cells that are merged over several rows count for each of them"))
+
+    first = (header_row or 1) - 1
+    rows = dropwhile(
+        lambda row: row[0] < first or all(cell == "" for cell in row[1]), _as_seen(sheet, uncalculated, merged)
+    )
+    top = list(islice(rows, 10 * MAX_TITLES))
+    texts = ((place, [cell_text(cell) for cell in row]) for place, row in top)
+    filled = [(place, row) for place, row in texts if any(row)]
+    if not filled:
+        raise InvalidConfig(f"{path}: the sheet {sheet.name!r} is empty; it needs a header and rows")
+    place, header = filled[0 if header_row else header_of([row for _, row in filled])]
+    if place:
+        notes.append(Note("layout", f"the header is in row {place + 1} of the sheet; the rows above it are skipped"))
+
+    below = (row for at, row in chain(top, rows) if at > place)
+    parts: list[list[Any]] = [[] for _ in header]
+    while block := list(islice(below, 1 + CHUNK_CELLS // len(header))):
+        for column, cells in zip(parts, zip(*block, strict=True), strict=True):
+            column.append(column_part(cells))
+    table = pa.table({str(at): joined(column) for at, column in enumerate(parts)})
+    answers = SheetAnswers(name=sheet.name, header=place + 1, merged=bool(merged), uncalculated=are_zeros_stale)
+    in_percent = _in_percent(table, scan, sheet.start[1]) if scan else frozenset()
+    return Sheet(tuple(map(name_of, header)), table, tuple(notes), answers, in_percent)
+
+
+def _in_percent(table: Any, scan: Scan, left: int) -> frozenset[int]:
+    columns = enumerate(table.columns)
+    return frozenset(
+        at for at, cells in columns if 2 * scan.in_percent.get(left + at, 0) > len(cells) - cells.null_count
+    )
+
+
+def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]) -> tuple[Any, list[Note]]:
     from python_calamine import SheetTypeEnum, SheetVisibleEnum  # noqa: PLC0415
 
     sheets = [each for each in book.sheets_metadata if each.typ == SheetTypeEnum.WorkSheet]
@@ -68,7 +127,8 @@ def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]
     hidden = [each.name for each in sheets if each.visible != SheetVisibleEnum.Visible]
     names = [wanted] if wanted else [each.name for each in sheets if each.name not in hidden]
     far = [name for name in names if name in scans and scans[name].far]
-    best, filled = None, [*far]
+    best = None
+    filled = [*far]
     for sheet in (book.get_sheet_by_name(name) for name in names if name not in far):
         if sheet.start is not None:
             filled.append(sheet.name)
@@ -76,35 +136,34 @@ def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]
     for name in far:
         if best is None or best.name not in scans or scans[name].size > scans[best.name].size:
             what = f"the sheet {name!r} has single cells far from its table, as far as {scans[name].far}"
-            raise InvalidConfig(f"{path}: {what}; delete them, or set reading.sheet to another sheet")
+            advice = "delete them, or set reading.sheet to another sheet"
+            raise UnclearReading(f"{path}: {what}", advice=advice, setting="sheet")
     if best is None:
         raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
     others = [name for name in (*filled, *hidden) if name != best.name and not wanted]
     note = f"the sheet {best.name!r} is read, and not {_listed(others)}; reading.sheet in peer.toml names another"
-    return best, [note] if others else []
+    return best, [Note("layout", note, setting="sheet")] if others else []
 
 
 def _listed(names: Iterable[str]) -> str:
     return ", ".join(map(repr, names))
 
 
-def _as_seen(sheet: Any, scan: Scan | None, notes: list[str]) -> Iterator[Row]:
-    """Yield the rows, in which a cell that is merged over rows has its value in each. Notes are added at the start."""
-    formulas: dict[int, list[int]] = {}
+def _merged(sheet: Any) -> dict[int, list[tuple[int, int]]]:
+    """Return the cells that are merged over rows, by their first row: each as its column and its last row."""
     left = sheet.start[1]
-    for row, column in scan.uncalculated if scan else ():
-        formulas.setdefault(row, []).append(column - left)
-    if formulas:
-        notes.append(
-            f"formulas were never calculated, the first in row {min(formulas) + 1} of the sheet; "
-            "open the workbook in a spreadsheet, and save it"
-        )
     merged: dict[int, list[tuple[int, int]]] = {}
     for (top, column), (bottom, _) in sheet.merged_cell_ranges or ():
         if bottom > top and 0 <= column - left < sheet.width:
             merged.setdefault(top, []).append((column - left, bottom))
-    if merged:
-        notes.append("cells that are merged over several rows count for each of them")
+    return merged
+
+
+def _as_seen(sheet: Any, uncalculated: Iterable[Cell], merged: Mapping[int, list[tuple[int, int]]]) -> Iterator[Row]:
+    """Yield the rows, in which a cell that is merged over rows has its value in each."""
+    formulas: dict[int, list[int]] = {}
+    for row, column in uncalculated:
+        formulas.setdefault(row, []).append(column - sheet.start[1])
     held: dict[int, tuple[int, Any]] = {}
     for place, cells in enumerate(sheet.iter_rows()):  # from the sheet's first row, but the first filled column
         for column in formulas.get(place, ()):

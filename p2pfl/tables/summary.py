@@ -7,7 +7,7 @@ rows it only tells that there are some, and never what they hold.
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -18,15 +18,15 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.core.table_terms import LONGEST_TEXT, MAX_COLUMNS, MAX_VALUES, Codes, Notation
-from p2pfl.tables.columns import Columns, NumberColumn, TextColumn, read_columns
-from p2pfl.tables.faults import listed
+from p2pfl.tables.columns import Columns, NoText, NumberColumn, TextColumn, read_columns
+from p2pfl.tables.faults import UnclearReading, listed
 from p2pfl.tables.header import looks_like_data
 from p2pfl.tables.identifiers import are_persons, is_key, names_codes
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING, MARKS
-from p2pfl.tables.numerals import ANSWERS, FRACTION_NOTE, is_number
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, setting
-from p2pfl.tables.serial_dates import DATES_NOTE
+from p2pfl.tables.notes import Note, NoteKind
+from p2pfl.tables.numerals import ANSWERS, is_number
+from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions, setting
 from p2pfl.tables.special_codes import code_warning
 
 OUTSIDE_DRAFT = "outside the drafted range"
@@ -51,7 +51,6 @@ HEAD = 100
 """The first rows and columns, which show whether a file has a header."""
 _DAYS = (36_526, 49_310)
 """The years 2000 to 2034, as spreadsheets count days."""
-_NUMBER, _CATEGORY, _DATE = '"number"', '"category"', '"date"'
 LARGEST = 1e27
 """Larger numbers are errors. A range around them would not fit a charter."""
 
@@ -104,7 +103,7 @@ class Described:
     """A summary; and what only the owner of the table should see: how it was read and what is odd, one line each."""
 
     summary: TableSummary
-    notes: tuple[str, ...] = ()
+    notes: tuple[Note, ...] = ()
 
 
 def describe_table(
@@ -137,8 +136,8 @@ def describe_table(
     known = set(map(folded, columns.names))
     if unknown := [name for name in options.columns if folded(name) not in known and names is None]:
         raise InvalidConfig(f"{path}: reading.columns names {unknown[0]!r}, and there is no such column; correct it")
-    notes = [f"{path.name}: {note}" for note in columns.notes]
-    found: dict[str, ColumnSummary] = {}
+    notes = [note.after(path.name) for note in columns.notes]
+    summaries: dict[str, ColumnSummary] = {}
     for name in names or ():
         if name not in columns.names:
             raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
@@ -146,52 +145,63 @@ def describe_table(
         shown = name if name.isprintable() else ascii(name)
         if not 0 < len(name) <= LONGEST_TEXT or not name.isprintable():
             shown = shown or f"column {columns.names.index(name) + 1}"
-            notes.append(f"{shown}: left out: its name is empty, too long or cannot be printed")
+            notes.append(Note("column_left_out", "left out: its name is empty, too long or cannot be printed", shown))
             continue
         try:
             column, told = _column(columns, name, is_target=name == target, stays_here=stays_here)
-        except InvalidConfig as error:
-            if "reading." in str(error):
-                raise InvalidConfig(
-                    f"{path}: column {name!r}: {error}; then add --config FOLDER, or use --read"
-                ) from error
-            column, told = _unused(f"cannot be read: {str(error).removeprefix(f'column {name!r}: ')}"), []
+        except UnclearReading as error:
+            advice = f"{error.advice}; then add --config FOLDER, or use --read"
+            raise InvalidConfig(f"{path}: column {name!r}: {error.problem}", advice=advice) from error
+        except NoText as error:
+            column, told = _unused(f"cannot be read: {error.holds}; {error.advice}"), []
         own = options.of(name)
-        found[name] = column if column.kind == "unused" else column.model_copy(update={"codes": own.missing})
-        notes += [f"{shown}: {note}" for note in told]
-    if not 0 < len(found) <= MAX_COLUMNS:
-        raise InvalidConfig(f"{path}: has {len(found):,} columns with a name; a table needs 1 to {MAX_COLUMNS:,}")
-    return Described(TableSummary(summary=1, columns=found), tuple(notes))
+        summaries[name] = column if column.kind == "unused" else column.model_copy(update={"codes": own.missing})
+        notes += [note.about(shown) for note in told]
+    if not 0 < len(summaries) <= MAX_COLUMNS:
+        raise InvalidConfig(f"{path}: has {len(summaries):,} columns with a name; a table needs 1 to {MAX_COLUMNS:,}")
+    return Described(TableSummary(summary=1, columns=summaries), tuple(notes))
 
 
 def _lacks_header(columns: Columns) -> bool:
     """Return whether the names of the columns are somebody's values, which must not leave in a summary."""
     names = [name for name in columns.names if name]
-    if (
-        len(names) > 2
-        and names[:3] in (["0", "1", "2"], ["1", "2", "3"])
-        and names[-1] == str(len(names) - (names[0] == "0"))
-    ):
-        return False  # numbered, as by pandas
+    is_numbered = names[:3] in (["0", "1", "2"], ["1", "2", "3"]) and names[-1] == str(int(names[0]) + len(names) - 1)
+    if is_numbered:  # as by pandas
+        return False
     below = {name: columns.head(name, HEAD) for name in names[:HEAD]}
     recurring = sum(name in cells for name, cells in below.items())
     return any(looks_like_data(name, cells) for name, cells in below.items()) or 2 * recurring >= max(3, len(below))
+
+
+def _declared_kind(own: ColumnOptions) -> str | None:
+    """Return the kind that the member has named, or that follows from its other answers."""
+    if own.kind is not None:
+        return own.kind
+    if own.notation is not None:
+        return "number"
+    return "category" if own.values else None
+
+
+def _advice(remark: str, name: str, key: str, value: str, kind: NoteKind = "suspect") -> Note:
+    """Return a note that ends with how to have a column read otherwise."""
+    return Note(kind, f"{remark}, set {setting(name, key, value)}", setting=key)
 
 
 def _unused(why: str) -> ColumnSummary:
     return ColumnSummary(kind="unused", why=why[:LONGEST_TEXT])
 
 
-def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -> tuple[ColumnSummary, list[str]]:
+def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -> tuple[ColumnSummary, list[Note]]:
     """Return the summary of a column, and notes for the owner.
 
     Raises:
-        InvalidConfig: the cells are neither text nor numbers, or leave a choice.
+        NoText: the cells are neither text nor numbers.
+        UnclearReading: they leave a choice that `reading` makes.
     """
     own = columns.options.of(name)
-    kind = own.kind or ("number" if own.notation else "category" if own.values else None)
+    kind = _declared_kind(own)
 
-    def category() -> tuple[ColumnSummary, list[str]]:
+    def category() -> tuple[ColumnSummary, list[Note]]:
         return _category(columns, name, is_target=is_target, tells_rare=is_target and stays_here)
 
     if name in columns.twice:
@@ -199,8 +209,10 @@ def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -
     if kind is not None and kind != "number":
         return category() if kind == "category" else (_unused("is to be ignored"), [])
     number = columns.numbers(name)
-    if number.doubt:
-        raise InvalidConfig(number.doubt)
+    if (doubt := number.doubt) is not None:
+        if doubt.setting is None:
+            return _unused(f"cannot be read: {columns.problem_of(doubt)}; {doubt.advice}"), []
+        raise UnclearReading(columns.problem_of(doubt), advice=doubt.advice, setting=doubt.setting)
     if number.empty.all():
         return _unused("is empty"), []
     notes = list(number.notes)
@@ -210,15 +222,16 @@ def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -
         has_classes = is_target and len(text.values) <= MAX_CLASSES
         if kind is None and (has_classes or not _is_mostly_numbers(text, number, foreign)):
             return category()
-        notes.insert(0, f"not a number in {columns.where(foreign)}; correct it, or leave the cell empty")
-        number = NumberColumn(number.values, number.empty | foreign)
+        problem = f"not a number in {columns.where(foreign)}; correct it, or leave the cell empty"
+        notes.insert(0, Note("unreadable", problem))
+        number = replace(number, empty=number.empty | foreign)
     present = number.values[~number.empty]
-    if kind is None and DATES_NOTE not in notes:
+    if kind is None and number.notation != "date":
         if not is_target and is_key(name, present):
-            return _unused("looks like a key"), [f"if it is none, set {setting(name, 'kind', _NUMBER)}"]
+            return _unused("looks like a key"), [_advice("if it is none", name, "kind", '"number"', "maybe_no_key")]
         if _are_codes(name, present, columns.padded(name)):
             summary, told = category()
-            return summary, [*told, f"its numbers count as codes; if not, set {setting(name, 'kind', _NUMBER)}"]
+            return summary, [*told, _advice("its numbers count as codes; if not", name, "kind", '"number"')]
     return _number(columns, name, number, notes, is_target=is_target)
 
 
@@ -239,23 +252,24 @@ def _is_mostly_numbers(text: TextColumn, number: NumberColumn, foreign: NDArray[
 
 
 def _number(
-    columns: Columns, name: str, number: NumberColumn, notes: list[str], *, is_target: bool
-) -> tuple[ColumnSummary, list[str]]:
+    columns: Columns, name: str, number: NumberColumn, notes: list[Note], *, is_target: bool
+) -> tuple[ColumnSummary, list[Note]]:
     present = number.values[~number.empty]
     values, rare = _few_values(columns, name, number, is_target=is_target)
     if len(present) < MIN_COUNT and not (is_target and values):
         return _unused(f"has values in fewer than {MIN_COUNT} rows"), []
     low, high = wide_range(present)
-    written: Notation | None = "date" if DATES_NOTE in notes else "fraction" if FRACTION_NOTE in notes else None
-    notation = columns.options.of(name).notation or written
+    notation = columns.options.of(name).notation or _written_notation(columns, name, number)
     if warning := code_warning(name, present, are_dates=notation == "date"):
         notes.append(warning)
     if notation is None and _DAYS[0] <= present.min() <= present.max() <= _DAYS[1] and not (present % 1).any():
-        notes.append(f"may be a spreadsheet's day numbers; if so, set {setting(name, 'notation', _DATE)}")
+        notes.append(_advice("may be a spreadsheet's day numbers; if so", name, "notation", '"date"'))
     outside = int(((present < low) | (present > high)).sum())
     if outside:
         what = "a number is" if outside == 1 else f"{outside} numbers are"
-        notes.append(f"{what} far from the others, and {OUTSIDE_DRAFT}: {low:.15g} to {high:.15g}")
+        notes.append(
+            Note("outside_draft", f"{what} far from the others, and {OUTSIDE_DRAFT}: {low:.15g} to {high:.15g}")
+        )
     summary = ColumnSummary(
         kind="number",
         missing=_share(int(number.empty.sum()), len(columns)),
@@ -268,6 +282,13 @@ def _number(
         notation=notation,
     )
     return summary, notes
+
+
+def _written_notation(columns: Columns, name: str, number: NumberColumn) -> Notation | None:
+    if number.notation == "date":
+        return "date"
+    is_in_percent = number.notation == "fraction" or columns.names.index(name) in columns.shown_in_percent
+    return "fraction" if is_in_percent else None
 
 
 def _few_values(columns: Columns, name: str, number: NumberColumn, *, is_target: bool) -> tuple[tuple[str, ...], bool]:
@@ -287,7 +308,7 @@ def _few_values(columns: Columns, name: str, number: NumberColumn, *, is_target:
     return tuple(text.values[codes[first]] for first in firsts[is_told]), not is_told.all()
 
 
-def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool) -> tuple[ColumnSummary, list[str]]:
+def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool) -> tuple[ColumnSummary, list[Note]]:
     text, own = columns.text(name), columns.options.of(name)
     counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
     common = {value for value, count in zip(text.values, counts.tolist(), strict=True) if count >= MIN_COUNT}
@@ -295,9 +316,10 @@ def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool)
     held = {place: plain_text(value) for place, value in enumerate(text.values) if value not in marks}
     notes = []
     if held and all(map(_LIKE_NUMBER.fullmatch, held.values())):
-        notes.append("is read as text; for numbers leave out the unit, and for dates write years with four digits")
+        advice = "for numbers leave out the unit, and for dates write years with four digits"
+        notes.append(Note("suspect", f"is read as text; {advice}"))
     if own.kind is None and (why := _no_category(name, list(held.values()), counts[list(held)], is_target=is_target)):
-        hint = f"if it is a category, set {setting(name, 'kind', _CATEGORY)}"
+        hint = _advice("if it is a category", name, "kind", '"category"')
         return _unused(why), [*notes, hint] if common - marks else notes
     usable = {place: value for place, value in held.items() if 0 < len(value) <= LONGEST_TEXT and value.isprintable()}
     if is_target:
@@ -307,23 +329,19 @@ def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool)
         common |= {value for value in usable.values() if tells_rare or folded(value) in alike | ANSWERS}
     told = {value for place, value in usable.items() if text.values[place] in common or value in common}
     told |= set(own.values)
-    if not 0 < len(told) <= MAX_VALUES:
-        return _unused(
-            f"has no value in {MIN_COUNT} rows or more" if not told else f"has over {MAX_VALUES:,} values"
-        ), notes
+    if not told:
+        return _unused(f"has no value in {MIN_COUNT} rows or more"), notes
+    if len(told) > MAX_VALUES:
+        return _unused(f"has over {MAX_VALUES:,} values"), notes
     if is_target and (rare := tuple(value for value in held.values() if value not in told)):
-        how = setting(name, "values", "[...]")
-        notes.append(f"{listed(rare)}: too rare to be told as classes; merge or drop them, or list them in {how}")
-    notes += [
-        f"{value!r} is read as missing in {columns.where(text.codes == code)}; "
-        f"if it is a value, set {setting(name, 'values', f'[{value!r}]')}"
-        for code, value in enumerate(text.values)
-        if value in _MAYBE_VALUES and value in marks and value not in own.missing
-    ]
-    notes += [
-        f"{value!r} is a value; if it stands for none, set {setting(name, 'missing', f'[{value!r}]')}"
-        for value in sorted(_WORDS.intersection(told).difference(own.values))
-    ]
+        advice = f"merge or drop them, or list them in {setting(name, 'values', '[...]')}"
+        notes.append(Note("suspect", f"{listed(rare)}: too rare to be told as classes; {advice}", setting="values"))
+    for code, value in enumerate(text.values):
+        if value in _MAYBE_VALUES and value in marks and value not in own.missing:
+            remark = f"{value!r} is read as missing in {columns.where(text.codes == code)}; if it is a value"
+            notes.append(_advice(remark, name, "values", f"[{value!r}]", "missing"))
+    for value in sorted(_WORDS.intersection(told).difference(own.values)):
+        notes.append(_advice(f"{value!r} is a value; if it stands for none", name, "missing", f"[{value!r}]"))
     summary = ColumnSummary(
         kind="category",
         missing=_share(len(columns) - int(counts[list(held)].sum()), len(columns)),
@@ -343,11 +361,15 @@ def _no_category(name: str, values: list[str], counts: NDArray[np.int64], *, is_
     common = counts[counts >= MIN_COUNT]
     if not len(common) and len(values) <= MAX_CLASSES:
         return ""  # none will be told
-    least = MIN_COMMON_OF_MANY if len(common) > MANY_VALUES else MIN_COMMON if len(values) > MAX_CLASSES else 0
+    least = 0.0
+    if len(common) > MANY_VALUES:
+        least = MIN_COMMON_OF_MANY
+    elif len(values) > MAX_CLASSES:
+        least = MIN_COMMON
     are_spread = not 0 < len(common) <= MAX_PROPOSED or common.sum() < least * counts.sum()
-    return (
-        f"has {len(values)} values, like names or keys" if are_spread or are_persons(name, values, MANY_VALUES) else ""
-    )
+    if are_spread or are_persons(name, values, MANY_VALUES):
+        return f"has {len(values)} values, like names or keys"
+    return ""
 
 
 def wide_range(values: NDArray[np.float64]) -> tuple[float, float]:
@@ -364,7 +386,8 @@ def wide_range(values: NDArray[np.float64]) -> tuple[float, float]:
         return 0.0, 1.0
     inside = max(0.1, 1 - 2 * (rank + 1) / len(values))
     width = 2 * ((most - least) / inside or abs(most))
-    margin, step = (width - (most - least)) / 2, 10.0 ** math.floor(math.log10(width / 2))
+    margin = (width - (most - least)) / 2
+    step = 10.0 ** math.floor(math.log10(width / 2))
     low = math.floor((least - margin) / step) * step
     high = math.ceil((most + margin) / step) * step
     low, high = (float(f"{end:.12g}") for end in (low, high))

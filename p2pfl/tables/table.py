@@ -3,6 +3,7 @@
 Messages quote values of categories and targets, never numbers. They are shown only to the owner of the file.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -17,7 +18,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TargetTerms
 from p2pfl.tables.categories import read_codes
 from p2pfl.tables.columns import Columns, read_columns
-from p2pfl.tables.faults import Fault, listed, quoted
+from p2pfl.tables.faults import Fault, quoted, rows_text
+from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.ranges import number_faults
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 
@@ -44,7 +46,8 @@ class Column:
     @property
     def levels(self) -> tuple[str, ...]:
         """The values of a category, and then "(other)" if the terms allow others. Empty for numbers."""
-        return (*(self.terms.values or ()), *(["(other)"] if self.terms.other else []))
+        values = self.terms.values or ()
+        return (*values, "(other)") if self.terms.other else values
 
     def clipped(self) -> NDArray[np.float64]:
         """Return the numbers with those outside the range at its nearer end, float64 [rows]; nan stays."""
@@ -67,7 +70,7 @@ class Table:
     rows: int
     columns: Mapping[str, Column]
     texts: Mapping[str, list[str]] = field(default_factory=dict)
-    notes: tuple[str, ...] = ()
+    notes: tuple[Note, ...] = ()
     problems: Mapping[int, str] = field(default_factory=dict)
 
     def __len__(self) -> int:
@@ -110,8 +113,8 @@ def read_table(
     wanted = None if texts is None else {*terms, *texts}
     file = read_columns(path, wanted, options, every_row=every_row).named_as(terms)
     columns = replace(file, ragged=()) if every_row and len(file) else file
-    found = read_each(columns, terms, lambda column: column)
-    faults = [*shape_faults(columns, sorted(terms)), *(fault for each in found for fault in each.faults)]
+    read = read_each(columns, terms, lambda column: column)
+    faults = [*shape_faults(columns, sorted(terms)), *(fault for each in read for fault in each.faults)]
     if refused := [fault for fault in faults if fault.rows is None or not every_row]:
         more = f" (and {len(refused) - 1} more)" if len(refused) > 1 else ""
         raise InvalidConfig(f"{path}: {refused[0].line}{more}")
@@ -121,9 +124,9 @@ def read_table(
     gaps = np.searchsorted(file.numbers_of_rows, list(absent))
     return Table(
         len(file) + len(gaps),
-        {each.name: _with_gaps(each.column, gaps) for each in found},
+        {each.name: _with_gaps(each.column, gaps) for each in read},
         {name: _texts(path, file, name, gaps) for name in texts},
-        notes_of(columns, found),
+        notes_of(columns, read),
         _problems(file, faults, absent),
     )
 
@@ -157,7 +160,7 @@ class ReadColumn:
     name: str
     column: Column
     faults: tuple[Fault, ...]
-    notes: tuple[str, ...]
+    notes: tuple[Note, ...]
 
 
 def read_column(columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool = False) -> ReadColumn:
@@ -180,32 +183,31 @@ def read_each(
         return list(pool.map(lambda n: use(read_column(columns, n, terms[n], is_target=n == target)), names))
 
 
-def notes_of(columns: Columns, found: Iterable[ReadColumn]) -> tuple[str, ...]:
+def notes_of(columns: Columns, read: Iterable[ReadColumn]) -> tuple[Note, ...]:
     """Return how a file was read; columns that were read alike share a line."""
-    names: dict[str, list[str]] = {}
-    for column in found:
-        for note in column.notes:
-            names.setdefault(note, []).append(column.name)
-    return (*columns.notes, *(f"{listed(tuple(alike))}: {note}" for note, alike in names.items()))
+    return (*columns.notes, *merged(note.about(column.name) for column in read for note in column.notes))
 
 
 def shape_faults(columns: Columns, wanted: Iterable[str]) -> Iterator[Fault]:
     """Yield what is wrong with the rows' lengths and with the header."""
     if columns.ragged:
-        first = columns.ragged[0]
-        where = f"row {first}" if len(columns.ragged) == 1 else f"{len(columns.ragged)} rows, the first row {first}"
         advice = "correct that first; quotes may be missing around a cell"
-        yield Fault(f"more or fewer cells than the header in {where}; {advice}")
+        yield Fault(f"more or fewer cells than the header in {rows_text(columns.ragged)}", advice)
     if not len(columns):
         yield Fault("has no rows below the header")
+    yield from name_faults(columns.names, wanted)
+
+
+def name_faults(names: Sequence[str], wanted: Iterable[str]) -> Iterator[Fault]:
+    """Yield a fault for each wanted column that is not once among the names of a file's columns."""
+    counts = Counter(names)
     for name in wanted:
-        if name in columns.twice:
-            yield Fault(f"column {name!r} occurs twice; rename one")
-        elif name not in columns.names:
-            close = get_close_matches(name.lower(), [each.lower() for each in columns.names], 1)
-            near = next((each for each in columns.names if [each.lower()] == close), None)
-            hint = "add it" if near is None else f"is it {quoted(near)}?"
-            yield Fault(f"there is no column {name!r}; {hint}")
+        if counts[name] > 1:
+            yield Fault(f"column {name!r} occurs twice", "rename one")
+        elif not counts[name]:
+            close = get_close_matches(name.lower(), [each.lower() for each in names], 1)
+            near = next((each for each in names if [each.lower()] == close), None)
+            yield Fault(f"there is no column {name!r}", "add it" if near is None else f"is it {quoted(near)}?")
 
 
 def _with_gaps(column: Column, gaps: NDArray[np.intp]) -> Column:

@@ -1,17 +1,36 @@
-"""Translates a member's table into a network's inputs, each row by itself."""
+"""Translates a member's table into a network's inputs, each row by itself.
 
-from dataclasses import dataclass
+A row's inputs and target follow from that row, the terms and the kept answers, and from no other row. Noise for each
+row needs this: it hides what one row adds, and not what one row does to the others. For the same reason no line or
+cell is an error. Only the notes depend on all rows, and they stay with the member.
+
+Version 3 of the task `tabular` imports from here, so this module keeps its path.
+"""
+
+from collections import Counter
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import TableTerms
-from p2pfl.tables.check import check_table
-from p2pfl.tables.columns import read_columns
-from p2pfl.tables.notes import Note
-from p2pfl.tables.read_options import ReadOptions, current_options
+from p2pfl.core.table_terms import ColumnTerms, TableTerms
+from p2pfl.core.text import counted
+from p2pfl.tables.answers import ColumnAnswers, FileAnswers
+from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, places_among, unknown_text
+from p2pfl.tables.check import targets_of
+from p2pfl.tables.columns import Columns, TextColumn, matched_names
+from p2pfl.tables.faults import listed, rows_text
+from p2pfl.tables.guess import guess_answers
+from p2pfl.tables.input_layout import InputLayout, encode, places_of
+from p2pfl.tables.kept_reading import GUESS_AGAIN, header_names, read_kept, shown_texts
+from p2pfl.tables.labels import category_labels
+from p2pfl.tables.notes import Note, merged
+from p2pfl.tables.profile import ColumnProfile, profile_of
+from p2pfl.tables.read_options import ReadOptions, current_options, remember_file
+from p2pfl.tables.table import Column, name_faults, own_terms, target_column
+from p2pfl.tables.translate_numbers import translate_numbers
 
 
 @dataclass(frozen=True)
@@ -21,34 +40,160 @@ class TranslatedTable:
     Attributes:
         inputs: float32 [rows, width] as `InputLayout` describes; all finite.
         targets: class numbers, int64 [rows], or the target's values, float32 [rows].
-        notes: for the member's own operator only.
+        notes: how cells were read, and warnings of what did not fit. For the member's own operator only.
+        profiles: what the model learns from each column, the target last. Their warnings are among the notes.
+        unread: the columns that the terms do not name.
     """
 
     inputs: NDArray[np.float32]
     targets: NDArray[np.int64] | NDArray[np.float32]
     notes: tuple[Note, ...]
+    profiles: tuple[ColumnProfile, ...]
+    unread: tuple[str, ...]
 
 
 def translate_table(
     path: Path, terms: TableTerms, options: ReadOptions | None = None, *, clips_target: bool = True
 ) -> TranslatedTable:
-    """Read the rows of a file.
+    """Read each row of a file by itself. Ranges and categories translate, whatever the terms say they refuse.
+
+    A number outside its range becomes the nearer end, an unknown value becomes other, and a cell that cannot be read
+    is missing. Where the terms have no input for that, a missing number is their mean, or else the middle of the
+    range; and a category has no input set.
+
+    Args:
+        path: the table.
+        terms: the job's columns.
+        options: the member's answers, with the kept ones; within `Task.data`, None stands for those in `[data]`.
+            Without kept answers about this file they are guessed now, which no job with other members may do.
+        clips_target: whether a target beyond its range is returned as the nearer end.
 
     Raises:
-        InvalidConfig: the file cannot be read.
+        InvalidConfig: the file as a whole cannot be read, or its header lacks a column.
     """
-    table = check_table(path, terms, options, clips_target=clips_target)
-    if table.inputs is None or table.targets is None:
-        raise InvalidConfig(table.faults[0])
-    return TranslatedTable(table.inputs, table.targets, tuple(Note("layout", note) for note in table.notes))
+    options = options or current_options()
+    answers = _answers_about(path, options)
+    wanted = [*terms.columns, terms.target.column]
+    columns = read_kept(path, answers, frozenset(wanted), options)
+    if fault := next(name_faults(columns.names, wanted), None):
+        raise InvalidConfig(f"{path}: {fault.problem}", advice=f"{fault.advice} ({GUESS_AGAIN})")
+    notes = list(columns.notes)
+    if columns.ragged:
+        problem = f"cells do not fit the header in {rows_text(columns.ragged)}, which is left out"
+        notes.append(Note("row_left_out", f"{problem}; correct it, or {GUESS_AGAIN}"))
+
+    target, column_notes = _translated(
+        columns, terms.target.column, target_column(terms.target), answers, is_target=True
+    )
+    is_used = ~target.missing
+    notes += _unused_notes(columns, is_used, wanted)
+    target = Column(target.terms, target.values[is_used], target.missing[is_used])
+    columns = replace(columns, table=columns.table.filter(is_used), numbers_of_rows=columns.numbers_of_rows[is_used])
+
+    inputs = np.zeros((InputLayout.of(terms).width, len(columns)), np.float32).T  # filled column by column
+    profiles = []
+    for name, places in places_of(terms).items():
+        column, told = _translated(columns, name, terms.columns[name], answers, is_target=False)
+        encode(_with_stand_in(column), inputs, places)
+        column_notes += [*told, *_stand_in_notes(columns, name, column)]
+        profiles.append(profile_of(name, column, is_target=False))
+    profiles.append(profile_of(terms.target.column, target, is_target=True))
+
+    notes += merged(column_notes)
+    if len(columns):
+        notes += [warning for profile in profiles for warning in profile.warnings]
+    remember_file(
+        path.name, [note for note in notes if not note.is_warning], [note for note in notes if note.is_warning]
+    )
+    unread = tuple(name for name in columns.names if name not in terms.columns and name != terms.target.column)
+    targets = targets_of(target, clips=clips_target)
+    return TranslatedTable(np.ascontiguousarray(inputs), targets, tuple(notes), tuple(profiles), unread)
 
 
 def absent_columns(path: Path, terms: TableTerms, options: ReadOptions | None = None) -> tuple[str, ...]:
     """Return the columns of the terms, with the target, that a file does not have exactly once.
 
+    With kept answers in `options`, no row is looked at. So a policy may tell the result to a proposer.
+
     Raises:
         InvalidConfig: the file cannot be opened.
     """
     wanted = [*terms.columns, terms.target.column]
-    names = read_columns(path, wanted, options or current_options()).names
-    return tuple(name for name in wanted if names.count(name) != 1)
+    names = header_names(path, _answers_about(path, options or current_options()))
+    counts = Counter(matched_names(names, wanted))
+    return tuple(name for name in wanted if counts[name] != 1)
+
+
+def _answers_about(path: Path, options: ReadOptions) -> FileAnswers:
+    return options.kept.get(str(path)) or guess_answers(path, options)
+
+
+def _column_answers(columns: Columns, name: str, answers: FileAnswers) -> ColumnAnswers:
+    """Return the kept answers about a column, with those of the member's `reading` in their place."""
+    options = columns.options
+    guessed = dict(zip(matched_names(list(answers.columns), [name]), answers.columns.values(), strict=True))
+    column = guessed.get(name, ColumnAnswers())
+    own = options.of(name)
+    decimal = own.decimal or options.decimal or column.decimal or answers.decimal
+    return column.model_copy(update={"decimal": decimal, "dates": own.dates or options.dates or column.dates})
+
+
+def _translated(
+    columns: Columns, name: str, terms: ColumnTerms, answers: FileAnswers, *, is_target: bool
+) -> tuple[Column, list[Note]]:
+    """Return a column, in which all that the terms have no place for is missing; and notes about it."""
+    own = own_terms(name, terms, columns.options)
+    if terms.kind == "number":
+        values, notes = translate_numbers(columns, name, own, _column_answers(columns, name, answers))
+        return Column(terms, values, np.isnan(values)), [note.about(name) for note in notes]
+    texts, codes = shown_texts(columns.cells(name))
+    labels = category_labels(columns.labels_of(name), terms.values or ())
+    text = _without_repeats([labels.get(each, each) for each in texts], codes)
+    places, notes = places_among(columns, text, own)
+    if (unknown := places == UNKNOWN_CODE).any():
+        effect = "cannot be a target" if is_target else "is read as missing"
+        problem = f"{unknown_text(columns, text, unknown)} {effect}; the terms have {listed(terms.values or ())}"
+        notes.append(Note("other", problem))
+    return Column(terms, places.clip(min=MISSING_CODE), places < 0), [note.about(name) for note in notes]
+
+
+def _without_repeats(texts: list[str], codes: NDArray[np.int64]) -> TextColumn:
+    """Different cells may have the same text, without their spaces or by their labels."""
+    places: dict[str, int] = {}
+    new_codes = [places.setdefault(text, len(places)) for text in texts]
+    return TextColumn(tuple(places), np.array([*new_codes, -1], np.int64)[codes])
+
+
+def _with_stand_in(column: Column) -> Column:
+    """Return numbers with the terms' mean in place of missing ones, if the model has no input that marks these."""
+    terms = column.terms
+    if terms.mean is None or terms.missing == "zero":
+        return column
+    return Column(terms, np.where(column.missing, terms.mean, column.values), column.missing)
+
+
+def _stand_in_notes(columns: Columns, name: str, column: Column) -> list[Note]:
+    if column.terms.missing == "zero" or not column.missing.any():
+        return []
+    stand_in = "a number in the middle" if column.terms.kind == "number" else "none of the values"
+    problem = f"missing in {columns.where(column.missing)}, for which the model has no input; it sees {stand_in}"
+    return [Note("unreadable", problem, name)]
+
+
+def _unused_notes(columns: Columns, is_used: NDArray[np.bool_], wanted: list[str]) -> list[Note]:
+    """Return which rows are left out for their target. An empty line is no reason for a warning."""
+    unused = np.flatnonzero(~is_used)
+    is_empty = np.ones(len(unused), np.bool_)
+    for name in wanted:
+        texts, codes = shown_texts(columns.cells(name).take(unused))
+        is_empty &= np.array([text in {"", name} for text in (*texts, "")])[codes]
+    numbers = columns.numbers_of_rows[unused]
+    notes = []
+    if is_empty.any():
+        notes.append(Note("no_row", f"nothing or the header is in {rows_text(numbers[is_empty])}, which is left out"))
+    if not is_empty.all():
+        problem = f"no usable target in {rows_text(numbers[~is_empty])}"
+        notes.append(Note("row_left_out", f"{problem}; the model learns from {counted(int(is_used.sum()), 'row')}"))
+    elif not is_used.any():
+        notes.append(Note("row_left_out", f"has no rows; {GUESS_AGAIN}"))
+    return notes

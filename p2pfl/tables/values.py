@@ -5,8 +5,13 @@ import decimal
 from collections.abc import Sequence
 from typing import Any
 
+from p2pfl.tables.arrow import text_array
+
 STORED = "e+0000"
 """Follows a fraction that was stored as a number, in a column with text. So 1.234 is never taken for 1234."""
+_NUMBERS = {int, float, decimal.Decimal, type(None)}
+_EXACT = 2**53
+"""Up to here, a float holds each whole number."""
 
 
 def cell_text(cell: Any) -> str:
@@ -36,11 +41,7 @@ def column_part(cells: Sequence[Any]) -> Any:
 
     if {type(cell) for cell in cells if cell != ""} <= _NUMBERS and not any(map(_is_long, cells)):
         return pa.array([None if cell is None or cell == "" else float(cell) for cell in cells], pa.float64())
-    return pa.array([_among_texts(cell) for cell in cells], pa.string())
-
-
-_NUMBERS = {int, float, decimal.Decimal, type(None)}
-_EXACT = 2**53
+    return text_array([_among_texts(cell) for cell in cells])
 
 
 def _is_long(cell: Any) -> bool:
@@ -50,6 +51,7 @@ def _is_long(cell: Any) -> bool:
 
 
 def _among_texts(cell: Any) -> str:
+    """Return a cell for a column of text."""
     if type(cell) not in {float, decimal.Decimal} or _is_long(cell):
         return cell_text(cell)
     text = cell_text(float(cell))

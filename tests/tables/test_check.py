@@ -11,8 +11,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.check import InputLayout, check_table
-from p2pfl.tables.columns import MISSING
 from p2pfl.tables.draft import draft_table
+from p2pfl.tables.missing import MISSING
 
 TERMS = TableTerms(
     target=TargetTerms(column="default", classes=("no", "yes")),

@@ -16,7 +16,7 @@ from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import Columns, read_columns
 from p2pfl.tables.draft import TableDraft, draft_table
 from p2pfl.tables.input_layout import to_inputs
-from p2pfl.tables.numerals import COMMAS_NOTE
+from p2pfl.tables.number_column import COMMAS_NOTE
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.table import read_table
 from tests.tables.test_reading import PLAIN, TERMS, column, drafted, same_as_plain, written
@@ -85,7 +85,7 @@ def test_amounts_and_dates(tmp_path: Path, cells: list[str], values: list[float]
 
 
 def test_dollars_of_two_countries_are_two_currencies(tmp_path: Path) -> None:
-    assert "amounts are in $ and HK$" in column(tmp_path, ["US$ 3", "HK$ 4"]).doubt
+    assert "amounts are in $ and HK$" in column(tmp_path, ["US$ 3", "HK$ 4"]).doubt.problem
 
 
 def test_a_decimal_comma_that_other_columns_decide_is_told(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_a_decimal_comma_that_other_columns_decide_is_told(tmp_path: Path) -> No
 
 def test_text_in_a_workbook_has_two_readings_and_its_numbers_have_one(tmp_path: Path) -> None:
     columns = workbook(tmp_path, [["text", "stored"], ["1.234", 1.234], ["2.345", "n/a"]])
-    assert "may be 1234" in columns.numbers("text").doubt
+    assert "may be 1234" in columns.numbers("text").doubt.problem
     answered = read_columns(tmp_path / "a.xlsx", None, ReadOptions(decimal=","))
     assert [answered.numbers(name).values[0] for name in columns.names] == [1234, 1.234]
     assert columns.text("stored").values == ("1.234", "n/a")

@@ -12,7 +12,8 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
-from p2pfl.learning.task import load_task, read_data
+from p2pfl.learning.task import read_data
+from p2pfl.learning.tasks.tabular_2 import Tabular2
 from p2pfl.tables.check import CheckedTable, check_table
 from p2pfl.tables.columns import NumberColumn, read_columns
 from p2pfl.tables.draft import TableDraft, draft_table
@@ -208,7 +209,7 @@ def test_numbers_and_dates_of_a_workbook_have_one_reading(tmp_path: Path) -> Non
 )  # fmt: skip
 def test_numbers_are_read_as_they_are_written(tmp_path: Path, cells: list[str], values: list[float]) -> None:
     found = column(tmp_path, cells)
-    assert found.doubt == ""
+    assert found.doubt is None
     np.testing.assert_allclose(found.values, values, rtol=1e-15)
 
 
@@ -227,16 +228,16 @@ def test_two_readings_are_asked_for_and_taken_from_the_settings(
     tmp_path: Path, cells: list[str], line: str, answers: dict[tuple[tuple[str, str], ...], float]
 ) -> None:
     found = column(tmp_path, cells)
-    assert line in found.doubt
-    assert "[data] in peer.toml" in found.doubt
+    assert line in read_columns(tmp_path / "a.csv").problem_of(found.doubt)
+    assert "[data] in peer.toml" in found.doubt.advice
     for reading, value in answers.items():
         answered = column(tmp_path, cells, **dict(reading))
-        assert (answered.doubt, answered.values[1]) == ("", value)
+        assert (answered.doubt, answered.values[1]) == (None, value)
 
 
 def test_a_peer_trains_on_what_its_settings_say(tmp_path: Path) -> None:
     terms = TERMS.model_copy(update={"columns": {"premium": TERMS.columns["premium"]}})
-    task = load_task("tabular", Path(), table=terms).task
+    task = Tabular2(terms)
     path = written(tmp_path, "premium;lapsed\n" + "1.234;no\n2.500;yes\n" * 5)
     with pytest.raises(InvalidConfig, match=r"column 'premium': row 1 has a number like 1\.234"):
         read_data(task, {"path": str(path)})
@@ -280,7 +281,7 @@ def test_dates_written_as_numbers_are_years(
     [(["5 €", "$5"], "amounts are in € and $"), (["12%", "0.5"], "a number without a percent sign")],
 )
 def test_mixed_units_are_refused(tmp_path: Path, cells: list[str], line: str) -> None:
-    assert line in column(tmp_path, cells).doubt
+    assert line in column(tmp_path, cells).doubt.problem
 
 
 @pytest.mark.parametrize("mark", ["n/a", "#N/A", "#NV", "-", "k.A.", "空", "无", "NULL", "?"])

@@ -162,7 +162,7 @@ def read_data(task: Task, settings: Mapping[str, object]) -> Data:
     data = replace(data, train=_examples(task, "train", data.train), test=_examples(task, "test", data.test))
     if data.owners is not None and len(data.owners) != len(data.train):
         raise InvalidConfig(f"{name} returned {len(data.owners)} owners of {len(data.train)} train examples; name each")
-    return replace(data, notes=(*data.notes, *files.values()))
+    return replace(data, notes=(*data.notes, *(note for notes in files.values() for note in notes)))
 
 
 def _examples(task: Task, part: str, given: Any) -> Examples:

@@ -1,19 +1,156 @@
-"""Keeps in a member's folder how its tables are read."""
+"""Keeps in a member's folder how its tables are read, so that a job guesses nothing from their rows.
 
+The answers about a table are guessed when they are first needed, and again only if the operator asks for it or changes
+`reading`. There is a file for each table and each `reading`.
+"""
+
+import hashlib
+import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
+from pydantic import ValidationError
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import Settings
+from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic
+from p2pfl.tables.answers import FileAnswers, described
 from p2pfl.tables.notes import Note
+from p2pfl.tables.read_options import KEPT, KEY, ReadOptions, options_of
+
+FOLDER = "reading"
+
+
+class _Record(Settings):
+    """A file of kept answers. `stamp` tells cheaply that the table is still the one that they were guessed from."""
+
+    version: Literal[1]
+    stamp: str
+    answers: FileAnswers
 
 
 def with_kept_answers(folder: Path, data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a data set's settings with the kept answers about its files."""
-    del folder
-    return dict(data)
+    """Return a data set's settings with the kept answers about its tables under `reading`. Guess and keep any it lacks.
+
+    Answers that the settings have already stay, as in the folder of a job. A table that does not exist gets none.
+
+    Raises:
+        InvalidConfig: a table cannot be read, or its answers cannot be read or written.
+    """
+    options = options_of(data)
+    kept = dict(options.kept)
+    for table in tables_of(data):
+        file = _file_of(folder, table, options)
+        if str(table) not in kept and (file.exists() or table.exists()):
+            kept[str(table)] = _record(folder, table, options).answers
+    if not kept:
+        return dict(data)
+    values = {table: answers.model_dump(mode="json", exclude_defaults=True) for table, answers in kept.items()}
+    return {**data, KEY: {**data.get(KEY, {}), KEPT: values}}
 
 
 def notes_on_answers(folder: Path, data: Mapping[str, Any]) -> tuple[Note, ...]:
-    """Return the kept answers about a data set's files in words, and a warning for each that no longer fits."""
-    del folder, data
-    return ()
+    """Return the kept answers about each table of a data set in one line, and a warning if it no longer fits them.
+
+    This reads a table that has changed as a whole. So it is for the operator, and never for a policy.
+
+    Raises:
+        InvalidConfig: as `with_kept_answers`.
+    """
+    notes = []
+    for table in tables_of(data):
+        answers = "; ".join(described(kept_answers(folder, table, options_of(data))))
+        notes.append(Note("layout", f"{table.name}: {answers}"))
+        notes += misfit_warnings(folder, table, options_of(data))
+    return tuple(notes)
+
+
+def kept_answers(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
+    """Return the kept answers about a table; guess and keep them if there are none.
+
+    Raises:
+        InvalidConfig: as `with_kept_answers`.
+    """
+    return _record(folder, table, options).answers
+
+
+def guess_again(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
+    """Guess the answers about a table as it is now, and keep them in place of the former ones.
+
+    Raises:
+        InvalidConfig: the table cannot be read, or the answers cannot be written.
+    """
+    stamp = _stamp(table)
+    record = _Record(version=1, stamp=stamp, answers=_guess(table, options))
+    file = _file_of(folder, table, options)
+    try:
+        file.parent.mkdir(exist_ok=True)
+    except OSError as error:
+        raise InvalidConfig(f"{file.parent}: cannot be made: {error.strerror}") from error
+    write_atomic(file, record.model_dump_json(indent=1, exclude_defaults=True).encode(), KEY_MODE)  # they quote cells
+    return record.answers
+
+
+def misfit_warnings(folder: Path, table: Path, options: ReadOptions) -> list[Note]:
+    """Return a warning if a new guess about a table would differ from the kept answers.
+
+    Raises:
+        InvalidConfig: as `with_kept_answers`.
+    """
+    record = _record(folder, table, options)
+    if record.stamp and record.stamp == _stamp(table):
+        return []
+    try:
+        now = _guess(table, options)
+    except InvalidConfig as error:
+        return [Note("misfit", str(error))]
+    before, after = described(record.answers), described(now)
+    changes = [f"now {line}" for line in after if line not in before]
+    changes += [f"no longer {line}" for line in before if line not in after]
+    if now.names != record.answers.names:
+        changes.append("other columns")
+    if not changes:
+        return []
+    problem = f"{table.name} no longer fits the kept answers on how it is read ({', '.join(changes)})"
+    return [Note("misfit", f"{problem}; if it is meant so, run p2pfl data reading {folder} --again")]
+
+
+def tables_of(data: Mapping[str, Any]) -> list[Path]:
+    """Return the tables that a data set's settings name."""
+    return [Path(data[key]) for key in ("path", "test_path") if isinstance(data.get(key), str) and data[key]]
+
+
+def _guess(table: Path, options: ReadOptions) -> FileAnswers:
+    from p2pfl.tables.guess import guess_answers  # noqa: PLC0415 - a standing peer reads no tables
+
+    return guess_answers(table, options)
+
+
+def _record(folder: Path, table: Path, options: ReadOptions) -> _Record:
+    file = _file_of(folder, table, options)
+    if not file.exists():
+        guess_again(folder, table, options)
+    try:
+        return _Record.model_validate_json(read_text(file, "the kept answers"))
+    except ValidationError as error:
+        advice = f"run p2pfl data reading {folder} --again"
+        raise InvalidConfig(f"{file}: is no record of how {table.name} is read", advice=advice) from error
+
+
+def _file_of(folder: Path, table: Path, options: ReadOptions) -> Path:
+    """Return the file of a table's answers. Within the member's folder, a table keeps them if that is moved."""
+    home = folder.resolve()
+    place = table.parent.resolve() / table.name  # the name may be a link to each month's export
+    name = place.relative_to(home) if place.is_relative_to(home) else place
+    reading = options.model_dump_json(exclude_defaults=True, exclude={KEPT})
+    digest = hashlib.sha256(os.fsencode(name) + b"\0" + reading.encode()).hexdigest()
+    return folder / FOLDER / f"{digest[:16]}.json"
+
+
+def _stamp(table: Path) -> str:
+    """Return a file's size and time; nothing where these do not show a change, as for a query or a folder."""
+    if not table.is_file() or table.suffix.lower() == ".sql":
+        return ""
+    status = table.stat()
+    return f"{status.st_size} {status.st_mtime_ns}"

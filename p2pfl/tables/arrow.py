@@ -1,0 +1,93 @@
+"""Small steps on Arrow's columns. Each function imports Arrow itself: it takes a while, and few commands need it."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+
+def flags(cells: Any) -> NDArray[np.bool_]:
+    """Return truth values without nulls as an array of numpy."""
+    return np.asarray(cells.to_numpy(zero_copy_only=False), np.bool_)
+
+
+def floats(cells: Any) -> NDArray[np.float64]:
+    """Return numbers of any type as float64; a null is nan."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    return np.asarray(cells.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False), np.float64)
+
+
+def matches(texts: Any, pattern: str) -> NDArray[np.bool_]:
+    """Return which texts contain a regular expression of RE2; a null does not."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    return flags(pc.fill_null(pc.match_substring_regex(texts, pattern), False))
+
+
+def is_text(cells: Any) -> bool:
+    """Return whether a column's type is text."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    return bool(pa.types.is_string(cells.type) or pa.types.is_large_string(cells.type))
+
+
+def is_numeric(cells: Any) -> bool:
+    """Return whether a column's type is one of numbers."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    return bool(pa.types.is_integer(cells.type) or pa.types.is_floating(cells.type) or pa.types.is_decimal(cells.type))
+
+
+def undictionary(cells: Any) -> Any:
+    """Return cells without dictionary encoding, which pandas uses for categories."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    return cells.cast(cells.type.value_type) if pa.types.is_dictionary(cells.type) else cells
+
+
+def distinct(cells: Any) -> tuple[Any, NDArray[np.int64]]:
+    """Return a column's different cells, and each row's position among them, int64 [rows]; -1 for a null."""
+    encoded = cells.dictionary_encode().unify_dictionaries().combine_chunks()
+    return encoded.dictionary, encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype(np.int64)
+
+
+def text_array(texts: Sequence[str | None]) -> Any:
+    """Return texts as an array of Arrow. Half a surrogate pair, which JSON can hold, becomes a question mark."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    try:
+        return pa.array(texts, pa.string())
+    except UnicodeEncodeError:
+        return pa.array([text and text.encode(errors="replace").decode() for text in texts], pa.string())
+
+
+def as_text(cells: Any) -> Any:
+    """Return cells as pandas would write them to a CSV file: True for true, 3 for a float without a fraction.
+
+    Raises:
+        ArrowException: they are lists or the like.
+    """
+    import pyarrow as pa  # noqa: PLC0415
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    if pa.types.is_boolean(cells.type):
+        return pc.if_else(cells, "True", "False")
+    if pa.types.is_floating(cells.type):
+        values = floats(cells)
+        present = values[~np.isnan(values)]
+        cells = pc.if_else(pc.is_nan(cells), pa.scalar(None, cells.type), cells)
+        if (np.abs(present) < 2**53).all() and (present == np.floor(present)).all():
+            cells = cells.cast(pa.int64())
+    return pc.utf8_trim_whitespace(cells.cast(pa.string()))
+
+
+def replaced(texts: Any, others: Mapping[str, str]) -> Any:
+    """Return texts in which each that is a key of `others` has become its value."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    if not others:
+        return texts
+    places = pc.index_in(texts, value_set=text_array(list(others)))
+    return pc.coalesce(pc.take(text_array(list(others.values())), places), texts)

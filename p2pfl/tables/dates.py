@@ -1,0 +1,171 @@
+"""Reads dates as years with a fraction, so that a year alone means the same.
+
+A date is a text in any usual notation; 20240702, as databases write it; or 45475, as spreadsheets count days.
+"""
+
+import calendar
+import datetime
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+FIRST_YEAR, LAST_YEAR = 1900, 2100
+FEWEST = 10
+"""So many numbers that are all possible dates are dates. A guess; for fewer, the charter's range decides."""
+_EPOCH = np.datetime64("1899-12-30")
+"""Day 0 of Excel, for dates from March 1900 on (ECMA-376, part 1, 18.17.4.1)."""
+_LAST_DAY = float((np.datetime64(f"{LAST_YEAR}-01-01") - _EPOCH).astype(int))
+LARGEST_YEAR = 2200
+"""In a column of dates, larger numbers count days. As days, smaller ones would be before 1907."""
+_TIME = r"(?:[T :]\d{1,2}:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?(?:Z|UTC|GMT|[+-]\d\d(?::?\d\d)?))?)?"
+_MONTH_ALONE = re.compile(r"((?:19|20)\d\d)(?:[-/](\d\d)|年(\d{1,2})月)")
+_DATE = re.compile(
+    r"(?:(?P<year>\d{4})(?P<s>[-/.年])(?P<month>\d{1,2})(?:(?P=s)|月)(?P<day>\d{1,2})日?"
+    r"|(?P<first>\d{1,2})(?P<t>[-/.])(?P<second>\d{1,2})(?P=t)(?P<last>\d{4}))" + _TIME
+)
+_NAMED_MONTH = re.compile(r"(?:(\d{1,2})[ .-]*)?([^\W\d_]{3,9})[ .-]*(?:(\d{1,2})(?:, ?| ))?(\d{4})" + _TIME)
+_MONTH_NAMES = (
+    "january jänner", "february", "march märz mrz", "april", "may mai", "june juni", "july juli", "august", "september",
+    "october oktober", "november", "december dezember",
+)  # fmt: skip
+_MONTHS = {
+    name[:length]: month
+    for month, names in enumerate(_MONTH_NAMES, 1)
+    for name in names.split()
+    for length in range(3, len(name) + 1)
+}
+"""English and German months, and their first letters."""
+
+
+@dataclass(frozen=True)
+class Dates:
+    """Texts read as dates, each by itself. All arrays are [texts].
+
+    Attributes:
+        day_first: the years, if 01/02/2024 is in February; nan if the text is no such date.
+        month_first: the years, if it is in January.
+        needs_order: whether the text is written like 01/02/2024.
+        proves_day_first: whether it is, and its first number is no month.
+        proves_month_first: whether it is, and its second number is no month.
+    """
+
+    day_first: NDArray[np.float64]
+    month_first: NDArray[np.float64]
+    needs_order: NDArray[np.bool_]
+    proves_day_first: NDArray[np.bool_]
+    proves_month_first: NDArray[np.bool_]
+
+    def years(self, order: str | None) -> NDArray[np.float64]:
+        """Return the years in an order; without one, only of the dates that have a single reading."""
+        if order is not None:
+            return self.month_first if order == "month-first" else self.day_first
+        has_two = np.abs(self.day_first - self.month_first) > 0
+        return np.where(has_two, np.nan, np.fmax(self.day_first, self.month_first))
+
+
+def read_dates(texts: Sequence[str]) -> Dates:
+    """Read each text as a date. With points, as in 01.02.2024, the day is always first."""
+    day_first = np.full(len(texts), np.nan)
+    month_first = np.full(len(texts), np.nan)
+    needs_order = np.zeros(len(texts), np.bool_)
+    firsts, seconds = np.zeros((2, len(texts)), np.int64)
+    for place, text in enumerate(texts):
+        date = _DATE.fullmatch(_with_number_of_month(text))
+        if date is None:
+            continue
+        if date["year"]:
+            day_first[place] = _year(int(date["year"]), int(date["month"]), int(date["day"]))
+        else:
+            day_first[place] = _year(int(date["last"]), int(date["second"]), int(date["first"]))
+        if date["year"] or date["t"] == ".":
+            month_first[place] = day_first[place]
+        else:
+            month_first[place] = _year(int(date["last"]), int(date["first"]), int(date["second"]))
+            needs_order[place] = True
+            firsts[place], seconds[place] = int(date["first"]), int(date["second"])
+    return Dates(day_first, month_first, needs_order, firsts > 12, seconds > 12)
+
+
+def is_date(text: str) -> bool:
+    """Return whether a cell holds a date in any notation."""
+    return _DATE.fullmatch(_with_number_of_month(text.strip())) is not None
+
+
+def may_hold_years(span: tuple[float, float]) -> bool:
+    """Return whether a charter's range can be one of years. Drafts of years of birth begin before 1900."""
+    return FIRST_YEAR <= span[1] <= 3000
+
+
+def is_of_years(span: tuple[float, float] | None) -> bool:
+    """Return whether a charter's range holds nothing but years."""
+    return span is not None and span[0] >= FIRST_YEAR and span[1] <= LAST_YEAR
+
+
+def _with_number_of_month(text: str) -> str:
+    """Return 14.3.2021 for 14 Mar 2021 or March 14, 2021, and a month's first day for it; other texts as they are."""
+    if alone := _MONTH_ALONE.fullmatch(text):
+        return f"1.{alone[2] or alone[3]}.{alone[1]}"
+    named = _NAMED_MONTH.fullmatch(text)
+    if named is None or (named[1] and named[3]):
+        return text
+    day, name = named[1] or named[3], named[2].lower()
+    month = _MONTHS.get(name[:3] if day else name)  # "Market 2021" is no date
+    if month is None:
+        return text
+    return f"{day or 1}.{month}.{named[4]}"
+
+
+def _year(year: int, month: int, day: int) -> float:
+    try:
+        date = datetime.date(year, month, day)
+    except ValueError:
+        return math.nan
+    days = 366 if calendar.isleap(year) else 365
+    return year + (date - datetime.date(year, 1, 1)).days / days
+
+
+def are_dates(values: NDArray[np.float64], span: tuple[float, float] | None) -> bool:
+    """Return whether numbers are dates, where neither the charter nor the member says so.
+
+    Args:
+        values: float64 [rows]; nan where there is none.
+        span: the charter's range of the column. Numbers of days are recognized only if it is one of years.
+    """
+    present = values[~np.isnan(values)]
+    has_years = is_of_years(span)
+    if not len(present) or (span is not None and not has_years) or present.min() <= LAST_YEAR:
+        return False
+    if present.min() > FIRST_YEAR * 10_000 and present.max() < (LAST_YEAR + 1) * 10_000:
+        return (has_years or len(present) >= FEWEST) and not np.isnan(_from_digits(present)).any()
+    return has_years and present.max() < _LAST_DAY
+
+
+def as_years(values: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return each number of a column of dates as a year with its fraction, or nan. A year stays as it is."""
+    is_year = (values <= LARGEST_YEAR) | (np.floor(values) == 9999)  # the usual year of "never"
+    years = np.where(is_year, values, np.nan)
+    days = ~is_year & (values < _LAST_DAY)
+    digits = (values >= 10**7) & (values < 10**8)
+    years[days] = _years(_EPOCH + np.floor(values[days]).astype("timedelta64[D]"))
+    years[digits] = _from_digits(values[digits])
+    return years
+
+
+def _from_digits(values: NDArray[np.float64]) -> NDArray[np.float64]:
+    digits = values.astype(np.int64)
+    month, day = digits // 100 % 100, digits % 100
+    months = ((digits // 10_000 - 1970) * 12 + month - 1).astype("datetime64[M]")
+    days = months.astype("datetime64[D]") + (day - 1).astype("timedelta64[D]")
+    is_valid = (digits == values) & (month >= 1) & (month <= 12) & (days.astype("datetime64[M]") == months)
+    return np.where(is_valid, _years(days), np.nan)
+
+
+def _years(days: NDArray[np.datetime64]) -> NDArray[np.float64]:
+    years = days.astype("datetime64[Y]")
+    start, end = years.astype("datetime64[D]"), (years + 1).astype("datetime64[D]")
+    part: NDArray[np.float64] = (days - start).astype(np.float64) / (end - start).astype(np.float64)
+    return years.astype(np.float64) + 1970 + part

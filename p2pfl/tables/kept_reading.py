@@ -1,0 +1,192 @@
+"""Reads the cells of a file as the kept answers say. Nothing here decides from a row how another one is read."""
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.answers import FileAnswers
+from p2pfl.tables.arrow import as_text, distinct, text_array, undictionary
+from p2pfl.tables.columns import Columns, columns_of, columns_of_named, matched_names
+from p2pfl.tables.database import read_query
+from p2pfl.tables.delimited import row_numbers
+from p2pfl.tables.formats import MAX_BYTES, Source, opened, read_typed
+from p2pfl.tables.header import name_of
+from p2pfl.tables.lines import Lines, lines_of, read_lines, read_names
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.spreadsheet import read_sheet
+from p2pfl.tables.statistics_files import READERS, read_statistics
+from p2pfl.tables.values import STORED, cell_text, column_part
+
+GUESS_AGAIN = "if the file is written otherwise now, run p2pfl data reading FOLDER --again"
+NO_TEXT = "\ufffd"
+"""Stands for a cell that cannot be written as text."""
+
+
+def header_names(path: Path, answers: FileAnswers) -> tuple[str, ...]:
+    """Return the names of a file's columns without a look at any row.
+
+    Text and Parquet have a header that can be read alone. For other formats, the names are the kept ones.
+
+    Raises:
+        InvalidConfig: the file cannot be opened.
+    """
+    with opened(path, _unasked_format(answers)) as source:
+        _verify_format(path, source, answers)
+        if answers.text is not None:
+            return read_names(source.file, answers.encoding or "utf-8", answers.text)
+        if source.format == "Parquet":
+            import pyarrow.parquet as pq  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+            return tuple(map(name_of, pq.read_schema(source.file).names))
+    return answers.names
+
+
+def read_kept(path: Path, answers: FileAnswers, wanted: Collection[str], options: ReadOptions) -> Columns:
+    """Read the wanted columns of a file, without the lines that are no rows.
+
+    Raises:
+        InvalidConfig: the file as a whole cannot be read. No line or cell is a reason for that.
+    """
+    marking = {name for cells in answers.no_rows for name in cells}
+
+    def choose(written: Sequence[str]) -> list[int]:
+        names = [name_of(name) for name in written]
+        matched = matched_names(names, wanted)
+        return [at for at, name in enumerate(names) if matched[at] in wanted or name in marking]
+
+    with opened(path, _unasked_format(answers)) as source:
+        _verify_format(path, source, answers)
+        columns = replace(read_source(source, answers, choose, options), options=options)
+    lines: dict[int, str] = {}
+    for cells in answers.no_rows:
+        rows = columns.numbers_of_rows[_rows_with(columns, cells)]
+        lines |= dict.fromkeys(rows.tolist(), "totals, units or a remark, or was in reading.skip")
+    return columns.without(lines).named_as(wanted)
+
+
+def read_source(
+    source: Source, answers: FileAnswers, choose: Callable[[Sequence[str]], list[int]], options: ReadOptions
+) -> Columns:
+    """Read at least the columns at the positions that `choose` gives for the names."""
+    file = source.file
+    encoding = answers.encoding or "utf-8"
+    if answers.text is not None:
+        return columns_of_lines(read_lines(file, encoding, answers.text, choose, trusts_pairs=bool(options.quotes)))
+    if answers.sheet is not None:
+        sheet = read_sheet(file, options, answers.sheet)
+        return columns_of(sheet.names, sheet.table, sheet.notes)
+    if source.format == "JSON":
+        return _read_json(file, encoding, answers.names, choose(answers.names))
+    if source.format == "query":
+        return columns_of(*read_query(file, MAX_BYTES, options.encoding))
+    if source.format in READERS:
+        content = read_statistics(file, source.format, None, encoding)
+        return columns_of_named(content.table, content.labels, content.notes)
+    return columns_of(*read_typed(file, source.format, choose, None))
+
+
+def columns_of_lines(lines: Lines) -> Columns:
+    """Return the columns of a text file."""
+    numbers = row_numbers(len(lines.table), [*lines.ragged, *lines.others])
+    return Columns(lines.names, lines.ragged, numbers, (), None, lines.table, left_out=lines.others)
+
+
+def json_rows(path: Path, encoding: str) -> Iterator[dict[str, Any] | None]:
+    """Yield each object of a file that is one list of them, or else of each line; None for what is no object."""
+    lines = [line for line in lines_of(path, encoding, MAX_BYTES) if line and line.strip()]
+    whole = _parsed("\n".join(lines)) if lines and lines[0].lstrip().startswith("[") else None
+    yield from map(_as_row, whole if isinstance(whole, list) else map(_parsed, lines))
+
+
+def cell_texts(cells: Any) -> tuple[Any, NDArray[np.int64]]:
+    """Return a column's different cells as an Arrow array of text, and each row's position in it; -1 for a null.
+
+    A cell has the same text whether the others are numbers or not. A stored fraction keeps its mark `STORED`.
+    """
+    import pyarrow as pa  # noqa: PLC0415
+
+    cells = undictionary(cells)
+    try:
+        values, codes = distinct(cells)
+    except pa.ArrowException:  # lists and the like
+        return text_array([NO_TEXT]), np.zeros(len(cells), np.int64)
+    if pa.types.is_float64(values.type):
+        return text_array([cell_text(value) for value in values.to_pylist()]), codes
+    return _texts(values), codes
+
+
+def shown_texts(cells: Any) -> tuple[list[str], NDArray[np.int64]]:
+    """Return what `cell_texts` does, as a person sees the cells."""
+    texts, codes = cell_texts(cells)
+    return [text.removesuffix(STORED) for text in texts.to_pylist()], codes
+
+
+def _texts(values: Any) -> Any:
+    """Return cells as text. If Arrow cannot write one, the others are tried in halves."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    if pa.types.is_floating(values.type):  # `as_text` would ask whether all are whole
+        return values.cast(pa.string())
+    try:
+        texts = as_text(values)
+        texts.validate(full=True)
+    except pa.ArrowException:
+        if len(values) <= 1:
+            return text_array([NO_TEXT]).slice(0, len(values))
+        half = len(values) // 2
+        return pa.concat_arrays([_texts(values.slice(0, half)), _texts(values.slice(half))])
+    return texts
+
+
+def _unasked_format(answers: FileAnswers) -> str | None:
+    """JSON has no header, so its first row would decide what the file is taken for."""
+    return "JSON" if answers.format == "JSON" else None
+
+
+def _verify_format(path: Path, source: Source, answers: FileAnswers) -> None:
+    if source.format != answers.format:
+        raise InvalidConfig(f"{path}: its format was {answers.format}, and is {source.format} now", advice=GUESS_AGAIN)
+
+
+def _rows_with(columns: Columns, cells: Mapping[str, str]) -> NDArray[np.int64]:
+    """Return the positions of the rows that have all these cells, by column."""
+    rows = np.arange(len(columns))
+    for name, wanted in cells.items():
+        if name not in columns.names or not len(rows):
+            return rows[:0]
+        texts, codes = shown_texts(columns.cells(name).take(rows))
+        rows = rows[np.array([text == wanted for text in (*texts, "")])[codes]]
+    return rows
+
+
+def _read_json(path: Path, encoding: str, names: Sequence[str], places: Sequence[int]) -> Columns:
+    import pyarrow as pa  # noqa: PLC0415
+
+    cells: dict[int, list[Any]] = {place: [] for place in places}
+    broken = []
+    for number, row in enumerate(json_rows(path, encoding), 1):
+        if row is None:
+            broken.append(number)
+            continue
+        for place, column in cells.items():
+            cell = row.get(names[place])
+            column.append(NO_TEXT if isinstance(cell, list | dict) else cell)
+    table = pa.table({str(place): column_part(column) for place, column in cells.items()})
+    return Columns(tuple(names), tuple(broken), row_numbers(len(table), broken), (), None, table)
+
+
+def _parsed(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+
+
+def _as_row(value: Any) -> dict[str, Any] | None:
+    return {name_of(name): cell for name, cell in value.items()} if isinstance(value, dict) else None

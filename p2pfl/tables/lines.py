@@ -1,0 +1,185 @@
+"""Reads a text file line by line, as the kept answers say, so that no line changes how another is read."""
+
+import codecs
+import csv
+import io
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from p2pfl.tables.answers import TextAnswers
+from p2pfl.tables.arrow import text_array
+from p2pfl.tables.delimited import BLOCK_BYTES, is_remark_line, other_line
+from p2pfl.tables.encoding import is_like_ascii, open_bytes
+from p2pfl.tables.header import name_of
+from p2pfl.tables.quotes import holds_rows, pair_up
+
+MAX_CELL_LINES = 500
+"""The most lines of a row, where cells may have line breaks. A guess."""
+CHUNK_CELLS = 1_000_000
+"""Cells that are held as Python objects at once."""
+
+
+@dataclass(frozen=True)
+class Lines:
+    """The cells of a text file.
+
+    Attributes:
+        names: of all columns.
+        table: an Arrow table of the chosen columns, which are named by their position.
+        ragged: the numbers of the rows that have more or fewer cells than the header, and are not in the table.
+        others: what each line has that belongs to no table, by its number.
+        has_line_breaks: whether a cell has one.
+    """
+
+    names: tuple[str, ...]
+    table: Any
+    ragged: tuple[int, ...]
+    others: dict[int, str]
+    has_line_breaks: bool
+
+
+def lines_of(path: Path, encoding: str, longest: int = BLOCK_BYTES) -> Iterator[str | None]:
+    """Yield each line without its end; None for one that is too long. What is not in the encoding is replaced."""
+    is_utf_8 = codecs.lookup(encoding).name.startswith("utf-8")
+    # In a code page, a broken letter or a shift could reach into the next line. So each line is decoded by itself.
+    is_apart = is_like_ascii(encoding) and not is_utf_8
+    with (
+        open_bytes(path) as source,
+        io.TextIOWrapper(source, "latin-1" if is_apart else encoding, "replace") as file,
+    ):
+        while line := file.readline(longest + 1):
+            if len(line) > longest and not line.endswith("\n"):
+                while line and not line.endswith("\n"):
+                    line = file.readline(longest)
+                yield None
+                continue
+            line = line.removesuffix("\n")
+            if is_apart:
+                line = line.encode("latin-1").decode(encoding, "replace")
+            yield line.removeprefix("\ufeff")
+
+
+def read_names(path: Path, encoding: str, answers: TextAnswers) -> tuple[str, ...]:
+    """Return the names in the header. No line below it is looked at."""
+    with closing(lines_of(path, encoding, 4 * BLOCK_BYTES)) as lines:  # type: ignore[type-var]
+        text = "\n".join(line or "" for line in islice(lines, answers.above, answers.header))
+    reader = csv.reader(io.StringIO(text), delimiter=answers.delimiter, quotechar='"' if answers.quotes else None)
+    rows = [[""], *reader]
+    names = [name_of(cell) for cell in rows[-1]]
+    if answers.spare < 0:
+        names = names[:-1]
+    return ("", *names) if answers.row_names else tuple(names)
+
+
+def read_lines(
+    path: Path,
+    encoding: str,
+    answers: TextAnswers,
+    choose: Callable[[Sequence[str]], list[int]],
+    *,
+    trusts_pairs: bool,
+) -> Lines:
+    """Read the columns at the positions that `choose` gives for the names.
+
+    With `trusts_pairs`, a quoted cell may also hold lines that look like rows.
+    """
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    names = read_names(path, encoding, answers)
+    places = choose(names)
+    width = len(names) + max(0, answers.spare)
+    parts: dict[int, list[Any]] = {place: [] for place in places}
+    block: list[list[str]] = []
+
+    def store_block() -> None:
+        for place, part in parts.items():
+            part.append(text_array([cells[place] for cells in block]))
+        block.clear()
+
+    ragged = []
+    others = {}
+    has_line_breaks = False
+    lines = islice(lines_of(path, encoding), answers.header, None)
+    for number, (text, cells) in enumerate(_records(lines, answers, width, trusts_pairs), 1):
+        if len(cells) == width and not "".join(cells[len(names) :]).strip():
+            block.append(cells)
+            has_line_breaks = has_line_breaks or "\n" in text
+            if len(block) * width >= CHUNK_CELLS:
+                store_block()
+        elif cells and (what := other_line(text, answers.delimiter, len(cells))):
+            others[number] = what
+        elif cells and is_remark_line(text, answers.delimiter, len(cells), len(names)):
+            others[number] = "a remark"
+        else:
+            ragged.append(number)
+    store_block()
+    table = pa.table({str(place): pa.chunked_array(part) for place, part in parts.items()})
+    return Lines(names, table, tuple(ragged), others, has_line_breaks)
+
+
+def _records(
+    lines: Iterator[str | None], answers: TextAnswers, width: int, trusts_pairs: bool
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the text and the cells of each row; no cells if it cannot be read."""
+    ahead: deque[str | None] = deque()
+    while True:
+        try:
+            line = ahead.popleft() if ahead else next(lines)
+        except StopIteration:
+            return
+        if line is None:
+            yield "", []
+        elif answers.quotes and '"' in line:
+            cells = _cells([line], answers.delimiter)
+            if answers.line_breaks and _is_open(cells):
+                record = _up_to_closing_quote(line, lines, ahead, answers.delimiter)
+                if _is_one_row(record, answers.delimiter, width, trusts_pairs):
+                    for _ in record[1:]:
+                        ahead.popleft()
+                    line = "\n".join(record)
+                    cells = _cells(record, answers.delimiter)
+            yield line, cells
+        elif line:
+            yield line, line.split(answers.delimiter)
+
+
+def _cells(record: Sequence[str], delimiter: str) -> list[str]:
+    """Return the cells of a row's lines, or none. A quote that stays open ends with the last line."""
+    try:
+        return next(csv.reader((f"{line}\n" for line in record), delimiter=delimiter))
+    except csv.Error:  # a cell of more than 128 kB
+        return []
+
+
+def _is_open(cells: Sequence[str]) -> bool:
+    """Return whether a line ends within quotes: only then is its end a part of its last cell."""
+    return bool(cells) and cells[-1].endswith("\n")
+
+
+def _up_to_closing_quote(
+    first: str, lines: Iterator[str | None], ahead: deque[str | None], delimiter: str
+) -> list[str]:
+    """Return the lines of a row whose first ends within quotes; none if they never close. Those read stay `ahead`."""
+    record = [first]
+    for place in range(MAX_CELL_LINES - 1):
+        if place == len(ahead):
+            ahead.extend(islice(lines, 1))
+        line = ahead[place] if place < len(ahead) else None
+        if line is None:
+            break
+        record.append(line)
+        if '"' in line and not _is_open(_cells([f'"{line}'], delimiter)):
+            return record
+    return []
+
+
+def _is_one_row(record: Sequence[str], delimiter: str, width: int, trusts_pairs: bool) -> bool:
+    if not record or not pair_up([f"{line}\n" for line in record], delimiter):
+        return False
+    cells = _cells(record, delimiter)
+    return len(cells) == width and (trusts_pairs or not holds_rows(cells, record, delimiter))

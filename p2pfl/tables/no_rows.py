@@ -1,0 +1,137 @@
+"""Finds the lines of a table that are none of its rows: empty ones, repeated headers, units, totals and remarks."""
+
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.arrow import as_text, flags, is_text, undictionary
+from p2pfl.tables.header import is_remark
+from p2pfl.tables.missing import ALL_MISSING, FIGURES, MISSING, TOTALS
+from p2pfl.tables.numerals import is_number
+from p2pfl.tables.values import cell_text
+
+MAX_FOOT = 10
+"""Rows at the end that may have totals and remarks. A guess."""
+Places = NDArray[np.int64]
+
+
+def empty_rows_and_headers(table: Any, names: Sequence[str]) -> dict[str, Places]:
+    """Return the positions of the lines that show by themselves that they are no rows, by what they have.
+
+    `table` is an Arrow table whose columns are named by their position in `names`. Unless it has all columns, too many
+    lines may be returned.
+    """
+    is_filled = _is_filled(table)
+    lines = {"no content": np.flatnonzero(~is_filled)}
+    if is_filled.sum() > 1:
+        lines["the header again"] = _headers(table, names)
+    return {what: places for what, places in lines.items() if len(places)}
+
+
+def units_and_totals(table: Any, names: Sequence[str]) -> dict[str, Places]:
+    """Return the positions of the first and last lines that are no rows, by what they have; see above."""
+    rows = np.flatnonzero(_is_filled(table))
+    if len(rows) < 2:
+        return {}
+    lines = {}
+    if all(cell in ALL_MISSING or not cell.strip("-") for cell in row_texts(table, rows[0])):
+        lines["no values"] = rows[:1]  # a row of units, all of them "-", or a line below the header
+    elif _has_units(table, rows):
+        lines["units or labels"] = rows[:1]
+    last = rows[1:][-MAX_FOOT:]
+    foot = _foot(table, len(names), last)
+    lines["totals"] = foot[:1]
+    lines["a remark below the totals"] = foot[1:]
+    if not len(foot) and len(names) > 2:
+        remarks = list(takewhile(lambda row: _is_remark(table, row), last[::-1]))
+        lines["a remark"] = np.array(remarks[::-1], np.int64)
+    return {what: places for what, places in lines.items() if len(places)}
+
+
+def row_texts(table: Any, place: int) -> list[str]:
+    """Return the cells of a row as text."""
+    return [scalar_text(cells[int(place)]) for cells in table.columns]
+
+
+def scalar_text(scalar: Any) -> str:
+    """Return a cell of Arrow as text."""
+    try:
+        return cell_text(scalar.as_py()).strip()
+    except (OverflowError, ValueError):  # a time that Python has no object for
+        return "a time"
+
+
+def as_word(cell: str) -> str:
+    """Return a cell as `TOTALS` and `FIGURES` have it."""
+    return cell.lower().rstrip(":\uff1a")
+
+
+def _is_filled(table: Any) -> NDArray[np.bool_]:
+    is_filled = np.zeros(len(table), np.bool_)
+    for cells in table.columns:
+        is_filled |= _has_content(cells)
+        if is_filled.all():
+            break
+    return is_filled
+
+
+def _has_content(cells: Any) -> NDArray[np.bool_]:
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    cells = undictionary(cells)
+    if is_text(cells):
+        return flags(pc.fill_null(pc.greater(pc.binary_length(pc.utf8_trim_whitespace(cells)), 0), False))
+    return ~flags(pc.is_null(cells, nan_is_null=pa.types.is_floating(cells.type)))
+
+
+def _has_units(table: Any, rows: Places) -> bool:
+    """Return whether the first row has no number, and texts in several columns that have numbers below."""
+    first, *below = (row_texts(table, row) for row in rows[:4])
+    if len(below) < 3 or any(map(is_number, first)):
+        return False
+    numbers = [at for at in range(len(first)) if all(is_number(row[at]) for row in below)]
+    return sum(first[at] not in ALL_MISSING for at in numbers) > 1
+
+
+def _is_remark(table: Any, row: int) -> bool:
+    first, *others = row_texts(table, row)
+    return is_remark(first) and not any(others)
+
+
+def _headers(table: Any, names: Sequence[str]) -> Places:
+    """Return the rows that repeat the header, as where files were joined."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    same = np.full(len(table), len(names) > 1)
+    for place, cells in zip(table.column_names, table.columns, strict=True):
+        if not is_text(cells) or not same.any():
+            return np.empty(0, np.int64)
+        same &= flags(pc.fill_null(pc.equal(pc.utf8_trim(cells, " \ufeff"), names[int(place)]), False))
+    return np.flatnonzero(same)
+
+
+def _foot(table: Any, width: int, last: Places) -> Places:
+    """Return those of the last rows that are totals, or remarks below totals. Each has no value in some column."""
+    start = len(last)
+    for place in reversed(range(len(last))):
+        cells = row_texts(table, last[place])
+        words = {at: as_word(cell) for at, cell in enumerate(cells) if cell not in MISSING}
+        if len(words) == width:
+            break
+        at = next((at for at, word in words.items() if word in TOTALS), None)
+        if at is not None and not occurs(table.columns[at].slice(0, int(last[place])), cells[at]):
+            start = place
+        elif len(words) > 1 and FIGURES.isdisjoint(words.values()):
+            break
+    return last[start:]
+
+
+def occurs(cells: Any, text: str) -> bool:
+    """Return whether a column has a text."""
+    import pyarrow.compute as pc  # noqa: PLC0415
+
+    return bool(pc.any(pc.equal(as_text(undictionary(cells)), text)).as_py())

@@ -1,0 +1,224 @@
+"""Reads a column as numbers, and lets all its cells decide what one alone leaves open.
+
+The decimal mark of a column follows from the cells that allow only one. All other cells of the column are read alike.
+In rows to score, they do so only where neither the member nor the charter decides, and a note says so.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.arrow import matches
+from p2pfl.tables.dates import read_dates
+from p2pfl.tables.notes import Note
+from p2pfl.tables.numerals import NO, YES, Numerals, read_numerals
+from p2pfl.tables.read_options import ColumnOptions, key_of
+from p2pfl.tables.units import Doubt, Span, doubt_about_dates, doubt_about_percent, notation_by_range
+
+COMMAS_NOTE = Note("decimal", "decimal commas: 3,5 is read as 3.5")
+DATES_NOTE = Note("dates", "dates are read as years, 2024-07-02 as 2024.5")
+PERCENT_NOTES = {
+    "fraction": Note("percent", "12% is read as 0.12"),
+    "percent": Note("percent", "12% is read as 12, as the charter counts in percent"),
+}
+"""By notation."""
+ANSWERS_NOTE = Note("spelling", "yes is read as 1, and no as 0")
+
+
+@dataclass(frozen=True)
+class Numbers:
+    """The different texts of a column, read as numbers.
+
+    Attributes:
+        values: float64 [texts]; nan if a text is no number.
+        notes: how they were read, where that is not plain.
+        doubt: the texts that may be two numbers, such as 1.234, if nothing decides.
+        notation: `date`, `fraction` or `percent`, if texts were read so.
+    """
+
+    values: NDArray[np.float64]
+    notes: tuple[Note, ...] = ()
+    doubt: Doubt | None = None
+    notation: str | None = None
+
+
+@dataclass(frozen=True)
+class FileHints:
+    """What is known of a file's numbers, beside the cells of one column.
+
+    Attributes:
+        answer: the decimal mark that the member gives for the whole file.
+        usual: the one in other columns.
+        every_row: whether the rows are read for scoring, so that none may depend on another unnoticed.
+    """
+
+    answer: str | None = None
+    usual: str | None = None
+    every_row: bool = False
+
+
+def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, options: ColumnOptions) -> Numbers:
+    """Read the different texts of a column as numbers.
+
+    Args:
+        name: of the column.
+        texts: an Arrow array of strings without nulls or surrounding spaces.
+        file: what else is known of the file.
+        span: the charter's range of the column, if there is one.
+        options: the member's answers for the column, and the charter's notation.
+    """
+    numerals = read_numerals(texts)
+    marks, decimal_notes = _decimal_marks(numerals, options.decimal, file, span)
+    values = np.where(marks == ",", numerals.values[","], numerals.values["."])
+    notes = [*currency_notes(numerals), *decimal_notes]
+    undecided = numerals.is_open & (marks == "")
+    has_percent = numerals.has_percent
+    is_mostly_text = np.isnan(values).mean() > 0.5
+    if is_mostly_text and span is None:  # names that contain a few numbers
+        undecided = np.zeros(len(values), np.bool_)
+        has_percent = np.zeros(len(values), np.bool_)
+
+    # In training the range decides, as it always has. A model may have learned another unit than it suggests.
+    is_unit_open = file.every_row and options.notation is None
+    notation = None
+    if options.notation in {"plain", "date"}:
+        values[has_percent] = np.nan
+    elif (signed := has_percent & ~np.isnan(values)).any():
+        if span and is_unit_open and (doubt := doubt_about_percent(name, signed, span)):
+            return Numbers(values, tuple(notes), replace(doubt, cells=signed | undecided))
+        notation = options.notation or notation_by_range(span)
+        if notation == "fraction":
+            values[signed] /= 100
+        notes.append(PERCENT_NOTES[notation])
+        unsigned = ~signed & ~np.isnan(values) & (values != 0)
+        if unsigned.any() and not undecided.any():
+            doubt = Doubt(unsigned, "a number without a percent sign, and others have one", "write all alike")
+            return Numbers(values, tuple(notes), doubt, notation)
+
+    if len(numerals.currencies) > 1:
+        problem = f"amounts are in {' and '.join(numerals.currencies)}"
+        cells = (numerals.currency != "") | undecided
+        return Numbers(values, (), Doubt(cells, problem, "convert them to one currency", is_of_column=True))
+    if undecided.any():
+        told = tuple(notes) if file.every_row else ()
+        return Numbers(values, told, _doubt_about_mark(name, undecided, every_row=file.every_row))
+    if span is not None and span[0] <= 0 and span[1] >= 1 and (np.isnan(values) | np.isin(values, (0, 1))).all():
+        answers = _yes_or_no(numerals.bare.to_pylist())
+        if not np.isnan(answers).all():
+            return Numbers(np.fmax(values, answers), (ANSWERS_NOTE,))
+    if options.notation == "date" or ((options.notation or notation) is None and is_mostly_text):
+        dates = _dates(numerals.written.to_pylist(), options.dates, every_row=file.every_row)
+        is_date = ~np.isnan(dates.values)
+        fewest = 1 if options.notation else (~np.isnan(values)).sum() + 1
+        if dates.doubt is not None or is_date.sum() >= fewest:
+            doubt = doubt_about_dates(name, is_date, span) if span and is_unit_open else None
+            return replace(dates, values=np.where(is_date, dates.values, values), doubt=doubt or dates.doubt)
+    return Numbers(values, tuple(notes), None, notation)
+
+
+def currency_notes(numerals: Numerals) -> list[Note]:
+    """Return how signs of a currency were read."""
+    notes = []
+    if numerals.is_dash.any():
+        notes.append(Note("currency", "a dash with a currency sign is read as 0"))
+    if numerals.currencies:
+        notes.append(Note("currency", f"the currency sign {numerals.currencies[0]} is left out"))
+    return notes
+
+
+def mark_that_fits(fits: Mapping[str, Any]) -> NDArray[np.str_]:
+    """Return the decimal mark with which a number is in the charter's range; "" where it is with both, or neither."""
+    return np.where(fits["."] == fits[","], "", np.where(fits["."], ".", ","))
+
+
+def _doubt_about_mark(name: str, cells: NDArray[np.bool_], *, every_row: bool) -> Doubt:
+    problem = "a number like 1.234, which may be 1234 or 1.234"
+    if every_row:
+        option = f"predict --read columns.{key_of(name)}.decimal=MARK"
+        return Doubt(cells, problem, f'name its decimal mark, "." or ",", with {option} or in peer.toml')
+    return Doubt(cells, problem, 'set reading.decimal = "." or "," under [data] in peer.toml', "decimal")
+
+
+def _yes_or_no(texts: list[str]) -> NDArray[np.float64]:
+    """Return 1 for yes, 0 for no, and nan for other texts. Among others, a letter is no answer: F may be female."""
+    words = [text.lower() for text in texts]
+    shortest = 1 if YES.union(NO, "01").issuperset(words) else 2
+    known = {word: float(word in YES) for word in YES | NO if len(word.encode()) >= shortest}
+    return np.array([known.get(word, math.nan) for word in words], np.float64)
+
+
+def _decimal_marks(
+    numerals: Numerals, answer: str | None, file: FileHints, span: Span | None
+) -> tuple[NDArray[np.str_], list[Note]]:
+    """Return the decimal mark of each text like 1.234, "" if nothing decides; and notes. `answer` is the column's."""
+    is_open = numerals.is_open
+    marks = np.full(len(is_open), "", "U1")
+    proven = [mark for mark, texts in numerals.proves.items() if texts.any()]
+    notes = [COMMAS_NOTE] if "," in proven else []
+    if not is_open.any():
+        return marks, notes
+
+    shown = proven[0] if len(proven) == 1 else file.answer or file.usual
+    low, high = span or (-math.inf, math.inf)
+    fits = {mark: (low <= values[is_open]) & (values[is_open] <= high) for mark, values in numerals.values.items()}
+    if file.every_row and not answer:
+        known = np.full(is_open.sum(), file.answer) if file.answer else mark_that_fits(fits)
+        marks[is_open] = _marks_to_score(known, shown, notes)
+    else:
+        marks[is_open] = answer or shown or mark_that_fits({mark: each.all() for mark, each in fits.items()})
+    return marks, list(dict.fromkeys([*notes, *mark_notes(numerals, marks)]))
+
+
+def mark_notes(numerals: Numerals, marks: NDArray[np.str_]) -> list[Note]:
+    """Return how texts like 1.234 were read with these decimal marks, [texts], where that is not plain."""
+    has_point = numerals.is_open & matches(numerals.bare, r"\.")
+    has_comma = numerals.is_open & ~has_point
+    notes = []
+    if (has_point & (marks == ",")).any():
+        notes.append(Note("decimal", "1.234 is read as 1234"))
+    if (has_comma & (marks == ",")).any():
+        notes.append(COMMAS_NOTE)
+    if (has_comma & (marks == ".")).any():
+        notes.append(Note("decimal", "1,234 is read as 1234"))
+    return notes
+
+
+def _marks_to_score(known: NDArray[np.str_], shown: str | None, notes: list[Note]) -> NDArray[np.str_]:
+    """Return the decimal mark of each cell like 1.234, or "" to refuse it.
+
+    `known` is what the member or the range says of each. The mark `shown` by other cells never overrules that.
+    """
+    if shown is None:
+        if (known != "").any():
+            notes.append(Note("decimal", "the charter's range decides what a number like 1.234 is"))
+        return known
+    if (known == "").any():
+        decision = f'"{shown}" is the decimal mark in 1.234 and 1,234'
+        notes.append(Note("decimal", _decided_by_others(decision, f"decimal={shown}")))
+    return np.where((known == "") | (known == shown), shown, "")
+
+
+def _decided_by_others(decision: str, answer: str) -> str:
+    return f"other cells decide that {decision}, so a row alone may get no prediction; --read {answer} settles it"
+
+
+def _dates(texts: list[str], order: str | None, *, every_row: bool) -> Numbers:
+    """Read texts as dates, in the order that they prove, or else in the member's."""
+    dates = read_dates(texts)
+    notes = [DATES_NOTE]
+    if dates.proves_day_first.any() != dates.proves_month_first.any():
+        shown = "day-first" if dates.proves_day_first.any() else "month-first"
+        is_open = dates.needs_order & ~dates.proves_day_first & ~dates.proves_month_first
+        if every_row and shown != order and is_open.any():
+            notes.append(Note("dates", _decided_by_others(f"01/02/2024 is {shown}", f"dates={shown}")))
+        order = shown
+    doubt = None
+    if order is None and dates.needs_order.any():
+        advice = 'set reading.dates = "day-first" or "month-first" under [data] in peer.toml'
+        doubt = Doubt(dates.needs_order, "a date like 01/02/2024", advice, "dates")
+    is_month_first = order == "month-first" or (order is None and dates.proves_month_first.any())
+    return Numbers(dates.month_first if is_month_first else dates.day_first, tuple(notes), doubt, "date")

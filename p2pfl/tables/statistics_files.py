@@ -1,0 +1,227 @@
+"""Reads files of SAS, Stata and SPSS with pyreadstat, and decodes their texts and times itself.
+
+pyreadstat knows only a list of formats of dates, wraps durations at 24 hours, and fails for the whole file if one date
+is too late or one text is not in the encoding. So it is asked for bare numbers, and for texts byte by byte.
+"""
+
+import codecs
+import datetime
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.encoding import encoding_of_texts, is_like_ascii
+from p2pfl.tables.labels import Labels
+from p2pfl.tables.notes import Note
+from p2pfl.tables.values import cell_text, column_part
+
+READERS = {"SAS": "read_sas7bdat", "SAS transport": "read_xport", "Stata": "read_dta", "SPSS": "read_sav"}
+"""The function of pyreadstat for each format."""
+NO_DATE = "#NO DATE"
+"""Stands for a date outside the years 1 to 9999. It is neither a number nor missing."""
+_BYTES = "iso-8859-1"
+"""Gives each byte the character with its number."""
+_DAY, _YEAR = 86_400, 365 * 86_400
+_EPOCH_1960, _EPOCH_SPSS = datetime.datetime(1960, 1, 1), datetime.datetime(1582, 10, 14)
+
+# The names of formats without their width. A letter after DDMMYY and the like chooses the separator.
+_SAS_DAYS = re.compile(
+    r"DATE|DAY|DOWNAME|(?:DDMMYY|MMDDYY|YYMMDD|MMYY|YYMM|YYQ|YYQR)[BCDNPS]?|YYQZ|YYMON|JULDAY|JULIAN|PDJUL[GI]|MONNAME"
+    r"|MONTH|MONYY|QTRR?|(?:WEEK|WORD)DAT[EX]|WEEKDAY|(?:YY)?WEEK[UVW]|YEAR|NENGO|MINGUO|HDATE|HEBDATE|NLDATE[A-Z]*"
+    r"|(?:[BE]|IS)8601DA|[A-Z]{3}DF(?:DD|DE|DN|DWN|MN|MY|WDX|WKX)"
+)
+_SAS_SECONDS = re.compile(
+    r"DATETIME|DATEAMPM|MDYAMPM|DT(?:DATE|MONYY|WKDATX|WEEKV|YEAR|YYQC)|NLDATM[A-Z]*|(?:[BE]|IS)8601(?:D[NTXZ]|LX)"
+    r"|[A-Z]{3}DFDT"
+)
+_SAS_DURATIONS = re.compile(r"TIME|HHMM|HOUR|MMSS|NLTIME|NLTIMAP|(?:[BE]|IS)8601(?:T[MXZ]|LZ)")
+_SAS_CLOCKS = frozenset({"TOD", "TIMEAMPM"})
+_SPSS_DAYS = frozenset({"DATE", "ADATE", "EDATE", "JDATE", "SDATE", "QYR", "MOYR", "WKYR"})
+_SPSS_SECONDS = frozenset({"DATETIME", "YMDHMS"})
+_SPSS_DURATIONS = frozenset({"TIME", "DTIME", "MTIME"})
+_STATA_FORMAT = re.compile(r"%-?(?:t(?P<unit>[cCdwmqh])|d)(?P<shown>.*)")
+_STATA_TIME_ONLY = re.compile(r"(?:H[Hh]|h[Hh]|MM|mm|SS|ss|\.s+|[aA]\.?[mM]\.?|!.|[-:._, +])+")
+_STATA_MONTHS = {"m": 1, "q": 3, "h": 6}
+"""The months in each of these units."""
+Convert = Callable[[float], Any]
+
+
+@dataclass(frozen=True)
+class StatisticsFile:
+    """The content of a file.
+
+    Attributes:
+        table: an Arrow table with the codes of labelled values, dates as text, and times as seconds.
+        labels: by the name of the column.
+        encoding: of the texts, as Python names it.
+        is_garbled: whether some text is not in that encoding, and has replacement characters.
+        notes: how the file was read, where that is not plain.
+    """
+
+    table: Any
+    labels: Mapping[str, Labels]
+    encoding: str
+    is_garbled: bool
+    notes: tuple[Note, ...]
+
+
+def read_statistics(path: Path, kind: str, named: str | None, kept: str | None = None) -> StatisticsFile:
+    """Read a file whose format is one of `READERS`. Its missing values are missing.
+
+    Args:
+        path: the file.
+        kind: its format.
+        named: the member's encoding for files that are not UTF-8.
+        kept: the encoding to use whatever the texts are.
+
+    Raises:
+        InvalidConfig: pyreadstat is not installed, or the file is damaged.
+    """
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    columns, about = _read(path, kind, encoding=_BYTES)
+    labels = about.variable_value_labels
+    words = [columns, *columns.values(), *labels.values(), *(each.values() for each in labels.values())]
+    raw = _beyond_ascii(words)
+    encoding, notes = (kept, []) if kept else _encoding(path, kind, raw.values(), named)
+    # A text that was cut off at its column's width may end within a letter, which this decoder leaves out.
+    texts = {text: codecs.getincrementaldecoder(encoding)("replace").decode(data) for text, data in raw.items()}
+
+    def decoded(cell: Any) -> Any:
+        return texts.get(cell, cell) if isinstance(cell, str) else cell
+
+    table = {}
+    labelled = {}
+    for written, column in columns.items():
+        name = decoded(written)
+        convert = _conversion(kind, about.original_variable_types.get(written) or "")
+        cells = [None if isinstance(cell, float) and math.isnan(cell) else decoded(cell) for cell in column]
+        if convert is not None:
+            cells = [_converted(cell, convert) for cell in cells]
+        elif written in labels:
+            pairs = ((cell_text(decoded(code)), decoded(label)) for code, label in labels[written].items())
+            labelled[name] = {code.strip(): label.strip() for code, label in pairs if label.strip()}
+        if convert in {_duration, _clock, _stata_clock}:
+            notes.append(Note("dates", "times are read as seconds", name))
+        table[name] = column_part(cells)
+    is_garbled = any("\ufffd" in text and "\ufffd".encode() not in raw[written] for written, text in texts.items())
+    return StatisticsFile(pa.table(table), labelled, encoding, is_garbled, tuple(notes))
+
+
+def _read(path: Path, kind: str, **options: Any) -> tuple[dict[str, Any], Any]:
+    try:
+        import pyreadstat  # noqa: PLC0415 - only needed here
+    except ImportError as error:
+        raise InvalidConfig(f"{path}: files of {kind} need pyreadstat; pip install 'p2pfl-mesh[stats]'") from error
+    read = getattr(pyreadstat, READERS[kind])
+    try:
+        columns, about = read(str(path), output_format="dict", disable_datetime_conversion=True, **options)
+    except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeError, TypeError) as error:
+        problem = f"{path}: cannot be read as {kind} ({type(error).__name__})"
+        raise InvalidConfig(problem, advice="check the file") from error
+    return columns, about
+
+
+def _beyond_ascii(groups: Iterable[Iterable[Any]]) -> dict[str, bytes]:
+    """Return the bytes of each different text that is not ASCII."""
+    texts = (cell for group in groups for cell in group if isinstance(cell, str) and not cell.isascii())
+    return {text: text.encode(_BYTES, "replace") for text in dict.fromkeys(texts)}
+
+
+def _encoding(path: Path, kind: str, texts: Iterable[bytes], named: str | None) -> tuple[str, list[Note]]:
+    """Return the encoding that the file declares, unless the member names one or it declares none."""
+    if named is not None and not is_like_ascii(named):
+        named = None  # it is meant for the member's text files; these formats cannot hold UTF-16
+    if named is None and (declared := _declared(path, kind)):
+        return declared, []
+    return encoding_of_texts(list(texts), named, otherwise="cp1252")
+
+
+def _declared(path: Path, kind: str) -> str | None:
+    if kind == "Stata":  # Unicode came with Stata 14, whose format is 118
+        with path.open("rb") as file:
+            release = re.search(rb"<release>(\d{3})<", file.read(64))
+        return "utf-8" if release and int(release[1]) >= 118 else None
+    with suppress(InvalidConfig, LookupError):
+        name = _read(path, kind, metadataonly=True)[1].file_encoding or ""
+        return codecs.lookup(re.sub("^WINDOWS-", "cp", name)).name if name else None
+    return None
+
+
+def _conversion(kind: str, form: str) -> Convert | None:
+    """Return what makes a date or seconds of the numbers that have a display format; None for plain numbers."""
+    if kind == "Stata":
+        return _stata_conversion(form)
+    name = form.upper().rstrip("0123456789.")
+    if kind == "SPSS":
+        if name in _SPSS_DAYS:
+            return lambda seconds: _EPOCH_SPSS + datetime.timedelta(days=seconds // _DAY)
+        if name in _SPSS_SECONDS:
+            return lambda seconds: _EPOCH_SPSS + datetime.timedelta(seconds=seconds)
+        return _duration if name in _SPSS_DURATIONS else None
+    if _SAS_DAYS.fullmatch(name):
+        return _day_since_1960
+    if _SAS_SECONDS.fullmatch(name):
+        return lambda seconds: _EPOCH_1960 + datetime.timedelta(seconds=seconds)
+    if name in _SAS_CLOCKS:
+        return _clock
+    return _duration if _SAS_DURATIONS.fullmatch(name) else None
+
+
+def _stata_conversion(form: str) -> Convert | None:
+    # The letter after %t is the unit, which Stata counts from 1960; the rest only says how it is shown.
+    parts = _STATA_FORMAT.fullmatch(form)
+    if parts is None:
+        return None
+    unit = parts["unit"] or "d"
+    if unit == "d":
+        return _day_since_1960
+    if unit == "w":
+        return _week_since_1960
+    if unit in _STATA_MONTHS:
+        return lambda count: _month_since_1960(math.floor(count) * _STATA_MONTHS[unit])
+    if _STATA_TIME_ONLY.fullmatch(parts["shown"]):
+        return _stata_clock
+    return lambda milliseconds: _EPOCH_1960 + datetime.timedelta(milliseconds=milliseconds)
+
+
+def _converted(cell: Any, convert: Convert) -> Any:
+    if cell is None or isinstance(cell, str):
+        return cell
+    try:
+        return convert(float(cell))
+    except (OverflowError, ValueError):
+        return NO_DATE
+
+
+def _day_since_1960(days: float) -> datetime.datetime:
+    return _EPOCH_1960 + datetime.timedelta(days=math.floor(days))
+
+
+def _week_since_1960(weeks: float) -> datetime.date:
+    """Stata's years have 52 weeks each, and the first begins on January 1."""
+    years, week = divmod(math.floor(weeks), 52)
+    return datetime.date(1960 + years, 1, 1) + datetime.timedelta(weeks=week)
+
+
+def _month_since_1960(months: int) -> datetime.date:
+    years, month = divmod(months, 12)
+    return datetime.date(1960 + years, month + 1, 1)
+
+
+def _duration(seconds: float) -> float:
+    return seconds
+
+
+def _clock(seconds: float) -> float:
+    # A format of clock times shows short durations, and also whole dates, of which only the time of day is meant.
+    return seconds if abs(seconds) < _YEAR else seconds % _DAY
+
+
+def _stata_clock(milliseconds: float) -> float:
+    return _clock(milliseconds / 1000)

@@ -1,0 +1,246 @@
+"""Translates the cells of a column into numbers, each from its own text, the terms and the kept answers."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.tables.answers import ColumnAnswers
+from p2pfl.tables.arrow import flags, floats, is_numeric, matches, replaced, text_array
+from p2pfl.tables.columns import Columns
+from p2pfl.tables.dates import as_years, is_of_years, may_hold_years, read_dates
+from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts
+from p2pfl.tables.labels import number_labels
+from p2pfl.tables.missing import ALL_MISSING
+from p2pfl.tables.notes import Note, NoteKind
+from p2pfl.tables.number_column import (
+    ANSWERS_NOTE,
+    COMMAS_NOTE,
+    DATES_NOTE,
+    PERCENT_NOTES,
+    currency_notes,
+    mark_notes,
+    mark_that_fits,
+)
+from p2pfl.tables.numerals import NO, OPEN, YES, Numerals, is_coded, read_numerals
+from p2pfl.tables.read_options import setting
+from p2pfl.tables.units import MAX_PERCENT, PERCENT_POINTS, Span, other_unit
+
+LARGEST = 1e30
+"""Larger numbers are read as this one, which is beyond any range and still a float32."""
+_PLAIN = r"^-?\d{1,30}(?:\.\d{1,30})?$"
+Floats = NDArray[np.float64]
+Flags = NDArray[np.bool_]
+
+
+@dataclass(frozen=True)
+class _Misfit:
+    """Cells that are read as missing, bool [cells], with what they have and what to do about it."""
+
+    cells: Flags
+    kind: NoteKind
+    problem: str
+    advice: str
+    setting: str | None = None
+
+
+@dataclass
+class _Cells:
+    """The different cells of a column, while they are read. All arrays are [cells]."""
+
+    values: Floats
+    is_empty: Flags
+    has_percent: Flags
+    is_date: Flags
+    misfits: list[_Misfit] = field(default_factory=list)
+    notes: list[Note] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, values: Floats, is_empty: Flags) -> "_Cells":
+        return cls(values, is_empty, np.zeros(len(values), np.bool_), np.zeros(len(values), np.bool_))
+
+    def leave_out(self, misfit: _Misfit) -> None:
+        if misfit.cells.any():
+            self.misfits.append(misfit)
+            self.values = np.where(misfit.cells, np.nan, self.values)
+            self.is_empty = self.is_empty | misfit.cells
+
+
+def translate_numbers(
+    columns: Columns, name: str, terms: ColumnTerms, answers: ColumnAnswers
+) -> tuple[Floats, list[Note]]:
+    """Return a column's numbers, float64 [rows], not clipped and nan where missing; and notes for its owner.
+
+    Args:
+        columns: the file.
+        name: the column.
+        terms: its range, notation and codes for missing values.
+        answers: how it is written, with the member's own answers in place of the guessed ones.
+    """
+    span = (terms.low or 0.0, terms.high or 0.0)
+    column = columns.cells(name)
+    labels = number_labels(columns.labels_of(name), span)
+    if is_numeric(column) and not labels:
+        values = floats(column)
+        cells = _Cells.of(values, np.isnan(values))
+        places = np.arange(len(column))
+    else:
+        texts, places = cell_texts(column)
+        cells = _read_texts(name, replaced(texts, labels), terms, answers)
+
+    coded = is_coded(cells.values, terms.missing_codes or ())
+    cells.leave_out(_Misfit(coded, "missing", "a code", ""))
+    _read_percent(name, cells, terms, answers)
+    _read_day_numbers(cells, terms)
+    advice = f"correct it, or {GUESS_AGAIN}"
+    cells.leave_out(_Misfit(~np.isfinite(cells.values) & ~cells.is_empty, "unreadable", "what is not a number", advice))
+
+    # A null's position is -1, which selects the last entry. Adding 0 makes 0 of -0.
+    values = np.append(cells.values, np.nan)[places].clip(-LARGEST, LARGEST) + 0.0
+    notes = [_misfit_note(columns, misfit, np.append(misfit.cells, False)[places]) for misfit in cells.misfits]
+    return values, list(dict.fromkeys([*cells.notes, *notes, *_range_notes(columns, values, span)]))
+
+
+def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnAnswers) -> _Cells:
+    import pyarrow.compute as pc  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    is_empty = flags(pc.is_in(texts, value_set=text_array([*ALL_MISSING, *(terms.missing_codes or ())])))
+    cells = _Cells.of(np.full(len(texts), np.nan), is_empty)
+    # Most cells are plain numbers. `_read_spelled` gives the same for them, and takes many times as long.
+    is_plain = matches(texts, _PLAIN) & ~is_empty
+    if answers.decimal != ".":
+        is_plain &= ~matches(texts, OPEN)
+    cells.values[is_plain] = floats(texts.filter(is_plain))
+
+    rest = ~is_plain & ~is_empty
+    if not rest.any():
+        return cells
+    spelled = _read_spelled(name, read_numerals(texts.filter(rest)), terms, answers)
+    cells.values[rest] = spelled.values
+    cells.is_empty[rest] = spelled.is_empty
+    cells.has_percent[rest] = spelled.has_percent
+    cells.is_date[rest] = spelled.is_date
+    cells.notes = spelled.notes
+    for misfit in spelled.misfits:
+        among_all = np.zeros(len(texts), np.bool_)
+        among_all[rest] = misfit.cells
+        cells.misfits.append(_Misfit(among_all, misfit.kind, misfit.problem, misfit.advice, misfit.setting))
+    return cells
+
+
+def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: ColumnAnswers) -> _Cells:
+    """Read numbers with separators or signs, dates, and yes and no."""
+    low, high = terms.low or 0.0, terms.high or 0.0
+    fits = {mark: (low <= values) & (values <= high) for mark, values in numerals.values.items()}
+    marks = mark_that_fits(fits) if answers.decimal is None else np.full(len(numerals.is_open), answers.decimal)
+    values = np.where(marks == ",", numerals.values[","], numerals.values["."])
+    is_no_number = np.isnan(values)
+    cells = _Cells.of(values, np.zeros(len(values), np.bool_))
+    cells.has_percent = numerals.has_percent
+    cells.notes = [*currency_notes(numerals), *mark_notes(numerals, marks)]
+    if numerals.proves[","].any():
+        cells.notes.append(COMMAS_NOTE)
+
+    problem = "a number like 1.234, which may be 1234,"
+    advice = 'set reading.decimal = "." or ","'
+    cells.leave_out(_Misfit(numerals.is_open & (marks == ""), "unreadable", problem, advice, "decimal"))
+    if answers.currency is not None:
+        is_foreign = (numerals.currency != "") & (numerals.currency != answers.currency) & ~is_no_number
+        cells.leave_out(_Misfit(is_foreign, "misfit", f"an amount that is not in {answers.currency}", GUESS_AGAIN))
+
+    words = numerals.written.filter(is_no_number).to_pylist()
+    if (low, high) == (0, 1) or (answers.yes_no and low <= 0 and high >= 1):
+        _read_yes_and_no(cells, is_no_number, words, with_letters=answers.yes_no)
+    if terms.notation in {None, "date"}:
+        _read_dates(name, cells, is_no_number, words, terms, answers)
+    return cells
+
+
+def _read_yes_and_no(cells: _Cells, where: Flags, words: Sequence[str], *, with_letters: bool) -> None:
+    meant = {word: float(word in YES) for word in YES | NO if with_letters or len(word.encode()) > 1}
+    values = np.array([meant.get(word.lower(), np.nan) for word in words], np.float64)
+    if not np.isnan(values).all():
+        cells.values[where] = values
+        cells.notes.append(ANSWERS_NOTE)
+
+
+def _read_dates(
+    name: str, cells: _Cells, where: Flags, words: Sequence[str], terms: ColumnTerms, answers: ColumnAnswers
+) -> None:
+    dates = read_dates(words)
+    years = np.full(len(where), np.nan)
+    years[where] = dates.years(answers.dates)
+    is_date = np.zeros(len(where), np.bool_)
+    is_date[where] = ~np.isnan(np.fmax(dates.day_first, dates.month_first))
+    if terms.notation is None and not may_hold_years((terms.low or 0.0, terms.high or 0.0)):
+        choice = setting(name, "notation", '"date"')
+        advice = f"write it as the other members do, or if they count years, set {choice}"
+        cells.leave_out(_Misfit(is_date, "unit", "a date, where the range is not one of years,", advice, "notation"))
+        return
+    if is_date.any():
+        cells.values = np.where(is_date, years, cells.values)
+        cells.is_date = is_date
+        cells.notes.append(DATES_NOTE)
+    has_no_year = is_date & np.isnan(years)
+    if answers.dates is None:
+        advice = 'set reading.dates = "day-first" or "month-first"'
+        cells.leave_out(_Misfit(has_no_year, "unreadable", "a date like 01/02/2024", advice, "dates"))
+    else:
+        cells.leave_out(_Misfit(has_no_year, "misfit", f"a date that is not {answers.dates}", GUESS_AGAIN))
+
+
+def _read_percent(name: str, cells: _Cells, terms: ColumnTerms, answers: ColumnAnswers) -> None:
+    is_number = ~np.isnan(cells.values)
+    signed = cells.has_percent & is_number
+    if answers.percent:
+        unsigned = ~cells.has_percent & is_number & (cells.values != 0)
+        cells.leave_out(_Misfit(unsigned, "misfit", "a number without the column's percent sign", GUESS_AGAIN))
+    if not signed.any():
+        return
+    notation = terms.notation
+    if notation is None and PERCENT_POINTS < (terms.high or 0.0) <= MAX_PERCENT:
+        notation = "percent"
+    if notation == "fraction":
+        cells.values = np.where(signed, cells.values / 100, cells.values)
+    if notation in PERCENT_NOTES:
+        cells.notes.append(PERCENT_NOTES[notation])
+    else:
+        choice = setting(name, "notation", '"percent" or "fraction"')
+        advice = f"ask whether the other members count 12% as 12 or as 0.12, and set {choice}"
+        cells.leave_out(_Misfit(signed, "unit", "a number with a percent sign", advice, "notation"))
+
+
+def _read_day_numbers(cells: _Cells, terms: ColumnTerms) -> None:
+    """Read 20240702 and 45475 as years, in a column of dates."""
+    if terms.notation == "date":
+        is_day = ~cells.is_date
+    elif terms.notation is None and is_of_years((terms.low or 0.0, terms.high or 0.0)):
+        is_day = cells.values >= 10_000  # a smaller number is a year outside the range
+    else:
+        return
+    years = np.where(is_day, as_years(cells.values), cells.values)
+    if not np.array_equal(years, cells.values, equal_nan=True):
+        cells.notes.append(DATES_NOTE)
+    cells.values = years
+
+
+def _misfit_note(columns: Columns, misfit: _Misfit, rows: Flags) -> Note:
+    text = f"{misfit.problem} is read as missing in {columns.where(rows)}"
+    return Note(misfit.kind, f"{text}; {misfit.advice}" if misfit.advice else text, setting=misfit.setting)
+
+
+def _range_notes(columns: Columns, values: Floats, span: Span) -> list[Note]:
+    low, high = span
+    outside = (values < low) | (values > high)
+    if not outside.any():
+        return []
+    text = f"outside {low:.15g} to {high:.15g} in {columns.where(outside)}, read as the nearer end"
+    present = values[~np.isnan(values)]
+    if 2 * outside.sum() < len(present):
+        return [Note("clipped", text)]
+    if factor := other_unit(present, span):
+        text += f"; they would fit if they were {factor}"
+    return [Note("unit", f"{text}; is the unit the same? Another unit spoils the model")]
