@@ -362,7 +362,7 @@ def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
     """
     (first, base), *others = copies.items()
     members: dict[str, Member] = {member.peer_id: member for member in base.members}
-    changed = set[str]()
+    changed: set[str] = set()
     for name, copy in others:
         _verify_same_terms(first, base, name, copy)
         for member in copy.members:
@@ -380,7 +380,7 @@ def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
     merged = validate(type(base), values | {"members": [member.model_dump() for member in ordered]}, "merged")
     merged = merged.grown(largest.size)
     signatures, salts = dict[str, str](), dict[str, str]()
-    signed = set[str]()
+    signed: set[str] = set()
     for name, copy in copies.items():
         _verify_salts(name, copy, merged)
         salts |= {each.name: copy.salts[each.name] for each in copy.members if has_revealed(copy, each)}

@@ -110,7 +110,8 @@ def verify_signature(peer: PeerId, domain: str, message: bytes, signature: bytes
         BadSignature: the signature is invalid; names the peer.
         InvalidConfig: `peer` is not a peer id.
     """
-    (key, raw), signed = _key_of(peer), canonical([domain, message])
+    key, raw = _key_of(peer)
+    signed = canonical([domain, message])
     # libsodium takes half of OpenSSL's time, but also refuses points of small order. Members must agree on what is
     # signed, and earlier releases use OpenSSL alone. So OpenSSL has the last word on what libsodium refuses.
     if len(signature) == SIGNATURE_BYTES:

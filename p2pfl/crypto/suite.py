@@ -198,8 +198,8 @@ def available_providers() -> tuple[Provider, ...]:
     """Return the cipher libraries on this machine."""
     from p2pfl.crypto.providers import libgcrypt  # noqa: PLC0415 - loads numpy, which reading a charter does not need
 
-    found = libgcrypt.load()
-    return (OpenSsl(),) if found is None else (OpenSsl(), found)
+    gcrypt = libgcrypt.load()
+    return (OpenSsl(),) if gcrypt is None else (OpenSsl(), gcrypt)
 
 
 def suite(name: str, providers: Sequence[Provider] | None = None, clock: Clock | None = None) -> CipherSuite:

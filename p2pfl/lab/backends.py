@@ -86,10 +86,10 @@ def on_ray(
             (ended,), _ = ray.wait(list(left), num_returns=1)
             place = left.pop(ended)
             try:
-                found: Run | str = ray.get(ended)
+                outcome: Run | str = ray.get(ended)
             except ray.exceptions.RayError as error:
-                found = f"{DIED} ({type(error).__name__})"
-            yield place, found if isinstance(found, str) else _write(found, missing[place], home)
+                outcome = f"{DIED} ({type(error).__name__})"
+            yield place, outcome if isinstance(outcome, str) else _write(outcome, missing[place], home)
 
 
 BACKENDS: Mapping[str, Callable[[Mapping[int, Scenario], Path, str, int, str | None, Observe | None], Ended]] = {
@@ -185,12 +185,12 @@ def _run_and_write(settings: dict[str, Any], home: Path, device: str, observe: O
     if _stop is not None and _stop.is_set():
         return STOPPED
     try:
-        found = _run_apart(settings, device, observe, home)
+        outcome = _run_apart(settings, device, observe, home)
     except KeyboardInterrupt:
         if _stop is None:
             raise
         return STOPPED
-    return found if isinstance(found, str) else _write(found, validate(Scenario, settings, "a sweep's run"), home)
+    return outcome if isinstance(outcome, str) else _write(outcome, validate(Scenario, settings, "a sweep's run"), home)
 
 
 def _write(run: Run, point: Scenario, home: Path) -> str:

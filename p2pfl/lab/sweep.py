@@ -129,12 +129,12 @@ def points(scenario: Scenario) -> list[Scenario]:
         count *= len(values)
     if count > MAX_POINTS:
         raise InvalidConfig(f"{scenario.name}: a sweep of {count} runs; at most {MAX_POINTS}")
-    found = []
+    scenarios = []
     for combination in itertools.product(*scenario.sweep.values()):
         settings: dict[str, Any] = {**scenario.settings(), "sweep": {}}
         chosen = dict(zip(scenario.sweep, combination, strict=True))
         for key, value in chosen.items():
             settings = put(settings, key, value)
         words = ", ".join(f"{key} = {value}" for key, value in chosen.items())
-        found.append(validate(Scenario, settings, f"{scenario.name} with {words}"))
-    return found
+        scenarios.append(validate(Scenario, settings, f"{scenario.name} with {words}"))
+    return scenarios

@@ -39,11 +39,11 @@ class MediansComputed(AveragesComputed):
         super()._checkpoint(peer, checkpoint)
 
     def _is_median(self, base: Vector, averages: list[Vector]) -> bool:
-        found = np.zeros(len(base), bool)
+        is_median = np.zeros(len(base), bool)
         for count in range(len(averages), self.groups // 2, -1):
             for chosen in combinations(averages, count):
-                found |= np.median(np.stack(chosen), axis=0) == base
-                if found.all():
+                is_median |= np.median(np.stack(chosen), axis=0) == base
+                if is_median.all():
                     return True
         return False
 

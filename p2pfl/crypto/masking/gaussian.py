@@ -81,11 +81,11 @@ def _weights(deviation: float, tail: int) -> list[int]:
     one = 1 << _BITS
     ratio, change = (int(context.multiply(context.exp(context.divide(Decimal(x), square)), Decimal(one)))
                      for x in (Decimal("-0.5"), Decimal(-1)))  # fmt: skip
-    found = [one]
+    weights = [one]
     for _ in range(tail):
-        found.append(found[-1] * ratio >> _BITS)
+        weights.append(weights[-1] * ratio >> _BITS)
         ratio = ratio * change >> _BITS
-    return found
+    return weights
 
 
 @cache
@@ -117,11 +117,11 @@ def _table(deviation: float) -> _Table:
 
 def _digits(deviation: float) -> list[float]:
     """Return the deviation of each table, beginning with the lowest digit to base 128."""
-    found = []
+    digits = []
     while deviation > _MAX_TABLE:
-        found.append(float(_DIGIT))
+        digits.append(float(_DIGIT))
         deviation = float(np.sqrt(deviation**2 - _DIGIT**2)) / _BASE
-    return [*found, deviation]
+    return [*digits, deviation]
 
 
 @dataclass(slots=True)

@@ -79,8 +79,8 @@ def project(suite: Suite, layout: Layout, index: int, key: bytes, parts: Sequenc
     mixed = np.mod(total, 2.0**32).reshape(-1)
     mixer = np.empty(_MIXER_BYTES, np.uint8)
     random.expand_into(0, mixer.data)
-    found = _entries(mixer).reshape(PROJECTIONS, -1) @ mixed
-    projection: Words = np.mod(found, 2.0**32).astype(np.uint32)
+    projected = _entries(mixer).reshape(PROJECTIONS, -1) @ mixed
+    projection: Words = np.mod(projected, 2.0**32).astype(np.uint32)
     return projection
 
 

@@ -15,7 +15,7 @@ Trial = Callable[[], object]
 PIECE_BYTES = 1 << 16
 """The bytes that one trial processes. At 4 KiB the overhead of a call would decide."""
 AES_PIECE_BYTES = 1 << 19
-"""The same for AES, which is so fast that the overhead still decides at 64 KiB."""
+"""The size of such a piece for AES, which is so fast that the overhead still decides at 64 KiB."""
 MIN_TRIALS = 2
 MAX_TRIALS = 6
 BUDGET_SECONDS = 0.004

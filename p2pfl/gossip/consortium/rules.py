@@ -311,13 +311,13 @@ def allowance(ledger: Ledger, version: str, author: str, now: float) -> int:
 
 def costs(ledger: Ledger, me: str, dataset: str) -> list[Mapping[str, float]]:
     """Return what each job with noise that a member has signed costs a data set, under all versions."""
-    found: list[Mapping[str, float]] = []
+    charged: list[Mapping[str, float]] = []
     for job in ledger.jobs.values():
         signs = [sign for _, sign in job.of(Sign, me) if sign.dataset == dataset and sign.cost]
         ends = [end.outcome for _, end in job.of(End, me)]
         if signs and set(ends) != {"lapsed"}:
-            found += [{str(unit): epsilon for unit, epsilon in sign.cost.items()} for sign in signs]
-    return found
+            charged += [{str(unit): epsilon for unit, epsilon in sign.cost.items()} for sign in signs]
+    return charged
 
 
 def total_epsilon(costs: Iterable[Mapping[str, float]]) -> float | None:

@@ -101,9 +101,9 @@ class Announcements:
         """Send a member the proof of a round's average, or one chunk of it.
 
         Args:
-            place: the member's.
+            place: the member's place in the roster.
             want: what it asks for.
-            session: this peer's in that round; None if it is not kept, or there was none.
+            session: this peer's session of that round; None if it is not kept, or there was none.
             now: the time.
             is_over: whether the round is over for this peer.
         """

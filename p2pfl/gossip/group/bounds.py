@@ -30,7 +30,7 @@ class Bounds:
     """The bounds of one peer's averages and models.
 
     Args:
-        plan: this peer's.
+        plan: this peer's plan.
         initial: the common initial model, float32 [parameters]. It is kept only if the charter limits updates.
         masks: how updates are masked; None to average them in the clear.
         weight: this peer's in a sum, in units of 1 / WEIGHT_ONE.

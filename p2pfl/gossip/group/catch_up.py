@@ -116,7 +116,7 @@ class CatchUp:
             wanted: the first round whose average would be new to this peer.
             now: the time.
             stage: how many seconds a stage of a round waits for an answer.
-            is_final: see the class.
+            is_final: whether the others have left with their last average.
         """
         turns = self._plan.colluders + 3
         transfer = 4 * self._plan.parameters / MIN_RATE

@@ -35,9 +35,9 @@ class Ending:
         self._shown: dict[int, Released | None] = {}
         """The last average that members have proved to hold; None for a proof that was wrong, or not checked."""
         self._adopted: dict[int, Adopted] = {}
-        """What members have signed that they adopted in such a round."""
+        """What members have signed that they adopted in a round after training."""
         self._own: Statement | None = None
-        """The same of this peer, if it still holds for `common`."""
+        """What this peer has signed that it adopted, if that is `common`."""
         self._reminded: set[int] = set()
         self._proven: dict[tuple[Round, bytes, bytes], Released] = {}
         """What committees have released, by round, session and results."""
@@ -124,14 +124,15 @@ class Ending:
         first release, only a peer that is not in the sum sends the proof.
 
         Args:
-            place: the member's.
+            place: the member's place in the roster.
             round: the round that this peer would enter next.
             released: the round whose average it holds.
         """
         peer = self._plan.roster[place]
         charter = self._plan.charter
         common = self.common
-        last = round - 1 if released >= self._plan.rounds else min(round, self._plan.rounds) - 1
+        has_last_average = released >= self._plan.rounds
+        last = round - 1 if has_last_average else min(round, self._plan.rounds) - 1
         self._reminded.discard(place)
         bye = Send(peer, Bye(charter, Round(max(0, last))))
         if self._own is not None:

@@ -69,7 +69,7 @@ class _Announced:
     Attributes:
         members: those who can be asked for it.
         until: when this peer stops waiting for it.
-        late_until: the same, while the average is either there already or will not come.
+        late_until: an earlier such time, which holds while the average is either there already or will not come.
         ask_at: when the next of them is asked.
         asked: how often each was asked.
         owing: who was asked, and has not answered since. Else a liar could become the source again and again.
@@ -79,7 +79,7 @@ class _Announced:
         released: what the source has proved.
         due: when the source must have sent the next chunk.
         coming: the chunks that were requested, with their sizes in values.
-        opening: the same for those that came and are being checked.
+        opening: the chunks that came and are being checked, with their sizes.
         offered: the chunks whose transfer the source has begun.
         parts: parts of the average by the index of their first value.
         requested: the index of the first value that was not requested.
@@ -129,7 +129,7 @@ class GroupMedian:
     """Takes the median, or the weighted mean, of the groups' averages of one round at a time.
 
     Args:
-        plan: this peer's.
+        plan: this peer's plan.
         members: what is known of the others.
         keyring: checks signatures.
         masks: how vectors are masked; None if they are summed in the clear.
@@ -153,8 +153,10 @@ class GroupMedian:
         self._is_combining = False
         self._failures: Counter[int] = Counter()
         """How often each member did not send what it had proved. Those with the fewest failures are asked first."""
-        self._are_most_ahead = self._is_mean = False
-        self._now = self._stage = 0.0
+        self._are_most_ahead = False
+        self._is_mean = False
+        self._now = 0.0
+        self._stage = 0.0
         self._latest = 0.0
         """When this peer stops waiting even for a group that is still at its sum."""
         self.round: Round | None = None
@@ -279,18 +281,26 @@ class GroupMedian:
         if not due:
             return []
         self._are_most_ahead = are_most_ahead
-        effects = list[Effect]()
+        effects: list[Effect] = []
         for group in due:
-            effects += self._pursue(group, now) if self._is_open(group) else []
-            times = (group.due,) if group.source is not None else (group.until, group.late_until, group.ask_at)
-            group.look_at = min([at for at in times if now < at], default=inf) if self._is_open(group) else inf
+            if self._is_open(group):
+                effects += self._pursue(group, now)
+            group.look_at = self._next_look(group, now)
         counted = [group for group in self._groups if not group.is_out]
         # Capture of the median: liars keep honest groups from announcing, until their own groups decide it.
-        if len(counted) < (1 if self._is_mean else enough(len(self._groups))):
+        needed = 1 if self._is_mean else enough(len(self._groups))
+        if len(counted) < needed:
             self.is_over = True
         elif self._done or all(group.source is not None or self._is_whole(group) for group in counted):
             effects += self._combine(counted)
         return effects
+
+    def _next_look(self, group: _Announced, now: Seconds) -> float:
+        """Return a group's next deadline; infinity if nothing more is expected of it."""
+        if not self._is_open(group):
+            return inf
+        times = (group.due,) if group.source is not None else (group.until, group.late_until, group.ask_at)
+        return min([at for at in times if now < at], default=inf)
 
     def _stirred_by(self, place: int) -> _Announced | None:
         """Return a member's group, and have the next `advance` look at it."""
@@ -342,8 +352,10 @@ class GroupMedian:
         group.opening = {}
         group.offered = set()
         group.due = inf
+        group.ask_at = now
+        soonest = now + REPEATS * self._stage
         # Members that count different groups have different means, so one slow sender does not shorten the wait.
-        group.ask_at, group.until = now, max(now + REPEATS * self._stage, group.until if self._is_mean else now)
+        group.until = max(soonest, group.until) if self._is_mean else soonest
         group.requested = self._done
         while (part := group.part_at(group.requested)) is not None:
             group.requested += len(part)
@@ -474,7 +486,7 @@ class GroupMedian:
         """
         if key.round != self.round or self.is_over:
             return
-        if isinstance(result, int):
+        if isinstance(result, int):  # from `_combine`: how many values of the median are there now
             self._done = result
             self._is_combining = False
             self.is_over = self._done == self._plan.parameters
@@ -482,15 +494,16 @@ class GroupMedian:
                 group.parts = {first: part for first, part in group.parts.items() if first + len(part) > self._done}
                 group.look_at = -inf
         elif isinstance(result, _Opened) and key.peer is not None:
-            found = self._stirred_by(key.peer)
-            if found is not None and found.released is result.released:
-                self._take_part(found, result)
+            sender = self._stirred_by(key.peer)
+            if sender is not None and sender.released is result.released:
+                self._take_part(sender, result)
 
     def _take_part(self, group: _Announced, opened: "_Opened") -> None:
         size = group.opening.pop(opened.chunk)
         if opened.values is None:
             group.without.add(group.source or 0)
-            group.coming[opened.chunk], group.due = size, self._now  # another member has to send it
+            group.coming[opened.chunk] = size
+            group.due = self._now  # another member has to send it
             raise Malformed("sent a part of an average that contradicts its proof")
         group.parts[bounds(self._plan.parameters, opened.released.format.chunks, opened.chunk)[0]] = opened.values
         # Split mean: a liar can put another weight into each chunk, and choose which comes first.

@@ -27,9 +27,11 @@ class Inbox:
         self._state = state
         self._plan = state.plan
         self._members = state.members
-        self.past, self.announced = PastRounds(state.plan, state.members), Announcements(state.plan, state.members)
+        self.past = PastRounds(state.plan, state.members)
+        self.announced = Announcements(state.plan, state.members)
         self._early = EarlyStatements()
         self._latest: dict[int, Statement] = {}
+        """By member, its latest statement; see `remind`."""
 
     @property
     def held(self) -> int:
@@ -57,7 +59,9 @@ class Inbox:
         if isinstance(input, BulkReceived):
             return self._on_bulk(place, message, input.payload, now)
         try:
-            return (self._on_message if isinstance(input, Received) else self._on_offer)(place, message, now)
+            if isinstance(input, Received):
+                return self._on_message(place, message, now)
+            return self._on_offer(place, message, now)
         except RemoteError as error:
             return self._state.drop_sender(place, error)
 
@@ -142,9 +146,7 @@ class Inbox:
             if session.take_statement(statement, now):
                 self._latest[signer] = statement
                 return self._pass_on(session, statement)
-        elif self._state.round < round <= self._state.round + ROUNDS_AHEAD or (
-            session is None and round == self._state.round
-        ):
+        elif self._state.round <= round <= self._state.round + ROUNDS_AHEAD:  # Its session has not begun yet.
             self._early.add(place, statement)
         return []
 
@@ -170,16 +172,18 @@ class Inbox:
         session = self._session_of(have.round)
         if session is not None:
             return session.answer_have(place, have, now) if self._members.may_send(place, now, HAVE_COST) else []
-        return (
-            [self._state.ping(place)] if have.round < self._state.round and self._members.may_send(place, now) else []
-        )
+        # The member is in a round that this peer has forgotten. A ping tells it that it is behind.
+        if have.round < self._state.round and self._members.may_send(place, now):
+            return [self._state.ping(place)]
+        return []
 
     def _on_offer(self, place: int, message: Message, now: Seconds) -> list[Effect]:
         if not isinstance(message, Chunk):
             raise Malformed("announced a kind of payload that groups do not use")
         # The average of changes is sent with its base, and has half the bytes of the base.
         changes = self._state.masks is not None and self._state.masks.change_clip is not None
-        limit = (6 if changes else 4) * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
+        bytes_per_value = 6 if changes else 4
+        limit = bytes_per_value * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
         # Memory exhaustion: the length is checked before anything is allocated.
         if message.length > limit:
             raise TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")

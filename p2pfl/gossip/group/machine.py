@@ -77,7 +77,7 @@ CHECKPOINT = "checkpoint/"
 
 
 class GroupMachine:
-    """The machine of one peer; see the module.
+    """The machine of one peer that averages in groups.
 
     Args:
         plan: from the charter.
@@ -136,7 +136,10 @@ class GroupMachine:
         self._wakes_at: float | None = None
         self._gives_up_at: float | None = None
         """When this peer ends because too few are there for a sum."""
-        self._is_wait_noted = self._is_budget_noted = self._is_cut_noted = False
+        # Each of these notes goes into the trace only once: in a round, or in a run.
+        self._is_wait_noted = False
+        self._is_budget_noted = False
+        self._is_cut_noted = False
 
     # What others may ask about
 
@@ -166,10 +169,15 @@ class GroupMachine:
     def last_average(self) -> LastAverage | None:
         """That average, with its proof if this peer was in its round; None before the first."""
         round = self.released
-        session = self.session if round == self.round else self._inbox.past.get(round)
-        proof = () if session is None else proven_average(self._plan, session)
-        proof = proof if self._inbox.past.last is None else proven_last(self._plan, *self._inbox.past.last)
-        return None if round == NO_ROUND else LastAverage(round + 1, self._state.carried.base, proof)
+        if round == NO_ROUND:
+            return None
+        past = self._inbox.past
+        if past.last is not None:
+            proof = proven_last(self._plan, *past.last)
+        else:
+            session = self.session if round == self.round else past.get(round)
+            proof = () if session is None else proven_average(self._plan, session)
+        return LastAverage(round + 1, self._state.carried.base, proof)
 
     @property
     def released_base(self) -> Vector | None:
@@ -239,8 +247,9 @@ class GroupMachine:
                 effects = self._go_on_syncing(now)
                 return effects if self._state.phase is State.SYNCING else effects + self._advance(now)
             case State.LEAVING:
-                return self._state.finish(None) if self._state.stop_asked or not self._ending.is_awaited(now) else []
-        if self._ended is not None:
+                may_leave = self._state.stop_asked or not self._ending.is_awaited(now)
+                return self._state.finish(None) if may_leave else []
+        if self._ended is not None:  # Between two rounds.
             if not self._is_kept:
                 return []
             if not self._may_enter_next(now):
@@ -300,7 +309,8 @@ class GroupMachine:
         if (asking := self._syncing.prepare(now, self._stage)) is not None:
             return asking
         effects: list[Effect] = []
-        if self.round >= plan.rounds < plan.charter_rounds and not self._is_budget_noted:
+        is_cut_by_budget = plan.rounds < plan.charter_rounds
+        if is_cut_by_budget and self.round >= plan.rounds and not self._is_budget_noted:
             self._is_budget_noted = True
             effects.append(Emit(events.budget_spent(plan)))
         if plan.graph is not None and self.round >= plan.rounds:
@@ -398,6 +408,7 @@ class GroupMachine:
         return effects + self._end_session(session, session.outcome, now)
 
     def _give_up_if_in_vain(self, session: Session, now: Seconds) -> None:
+        """End a session from which this peer can expect nothing."""
         plan = self._plan
         terms = session.terms
         if self._pace.sits_out(session, self.round, now, self._stage) and session.is_trained:
@@ -406,14 +417,16 @@ class GroupMachine:
         if self._median.is_awaited_in_vain(session, now - self._round_began, self._stage):
             is_short = is_short or not self._presence.still_connecting(terms)
         is_deserted = self._is_deserted(now)
+        # After training, the session itself decides how long to wait for members that have left.
         session.is_deserted = is_deserted and terms.after_training
         is_over = is_deserted and not terms.after_training
+        # Once its update has left, this peer stays: the sum may still be released.
         if not session.spent and (is_over or is_short or self._may_stop(session) or self._syncing.abstains(now)):
             session.give_up()
         if terms.after_training and (self._ending.have_left_after(self.round) or self._is_stranded(session)):
             session.give_up()
         if self._ending.backed is not None and self._ending.backed.round != self.round:
-            session.give_up()
+            session.give_up()  # Another round's committee has settled the last average.
 
     def _await_committee(self, session: Session, now: Seconds, *, may_skip: bool) -> list[Effect]:
         """Wait for the last average while a committee without this peer is at work; then leave it to the next one."""
@@ -465,7 +478,7 @@ class GroupMachine:
         """Let the outcome take effect, and write it to the disk before anything follows from it."""
         average = session.average()
         in_mean = self._median.in_mean()
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if self._median.round is not None:
             average, outcome, effects = self._median.end(outcome, has_left=session.spent)
         if (settled := self._settled_base(session)) is not None:
@@ -474,22 +487,13 @@ class GroupMachine:
             self._inbox.past.last = settled, average
         notes, far = self._own.adopt(session, outcome, average)
         effects += notes + self._suspensions.note(session, far=far)
-        effects += [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
-        # Members that found the lengths right know of no mismatch, and would suspend nobody.
-        self._elimination.note(self.round, {} if session.is_released else session.mismatches)
-        if session.terms.max_update and (proof := self._elimination.proof()):
-            effects += self._state.convict(convict((session.terms,), self._keyring, None, proof))
-        # Nobody has missed a star that this peer did not wait for, or a round without a sum in which it still trained.
-        is_cut_short = session.terms.forwards and session.survivors is None and not session.took_part(self._plan.me)
-        is_excused = is_cut_short or self._pace.has_sat_out(session)
-        for who in session.terms.group:
-            if who != self._plan.me and (session.took_part(who) or not is_excused):
-                self._members[who].note_round(self.round, session.took_part(who))
+        effects += self._note_lengths(session)
+        self._note_attendance(session)
         self._patience = session.patience
         standing = self._members.standing(session.terms.group, self.round)
-        seconds = now - self._round_began
-        ended = events.round_ended(self._plan, session, self._training, standing, seconds)
-        ended = ended if in_mean is None else events.with_mean(self._plan, ended, *in_mean)
+        ended = events.round_ended(self._plan, session, self._training, standing, now - self._round_began)
+        if in_mean is not None:
+            ended = events.with_mean(self._plan, ended, *in_mean)
         self._ended = replace(ended, clipped=self._own.cut or ended.clipped, outcome=str(outcome))
         self._is_kept = False
         self._is_wait_noted = False
@@ -499,6 +503,24 @@ class GroupMachine:
             self._is_cut_noted = True
             effects.append(Emit(events.cut_off(self.round, self._own.cut, self._plan.parameters)))
         return [*effects, Persist(CHECKPOINT, self._state.carried.checkpoint(Round(self.round + 1), session.results()))]
+
+    def _note_lengths(self, session: Session) -> list[Effect]:
+        """Count what the norm check found, and convict the member that alone explains all mismatches."""
+        effects: list[Effect] = [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
+        # Members that found the lengths right know of no mismatch, and would suspend nobody.
+        self._elimination.note(self.round, {} if session.is_released else session.mismatches)
+        if session.terms.max_update and (proof := self._elimination.proof()):
+            effects += self._state.convict(convict((session.terms,), self._keyring, None, proof))
+        return effects
+
+    def _note_attendance(self, session: Session) -> None:
+        """Note which members of the group have missed the round, so that later rounds wait less for them."""
+        # Nobody has missed a star that this peer did not wait for, or a round without a sum in which it still trained.
+        is_cut_short = session.terms.forwards and session.survivors is None and not session.took_part(self._plan.me)
+        is_excused = is_cut_short or self._pace.has_sat_out(session)
+        for who in session.terms.group:
+            if who != self._plan.me and (session.took_part(who) or not is_excused):
+                self._members[who].note_round(self.round, session.took_part(who))
 
     def _may_enter_next(self, now: Seconds) -> bool:
         had_sum = self.session is not None and self.session.is_released
@@ -516,7 +538,7 @@ class GroupMachine:
         effects: list[Effect] = [Emit(note) for note in events.refutations(self._plan, session)]
         effects += [Emit(record), self._adopt(round)]
         self._state.round = Round(round + 1)
-        if round >= self._plan.rounds:
+        if round >= self._plan.rounds:  # Training is over, and rounds go on only until all have one average.
             self._ending.end_round(round, session)
             if self._inbox.past.last is not None:
                 self._ending.common = common = self._inbox.past.last[0]
@@ -526,7 +548,9 @@ class GroupMachine:
                 return effects + self._syncing.begin(now, self._stage, is_final=True)
             if self._ending.common is not None or self._ending.is_over(now, self._presence.gone_at):
                 return effects + self._leave(now)
-        return effects + (self._leave(now) if self._state.stop_asked else self._go_on(now))
+        if self._state.stop_asked:
+            return effects + self._leave(now)
+        return effects + self._go_on(now)
 
     def _adopt(self, round: int) -> Effect:
         return Adopt(Round(round), self._state.carried.model, self._state.carried.mixed)
@@ -557,6 +581,7 @@ class GroupMachine:
     # Leaving
 
     def _on_stop(self) -> list[Effect]:
+        # A first request lets the round end, if one runs. A second one does not wait.
         again = self._state.stop_asked
         self._state.stop_asked = True
         if again or self._state.phase in (State.STARTING, State.LINKING, State.SYNCING, State.LEAVING):
@@ -565,10 +590,11 @@ class GroupMachine:
 
     def _may_stop(self, session: Session) -> bool:
         """Return whether a stop was asked for and the others' sum does not need this peer."""
+        if not self._state.stop_asked:
+            return False
         has_part = session.took_part(self._plan.me) and not session.is_short
-        return self._state.stop_asked and not (
-            has_part and self._presence.are_enough_for_sum(session.terms, self.round)
-        )
+        is_needed = has_part and self._presence.are_enough_for_sum(session.terms, self.round)
+        return not is_needed
 
     def _is_deserted(self, now: Seconds) -> bool:
         return self.round >= self._plan.rounds and self._ending.is_deserted(now, self._presence.gone_at)

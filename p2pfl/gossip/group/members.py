@@ -155,7 +155,7 @@ class Members:
         Args:
             place: the sender's.
             now: the time.
-            cost: of the message; 1 if handling it takes as long as checking a signature.
+            cost: what the message costs; 1 if handling it takes as long as checking a signature.
         """
         member = self._members[place]
         member.spent = max(0.0, member.spent - (now - member.spent_at) * MESSAGE_RATE) + cost

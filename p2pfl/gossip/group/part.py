@@ -69,6 +69,7 @@ class ModelPart:
         if self.seed is None or index >= end:
             first = self.turn if self.seed is None else 0
             return len(range(first, min(index, end), self.parts)) + max(0, index - end)
+        # Each whole run before the index has one value of the part. That of the index's own run may come before it.
         run, within = divmod(index, self.parts)
         return run + int(_drawn(self.seed, end, self.parts, self.turn)[run] < within)
 
@@ -136,13 +137,13 @@ def after_part(before: Carried, ended: SumResult, part: ModelPart, trained: Vect
     if part.is_whole:
         return after_round(before, ended)
     update = before.update if trained is None else trained - before.base
-    summed = after_round(
-        replace(before, base=part.of(before.base), update=None if before.update is None else part.of(before.update)),
-        ended,
-    )
+    update_in_part = None if before.update is None else part.of(before.update)
+    summed = after_round(replace(before, base=part.of(before.base), update=update_in_part), ended)
+    # Outside the part, the update waits for its turn. Inside, only what the sum has left of it stays.
     if update is not None or summed.update is not None:
-        rest = np.zeros_like(before.base) if update is None else update
-        update = part.put(rest, np.zeros(part.count, np.float32) if summed.update is None else summed.update)
+        outside = np.zeros_like(before.base) if update is None else update
+        inside = np.zeros(part.count, np.float32) if summed.update is None else summed.update
+        update = part.put(outside, inside)
     is_new = ended.average is not None or ended.patched is not None
     base = read_only(part.put(before.base, summed.base)) if is_new else before.base
     return replace(summed, base=base, update=update)

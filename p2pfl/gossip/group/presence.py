@@ -52,7 +52,7 @@ class Presence:
     """Keeps up links with heartbeats, and says who is here.
 
     Args:
-        plan: this peer's.
+        plan: this peer's plan.
         members: what is known of the others; `Presence` notes links and silence there.
     """
 

@@ -36,7 +36,7 @@ def proven_average(plan: GroupPlan, session: Session) -> tuple[bytes | Payload, 
 
 
 def proven_last(plan: GroupPlan, released: Released, data: Payload) -> tuple[bytes | Payload, ...]:
-    """Return the same for the last average of a committee that this peer was not in."""
+    """Return the pieces of the last average with its proof, if a committee without this peer has settled it."""
     return encode_header(Proof(plan.charter, released.round, released.proof), _VERSION), data
 
 

@@ -56,7 +56,7 @@ waiting for this peer."""
 
 
 class StarMachine:
-    """The machine of one peer; see the module.
+    """The machine of one peer that averages in the stars of a fixed graph.
 
     Args:
         plan: for the rounds.

@@ -38,7 +38,7 @@ class StarPace:
         """Return whether this peer is in no star of this round, or in one that cannot sum.
 
         Args:
-            session: of the round.
+            session: the round's session.
             round: its number.
             now: the time.
             stage: how many seconds a stage of a round waits for an answer.
@@ -55,7 +55,8 @@ class StarPace:
             self.skip_at = None
             return False
         if self._short_in != round:
-            self._short_in, self.enter_at = round, now + self._plan.deadlines.round
+            self._short_in = round
+            self.enter_at = now + self._plan.deadlines.round
         if self._waits(round, now):  # It would wait for them after the round, and they may make the star whole.
             self.skip_at = self.enter_at
             return False
@@ -113,4 +114,7 @@ class StarPace:
         """
         claim = self._members[place].claim
         missed, stayed_in = self._missed.get(place, (None, None))
-        return claim < round and missed != round and (claim != stayed_in or (round - claim).bit_count() == 1)
+        if claim >= round or missed == round:
+            return False
+        is_power_of_two = (round - claim).bit_count() == 1
+        return claim != stayed_in or is_power_of_two

@@ -61,7 +61,7 @@ class CommonCause:
         """Count a sum.
 
         Args:
-            terms: of its round.
+            terms: the terms of its round.
             survivors: who was in it.
             is_spoiled: whether its average was far, or checksums contradicted it although it was right.
 
@@ -132,7 +132,7 @@ class Standstill:
         """Count a round.
 
         Args:
-            terms: of the round.
+            terms: the round's terms.
             averaged: who was in its session, if that gave a whole average; else nobody.
             was_tried: whether enough members were there for a sum.
             has_cause: whether a known cause explains its failure. Then it counts half, so that the cause goes first.

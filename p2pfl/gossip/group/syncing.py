@@ -28,8 +28,11 @@ class Syncing:
         self._past = past
         self._stage = 0.0
         self._prepared_for = NO_ROUND
-        self._entered = self._missed = NO_ROUND
-        """The last round that this peer has entered, and the last one that it has not."""
+        """The last round of a committee before which this peer has asked for the last mean."""
+        self._entered = NO_ROUND
+        """The last round that this peer has entered."""
+        self._missed = NO_ROUND
+        """The last round with training that it has not."""
         self._abstains_until: float | None = None
 
     @property
@@ -47,9 +50,12 @@ class Syncing:
         return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, stage, is_final=is_final)
 
     def prepare(self, now: Seconds, stage: float) -> list[Effect] | None:
-        """Note the next round, and ask for the last mean if it is a committee's; None if the round may begin.
+        """Note the next round. If this peer is in its committee with an old base, first ask for the last mean.
 
         A few members that were away can be most of a committee. Their old bases would undo everybody's later rounds.
+
+        Returns:
+            The requests; None if the round may begin at once.
         """
         state = self._state
         plan = self._plan
@@ -72,11 +78,13 @@ class Syncing:
         plan = self._plan
         if not self._is_old_in_committee() or now >= (self._abstains_until or now):
             return False
-        is_cut_off = 2 * state.members.attendance()[0] < len(plan.roster) - 1
+        here, _ = state.members.attendance()
+        is_cut_off = 2 * here < len(plan.roster) - 1
         has_time = 2 * (state.round - plan.rounds) < plan.settle_rounds
         return has_time and (is_cut_off or self._missed > state.carried.released)
 
     def _is_old_in_committee(self) -> bool:
+        """Return whether this peer is in the round's committee, and lacks the average of the last training round."""
         state = self._state
         plan = self._plan
         is_old = state.carried.released < state.last_training and state.ending.backed is None

@@ -28,11 +28,14 @@ class LocalTraining:
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan
         self._usual_seconds = plan.window  # as long as the last round's steps took, unless a window bounds them
-        self._round_began = self._steps_began = 0.0
+        self._round_began = 0.0
+        self._steps_began = 0.0
         self._base: Vector | None = None
+        """The base from which the steps under way began; None if there are none."""
         self.loss: float | None = None
         self.steps = 0
         self._ended_in: int | None = None
+        """The round in which the trainer found that training has ended for all; None before."""
         self.advert_at: float | None = None
 
     @property

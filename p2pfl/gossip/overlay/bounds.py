@@ -18,7 +18,7 @@ class Bounds:
     """The bounds of one peer's averages.
 
     Args:
-        plan: this peer's.
+        plan: this peer's plan.
         initial: the common initial model, float32 [parameters].
 
     Attributes:

@@ -88,7 +88,7 @@ others."""
 
 
 class PeerMachine:
-    """The machine of one peer; see the module's description.
+    """The machine of one peer that averages with its neighbors on a fixed graph.
 
     Args:
         plan: what follows from the charter.

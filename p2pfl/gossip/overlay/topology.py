@@ -170,12 +170,12 @@ def gaps(graph: nx.Graph, me: int, dead: Collection[int]) -> list[tuple[tuple[in
     A gap is a connected component of the dead nodes that contains a neighbor of `me`. If the living nodes around each
     gap are joined, all living nodes stay connected: a path that leads through a gap enters and leaves it over its rim.
     """
-    found = []
+    gaps_so_far = []
     for part in nx.connected_components(graph.subgraph(dead)):
         if not part.isdisjoint(graph[me]):
             rim = {node for gone in part for node in graph[gone]} - part
-            found.append((tuple(sorted(part)), tuple(sorted(rim))))
-    return sorted(found)
+            gaps_so_far.append((tuple(sorted(part)), tuple(sorted(rim))))
+    return sorted(gaps_so_far)
 
 
 def around(rim: tuple[int, ...], me: int) -> list[int]:

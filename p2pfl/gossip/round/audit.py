@@ -115,8 +115,8 @@ def challenge_key(
     Args:
         suite: the charter's cryptographic algorithms; None for a sum in the clear.
         session: the session's id.
-        run: of the check.
-        result: of the chunk.
+        run: which run of the check it is, from 0.
+        result: what was signed as the chunk's sum.
         survivors: the certified ones.
         holders: the chunk's aggregator and its deputy. Their nonces do not count, so neither can fit a lie to the
             words.
@@ -202,10 +202,10 @@ def multiply(
         sources[0] = partial(own.hidden.block_into, chunk, masks=own.streams)
     if vouched is not None:
         sources[1] = unmasked(suite, layout, chunk, vouched.upload, vouched.masks)
-    found = dict(zip(sources, checksums(suite, layout, chunk, key, tuple(sources.values())), strict=True))
+    by_source = dict(zip(sources, checksums(suite, layout, chunk, key, tuple(sources.values())), strict=True))
     if own is not None:
-        found[0] = add_up(layout.bits, [found[0], pads(suite, key, own.pairs)])
-    return found.get(0, b""), found.get(1, b""), found[2]
+        by_source[0] = add_up(layout.bits, [by_source[0], pads(suite, key, own.pairs)])
+    return by_source.get(0, b""), by_source.get(1, b""), by_source[2]
 
 
 def is_bound(survivors: Sequence[int], signer: int, other: int | None) -> bool:
@@ -213,7 +213,7 @@ def is_bound(survivors: Sequence[int], signer: int, other: int | None) -> bool:
 
     Args:
         survivors: the certified ones.
-        signer: of the result. It has no checksum if its own update was left out of the sum.
+        signer: who signed the result. It has no checksum if its own update was left out of the sum.
         other: the chunk's other holder; None if there is none.
     """
     return signer in survivors and other in survivors
@@ -248,9 +248,9 @@ def verdict_of(
     """Compare the sum of the survivors' checksums with the checksum of the result.
 
     Args:
-        bits: of the words; None for a sum in the clear.
+        bits: the size of the words; None for a sum in the clear.
         chunk: the chunk's number.
-        signer: of the result.
+        signer: who signed the result.
         other: the chunk's other holder; None if there is none.
         survivors: the certified ones.
         said: by member, the checksums of this run.

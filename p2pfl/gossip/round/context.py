@@ -279,7 +279,7 @@ class Context:
             enrolled: the session.
             seconds: within which the members begin to compute.
             vectors: how many whole vectors may come in, at the lowest rate, before the deadline ends in any case.
-            run: of the check.
+            run: which run of the check it is, from 0.
         """
         working = len(enrolled.members) * self.terms.parameters / MIN_WORK
         transfer = vectors * (8 * self.terms.parameters / MIN_RATE)

@@ -73,9 +73,9 @@ from p2pfl.gossip.round.statement_store import said_as
 SIGNED_ONCE = Commitments, Headers, Vote, Projection
 """Statements that no honest member signs twice with other contents."""
 SIGNED_ONCE_MASKED = *SIGNED_ONCE, Deal, Ready, Acknowledged, Proposal
-"""The same under masks."""
+"""What an honest member signs only once under masks."""
 SIGNED_ONCE_CHECKED = *SIGNED_ONCE_MASKED, Result, Challenge, Products, Recount
-"""The same with `averaging.protection = 3`. Members with an older program would refuse such proofs."""
+"""What it signs only once with `averaging.protection = 3`. An older program would refuse such proofs."""
 
 
 def signed_once(terms: Terms, *, is_masked: bool) -> tuple[type[Content], ...]:
@@ -216,11 +216,11 @@ def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]
 
 def _false_sum(sessions: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
     """Convict the signer of a result that enough members of its group have found to be false."""
-    signed, *found = proof
+    signed, *testimonies = proof
     result = said_as(Result, signed)
-    witnesses = {each.signer for each in found} - {signed.signer}
+    witnesses = {each.signer for each in testimonies} - {signed.signer}
     # Framing with testimony against another result.
-    if any(each.content != FalseSum(result.round, result.session, signed.digest()) for each in found):
+    if any(each.content != FalseSum(result.round, result.session, signed.digest()) for each in testimonies):
         raise Malformed("sent a proof with statements about another sum")
     terms = next((each for each in sessions if each.round == result.round and signed.signer in each.group), None)
     is_comparable = result.summands or (terms is not None and terms.checks_all and terms.center == signed.signer)
@@ -307,8 +307,8 @@ class _Case:
         signed = self.proof[0]
         content = said_as(Projection, signed)
         self._of_session(content.session)
-        found = length(add_up([np.frombuffer(each, "<u4") for each in content.projections]))
-        if not self.enrolled.terms.max_update or found <= longest_projection(self.masks, self.enrolled):
+        told_length = length(add_up([np.frombuffer(each, "<u4") for each in content.projections]))
+        if not self.enrolled.terms.max_update or told_length <= longest_projection(self.masks, self.enrolled):
             raise Malformed("sent an accusation of a member whose update is short enough")
         return self._conviction(signed.signer, Lie.LENGTH)
 
@@ -327,7 +327,7 @@ class _Case:
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key)):
             return self._conviction(who, Lie.DEAL)
         needed = max(2, threshold(len(members)))
-        found = False
+        is_false = False
         places = {self.setting.roster[member]: place + 1 for place, member in enumerate(members)}
         for commitments, purpose in ((deal.of_seed, b"seed"), (deal.of_key, b"key")):
             given = dict[PeerId, Share]()
@@ -342,7 +342,7 @@ class _Case:
             good, _ = verified_shares(suite, self.setting.about(who) + purpose, given, places, commitments)
             if len(good) < needed:
                 continue
-            found = True
+            is_false = True
             try:
                 secret = recover(good, needed, self.setting.roster[who])
                 if purpose == b"seed":
@@ -351,7 +351,7 @@ class _Case:
                     return self._conviction(who, Lie.SHARES)
             except RemoteError:
                 return self._conviction(who, Lie.SHARES)
-        raise Malformed("sent shares that give the right secret" if found else "sent too few shares for a proof")
+        raise Malformed("sent shares that give the right secret" if is_false else "sent too few shares for a proof")
 
     def header(self) -> Conviction:
         """Take the masks off a member's headers, with keys that match its own commitments."""
@@ -379,7 +379,7 @@ def opened_keys(setting: Setting, deal: Deal, opening: Opening) -> dict[int, byt
     """Return the header keys of an opening that match the owner's commitments, by the other member of each pair."""
     members = setting.members
     owner = opening.owner
-    found = dict[int, bytes]()
+    keys = dict[int, bytes]()
     if any(len(each) != len(members) for each in (opening.header_keys, opening.key_digests, deal.pairs)):
         return {}
     for other, key, digest, commitment in zip(
@@ -387,8 +387,8 @@ def opened_keys(setting: Setting, deal: Deal, opening: Opening) -> dict[int, byt
     ):
         is_key = other != owner and len(key) == setting.suite.key_bytes
         if is_key and setting.commit_to_digests(owner, other, digest, key) == commitment:
-            found[other] = key
-    return found
+            keys[other] = key
+    return keys
 
 
 def is_possible(
@@ -414,7 +414,7 @@ def is_possible(
         return False  # only two liars can agree on a key that one of them has with somebody else
     pairs = pair_masks(terms.roster[who], {terms.roster[other]: key for other, key in keys.items()})
     masker = Masker(masks.suite, [own, *(Mask(mask.key, -mask.sign) for mask in pairs)])
-    plain = set[bytes]()
+    plain: set[bytes] = set()
     for chunk, header in enumerate(headers.headers):
         words = np.frombuffer(bytearray(header), HEADER_WORD)
         masker.add(words, layout.chunk(chunk).position)

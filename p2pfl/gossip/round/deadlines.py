@@ -116,7 +116,7 @@ class Timeouts:
             wait: for what.
             seconds: after which payloads should begin to come in.
             transfer: the longest time in seconds that they may take after that.
-            run: of the check.
+            run: which run of the check it is, from 0.
         """
         self.set(wait, seconds, run)
         self._latest.setdefault((wait, run), self.now + (seconds + transfer))

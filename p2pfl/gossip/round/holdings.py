@@ -50,7 +50,7 @@ class Holdings:
         spare: by chunk, another result than the one that is held, signed by the chunk's other holder.
         differing: members that signed a result of other uploads than this peer knows, and are not answered yet.
         asked: chunk and member, if this peer has asked that member for all uploads of the chunk.
-        answered: the same once they have come. Each member may send them once.
+        answered: chunk and member, once those uploads have come. Each member may send them once.
         shown: by uploader, what the center of a star has shown as its upload, with the commitment. In a star, `asked`
             and `answered` have the uploader's number in the session in place of the chunk.
         are_held_back: whether results stay in `unchecked` after their check, because the lengths of the updates in them
@@ -155,7 +155,8 @@ class Holdings:
 
         A deputy always holds its aggregator's own chunk, which nobody else could give if the aggregator died.
         """
-        me, (aggregator, deputy) = self.context.terms.me, self.enrolled.holders(chunk)
+        me = self.context.terms.me
+        aggregator, deputy = self.enrolled.holders(chunk)
         if chunk in self.recounting or (uploader == aggregator and self.is_witness):
             return True
         return aggregator == me or (deputy == me and (uploader == aggregator or self.is_deputy))
@@ -201,12 +202,14 @@ class Holdings:
 
     def lacking(self) -> list[tuple[int, int]]:
         """Return every (chunk, uploader) that this peer still needs from others for its acknowledgement, or to sum."""
-        before = () if self.is_closed else self.enrolled.members
-        uploaders = set(before if self.certificate is None else self.certificate.survivors) - {self.context.terms.me}
+        if self.certificate is not None:
+            uploaders = set(self.certificate.survivors)
+        else:
+            uploaders = set() if self.is_closed else set(self.enrolled.members)
+        uploaders.discard(self.context.terms.me)
         chunks = [chunk for chunk in self.enrolled.own_chunks if not self.is_summed(chunk)]
-        return [
-            each for each in self.wanted() if each[0] in chunks and each[1] in uploaders and not self.is_whole(*each)
-        ]
+        needed = [(chunk, who) for chunk, who in self.wanted() if chunk in chunks and who in uploaders]
+        return [(chunk, who) for chunk, who in needed if not self.is_whole(chunk, who)]
 
     def summands(self, chunk: int) -> bytes | None:
         """Return the `summands` that a `Result` of this chunk must have; None while statements for it are missing."""
@@ -360,17 +363,23 @@ class Holdings:
 
     def plain_uploads(self, chunk: int) -> list[Vector]:
         """Return all survivors' uploads of a chunk in the clear, float32 [4 + its values]; none unless all are here."""
-        survivors = () if self.certificate is None or self.context.masks is not None else self.certificate.survivors
-        are_here = all(self.is_whole(chunk, who) for who in survivors)
-        return [np.asarray(self.uploads[chunk, who][0], np.float32) for who in survivors] if are_here else []
+        if self.certificate is None or self.context.masks is not None:
+            return []
+        survivors = self.certificate.survivors
+        if not all(self.is_whole(chunk, who) for who in survivors):
+            return []
+        return [np.asarray(self.uploads[chunk, who][0], np.float32) for who in survivors]
 
     def to_show(self, number: int) -> Sequence[Payload]:
         """Return what answers a request for `Part.SUMMANDS`; nothing unless all of it is here."""
         if not self.context.are_uploads_shown:
             return self.plain_uploads(number) if number in self.chunks else []
-        survivors = self.certificate.survivors if self.certificate is not None and self.summing else ()
-        named = [who for who in self.enrolled.members[number : number + 1] if who in survivors]
-        return [self.uploads[0, who][0] for who in named if (0, who) in self.uploads]
+        # The center of a star shows one upload at a time, and `number` is its uploader's place in the session.
+        if self.certificate is None or not self.summing or number >= len(self.enrolled.members):
+            return []
+        who = self.enrolled.members[number]
+        is_here = who in self.certificate.survivors and (0, who) in self.uploads
+        return [self.uploads[0, who][0]] if is_here else []
 
     def take_result(self, chunk: int, payload: Payload, commitment: bytes) -> None:
         """Keep a result that was hashed. Of two signed results, the one is checked whose bytes arrive first."""

@@ -1,7 +1,7 @@
 """How chunks in the clear are combined, and how members check the result.
 
 The check is that of `p2pfl.gossip.round.audit`, in floating point and without pads, as nothing is secret. A checksum
-is u' Z v, where Z has a chunk's weighted values in rows, and u and v are uniformly random in [-1, 1]. Products are
+is u' Z v, where Z has a chunk's weighted values in rows, and u and v are uniformly random in [-1, 1]. Checksums are
 linear, so those of the uploads add up to that of their average, but for its rounding to float32.
 """
 

@@ -37,7 +37,7 @@ class Keyring(Protocol):
         Args:
             signer: the member's place in the roster.
             body: the statement's body.
-            signature: of the body.
+            signature: the signature of the body.
 
         Raises:
             BadSignature: it is not the signer's signature of this body.

@@ -124,7 +124,7 @@ class Session:
             patience: how fast the members answered in earlier rounds.
             now: the time.
             masks: how vectors are masked; None if they are summed in the clear.
-            weight: this peer's, in units of 1 / WEIGHT_ONE.
+            weight: this peer's weight, in units of 1 / WEIGHT_ONE.
             base: float32 [parameters], the last average that this peer adopted; needed to sum changes or to add noise.
             suspended: whom the round leaves out or waits for.
         """
@@ -463,7 +463,7 @@ class Session:
 
     def _run_stages(self) -> list[Effect]:
         """Run the stages after enrolling, as far as the session has come."""
-        effects = list[Effect]()
+        effects: list[Effect] = []
         enroll = self._enroll
         holdings = self._open()
         if holdings is not None and enroll.began is not None:

@@ -273,7 +273,7 @@ class Secrets:
         """Take the certificate that decides what this peer reveals.
 
         Args:
-            certificate: of the survivors.
+            certificate: the proof of who is in the sum.
             liars: members that were convicted. Only these may be missing in a second certificate.
 
         Raises:

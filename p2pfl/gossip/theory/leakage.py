@@ -221,7 +221,7 @@ class Equations:
         joined.add_nodes_from(self.peers)
         for number in self._public:
             nx.add_path(joined, list(self._rows[number]))
-        part = {peer: number for number, found in enumerate(nx.connected_components(joined)) for peer in found}
+        part = {peer: number for number, component in enumerate(nx.connected_components(joined)) for peer in component}
         touched = {
             peer: {part[peer], *(part[column] for number in self._read.get(peer, ()) for column in self._rows[number])}
             for peer in self.peers
@@ -429,10 +429,10 @@ def rounds_until_isolated(
 
 def _bound(known: Equations) -> Isolation | None:
     """Return a set that isolates: the best obvious one, or a smaller one that a greedy search finds."""
-    obvious = [found for each in known.sums if (found := _obvious(each)) is not None]
+    obvious = [isolation for each in known.sums if (isolation := _obvious(each)) is not None]
     if not obvious:
         return None
-    best = min(obvious, key=lambda found: (len(found.colluders), sorted(found.colluders)))
+    best = min(obvious, key=lambda isolation: (len(isolation.colluders), sorted(isolation.colluders)))
     guesses = MAX_GUESSES
     for start in sorted(known.grown(frozenset()), key=lambda some: (_shortest(known, some), sorted(some))):
         colluders = start

@@ -227,7 +227,9 @@ class ScriptMachine:
     def _fail(self, error: P2pflError, now: float) -> None:
         if isinstance(error, RemoteError):
             error = RoundFailed(f"{self._last_sender} broke the protocol: {error.reason}")
-        self._state, self.error, self._script = FAILED, self.error or error, None
+        self._state = FAILED
+        self.error = self.error or error
+        self._script = None
         self._leave_at = min(self._leave_at, now + FAREWELL)
 
     def _advance(self) -> list[Effect]:

@@ -341,12 +341,12 @@ class RoundLocal:
 def _unused(request: Request, state: State, space: Space) -> list[Tensor]:
     """Return the flat tensors of a request that are not part of the new state, and so may be overwritten."""
     used = {tensor.untyped_storage().data_ptr() for tensor in state.values()}
-    found = {}
+    unused = {}
     for vector in request.vectors:
         place = vector.untyped_storage().data_ptr()
         if place not in used and vector.numel() == space.n * space.stored and vector.dtype == space.dtype:
-            found[place] = vector
-    return list(found.values())
+            unused[place] = vector
+    return list(unused.values())
 
 
 def _frozen(before: State, after: State, working: Tensor, space: Space) -> State:

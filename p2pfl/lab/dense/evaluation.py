@@ -72,12 +72,14 @@ class Evaluator:
         Raises:
             RoundFailed: the task's code raised an exception.
         """
-        found: list[dict[str, float]] = []
+        measured: list[dict[str, float]] = []
         targets = self._examples.targets.cpu()
         for chunk in torch.split(rows, self._peers):
             for each in self.outputs(chunk):
                 with blame(self._task, "loss", RoundFailed), torch.no_grad():
                     loss = float(self._task.loss(each, targets))
                 with blame(self._task, "metrics", RoundFailed), torch.no_grad():
-                    found.append({"loss": loss} | {k: float(v) for k, v in self._task.metrics(each, targets).items()})
-        return {name: torch.tensor([one[name] for one in found], dtype=torch.float64) for name in found[0]}
+                    measured.append(
+                        {"loss": loss} | {k: float(v) for k, v in self._task.metrics(each, targets).items()}
+                    )
+        return {name: torch.tensor([one[name] for one in measured], dtype=torch.float64) for name in measured[0]}

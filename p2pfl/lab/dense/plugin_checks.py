@@ -110,6 +110,6 @@ def _verify_shape(words: str, tensor: object, space: Space, *, numbers: bool) ->
     flat = space.n * space.stored
     if isinstance(tensor, Tensor) and (tensor.shape == (flat,) or (numbers and tensor.shape == (space.n,))):
         return
-    found = f"of shape {list(tensor.shape)}" if isinstance(tensor, Tensor) else f"of type {type(tensor).__name__}"
+    actual = f"of shape {list(tensor.shape)}" if isinstance(tensor, Tensor) else f"of type {type(tensor).__name__}"
     rest = f", or one number for each peer, [{space.n}]" if numbers else ""
-    raise InvalidConfig(f"{words} {found}; it must be flat like x, [{flat}]{rest}")
+    raise InvalidConfig(f"{words} {actual}; it must be flat like x, [{flat}]{rest}")

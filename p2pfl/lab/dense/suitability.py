@@ -87,15 +87,15 @@ def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
 def _state(task: Task, model: nn.Module) -> dict[str, object]:
     """Return copies of all that a step may change beside the parameters, by name."""
     owners = {f"{type(task).__name__}.": task} | {f"{name}.".lstrip("."): part for name, part in model.named_modules()}
-    found: dict[str, object] = {name: buffer.clone() for name, buffer in model.named_buffers()}
+    state: dict[str, object] = {name: buffer.clone() for name, buffer in model.named_buffers()}
     for prefix, owner in owners.items():
         numbers = {name: value for name, value in vars(owner).items() if isinstance(value, int | float)}
-        found |= {prefix + name: value for name, value in numbers.items() if name != "training"}
+        state |= {prefix + name: value for name, value in numbers.items() if name != "training"}
         if owner is task:  # A counter may begin as an attribute of the class, or be in its state.
             known = {name: inspect.getattr_static(task, name) for name in dir(type(task))}
-            found |= {prefix + name: value for name, value in known.items() if isinstance(value, int | float)}
-            found |= {f"{prefix}state_dict()[{k!r}]": repr(value) for k, value in task.state_dict().items()}
-    return found
+            state |= {prefix + name: value for name, value in known.items() if isinstance(value, int | float)}
+            state |= {f"{prefix}state_dict()[{k!r}]": repr(value) for k, value in task.state_dict().items()}
+    return state
 
 
 def _are_same(old: object, new: object) -> bool:
@@ -111,11 +111,11 @@ def _gradients_agree(task: Task, few: Examples) -> bool:
     rows = torch.from_numpy(flatten(model))
     space = Space(2, kernel.blocks, few.inputs.dtype if few.inputs.is_floating_point() else torch.float32)
     rows = rows.to(space.dtype)
-    found = space.rows(kernel.gradient(space, space.from_rows(rows), torch.arange(len(few)).expand(2, -1))[0])[0]
+    stacked = space.rows(kernel.gradient(space, space.from_rows(rows), torch.arange(len(few)).expand(2, -1))[0])[0]
     Evaluator(task, kernel.blocks, few).outputs(rows[None])
     if kernel.draws:
         return True
     task.loss(model(few.inputs.clone()), few.targets).backward()  # type: ignore[no-untyped-call]
     tensors = [tensors_of(model)[name] for name in layout(model).names]
     wanted = torch.cat([(torch.zeros_like(t) if t.grad is None else t.grad).reshape(-1) for t in tensors])
-    return not bool((found - wanted).norm() > _TOLERANCE * wanted.norm() + 1e-6)
+    return not bool((stacked - wanted).norm() > _TOLERANCE * wanted.norm() + 1e-6)

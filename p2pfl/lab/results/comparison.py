@@ -56,25 +56,30 @@ class Comparison:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Yield the table. If it is wider than the terminal, yield several tables, each with the names of the runs."""
         columns = self._columns()
-        lone = len(self.runs) == 1
-        spread_out = (self.table["seeds"] > 1).any()
-        yield Text(f"{metric_words(self.metric)}, at the end{'' if spread_out else ', one seed'}".capitalize())
+        title = f"{metric_words(self.metric)}, at the end"
+        if not (self.table["seeds"] > 1).any():
+            title += ", one seed"
+        yield Text(title.capitalize())
         widths = {
             name: max(map(cell_len, (*_header(name).splitlines(), *cells))) + GAP for name, cells in columns.items()
         }
-        longest = 0 if lone else max(map(cell_len, self.labels))
+        longest = max(map(cell_len, self._names))
         # Long names are wrapped. Numbers must not be, since part of a number is misleading.
-        room = options.max_width - (sum(widths.values()) if longest else 0)
-        room = min(longest, max(room - GAP, MIN_NAME))
-        room = min(room, max(1, options.max_width - max(widths.values()) - GAP))
-        for part in _parts(widths, options.max_width - (room + GAP if longest else 0)):
+        beside_all_columns = options.max_width - sum(widths.values()) - GAP
+        beside_widest_column = options.max_width - max(widths.values()) - GAP
+        name_width = min(longest, max(beside_all_columns, MIN_NAME), max(1, beside_widest_column))
+        room = options.max_width - name_width - GAP if longest else options.max_width
+        for part in _parts(widths, room):
             shown = Table(box=None, pad_edge=False, padding=(0, GAP, 0, 0), header_style="bold")
             if longest:
-                shown.add_column("", overflow="fold", min_width=room, max_width=room)
+                shown.add_column("", overflow="fold", min_width=name_width, max_width=name_width)
             for name in part:
                 shown.add_column(_header(name), justify="right", no_wrap=True, min_width=widths[name] - GAP)
             for place, label in enumerate(self.labels):
-                shown.add_row(*([label] if longest else []), *(columns[name][place] for name in part))
+                cells = [columns[name][place] for name in part]
+                if longest:
+                    cells.insert(0, label)
+                shown.add_row(*cells)
             yield Text()
             yield shown
         yield Text()
@@ -201,11 +206,19 @@ def _row(run: Results, label: str, metric: str, level: float) -> dict[str, Any]:
     reached = curve.x[curve.median >= level] if not math.isnan(level) else curve.x[:0]
     low, median, high = (float(part[-1]) if len(part) else math.nan for part in (curve.low, curve.median, curve.high))
     return {
-        "run": label, "seeds": len(run.scenario.seeds), "rounds": max(seed["rounds"] for seed in run.summary["seeds"]),
-        "median": median, "low": low, "high": high, "worst_peer": _worst(run, metric), "consensus": end("consensus"),
-        "rounds_to": float(reached[0]) if len(reached) else math.nan, "modelled_bytes": end("modelled_bytes"),
-        "modelled_seconds": end("modelled_seconds"), "path": str(run.path or ""),
-    }  # fmt: skip
+        "run": label,
+        "seeds": len(run.scenario.seeds),
+        "rounds": max(seed["rounds"] for seed in run.summary["seeds"]),
+        "median": median,
+        "low": low,
+        "high": high,
+        "worst_peer": _worst(run, metric),
+        "consensus": end("consensus"),
+        "rounds_to": float(reached[0]) if len(reached) else math.nan,
+        "modelled_bytes": end("modelled_bytes"),
+        "modelled_seconds": end("modelled_seconds"),
+        "path": str(run.path or ""),
+    }
 
 
 def _worst(run: Results, metric: str) -> float:
@@ -255,12 +268,9 @@ def html_of(title: str, labels: Sequence[str], columns: Columns, picture: bytes)
         columns: the cells.
         picture: the figure as PNG.
     """
-    names = ["", *columns] if any(labels) else [*columns]
-    rows = [
-        [*([label] if any(labels) else []), *(cells[place] for cells in columns.values())]
-        for place, label in enumerate(labels)
-    ]
-    head = "".join(f"<th>{escape(name)}</th>" for name in names)
+    cells = {"": labels, **columns} if any(labels) else columns
+    rows = [[column[place] for column in cells.values()] for place in range(len(labels))]
+    head = "".join(f"<th>{escape(name)}</th>" for name in cells)
     body = "".join("<tr>" + "".join(f"<td>{escape(cell)}</td>" for cell in row) + "</tr>" for row in rows)
     image = base64.b64encode(picture).decode()
     return (

@@ -54,14 +54,14 @@ def spread(run: Results, column: str, x: str = "round") -> Spread:
     rows = run.frame[[*dict.fromkeys(["round", x, column])]]
     seeds = len(run.scenario.seeds)
     places = []
-    found = []
+    quantiles = []
     for _, part in rows.groupby("round"):
         values = part[column].to_numpy(np.float64)
         values = values[np.isfinite(values)]
         if 2 * len(values) >= seeds:
             places.append(float(part[x].median()))
-            found.append(np.percentile(values, [25, 50, 75]))
-    low, median, high = np.array(found).reshape(-1, 3).T
+            quantiles.append(np.percentile(values, [25, 50, 75]))
+    low, median, high = np.array(quantiles).reshape(-1, 3).T
     return Spread(np.array(places), low, median, high)
 
 

@@ -27,15 +27,15 @@ NOT_COMPARED = ("name", "description", "sweep")
 
 def differences(runs: Sequence[Results]) -> list[dict[str, Any]]:
     """Return each run's values of the settings in which runs differ; None where a setting does not matter to a run."""
-    each = [
+    settings = [
         {key: value for key, value in flat(run.scenario.settings()) if key.partition(".")[0] not in NOT_COMPARED}
         for run in runs
     ]
-    keys = dict.fromkeys(key for one in each for key in one)
-    differing = [key for key in keys if any(one.get(key) != each[0].get(key) for one in each)]
+    keys = dict.fromkeys(key for one in settings for key in one)
+    differing = [key for key in keys if any(one.get(key) != settings[0].get(key) for one in settings)]
     return [
         {key: None if key in unused_keys(run.scenario) else one.get(key) for key in differing}
-        for run, one in zip(runs, each, strict=True)
+        for run, one in zip(runs, settings, strict=True)
     ]
 
 
@@ -70,12 +70,13 @@ def labels_of(runs: Sequence[Results]) -> list[str]:
     Runs of several scenarios that differ in many settings are named by their scenario, and by the settings in which the
     runs of that scenario differ.
     """
-    found = differences(runs)
-    if not found[0]:
+    differing = differences(runs)
+    if not differing[0]:
         return [run.path.name if run.path else f"{run.scenario.name} {place}" for place, run in enumerate(runs)]
     names = [run.scenario.name for run in runs]
-    if len(set(names)) == 1 or max(sum(value is not None for value in one.values()) for one in found) <= MAX_IN_NAME:
-        return _texts(found)
+    most_settings = max(sum(value is not None for value in one.values()) for one in differing)
+    if len(set(names)) == 1 or most_settings <= MAX_IN_NAME:
+        return _texts(differing)
     labels = list(names)
     for name in set(names):
         places = [place for place, other in enumerate(names) if other == name]
@@ -102,13 +103,13 @@ class Trend:
 
 def trend_of(runs: Sequence[Results]) -> Trend | None:
     """Return the first numeric setting with enough values among runs that are otherwise equal; None without one."""
-    found = differences(runs)
-    for key in found[0]:
-        values = [one[key] for one in found]
+    differing = differences(runs)
+    for key in differing[0]:
+        values = [one[key] for one in differing]
         numbers = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
         if not numbers:
             continue
-        groups = _texts([{name: value for name, value in one.items() if name != key} for one in found])
+        groups = _texts([{name: value for name, value in one.items() if name != key} for one in differing])
         pairs = set(zip(groups, values, strict=True))
         if max(Counter(group for group, _ in pairs).values()) >= MIN_TREND:
             return Trend(key, tuple(map(float, values)), tuple(groups))
@@ -121,19 +122,19 @@ def _class_word(name: str, others: Sequence[Any]) -> str:
     return short(name) if len(twins) == 1 else Path(name).name
 
 
-def _texts(found: Sequence[Mapping[str, Any]]) -> list[str]:
+def _texts(differing: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return each run's settings in words, with keys as short as is unambiguous, and without those that are None."""
-    keys = list(found[0])
+    keys = list(differing[0])
     lasts = [key.rpartition(".")[2] for key in keys]
     names = {key: last if lasts.count(last) == 1 else key for key, last in zip(keys, lasts, strict=True)}
 
-    def of(key: str) -> list[Any]:
-        return [one[key] for one in found if one[key] is not None]
+    def values_of(key: str) -> list[Any]:
+        return [one[key] for one in differing if one[key] is not None]
 
     def is_clear(key: str, value: Any) -> bool:
         """Return whether a value is clear without its key: a word of a key that all runs have, and of no other key."""
-        others = any(value in of(other) for other in keys if other != key)
-        return isinstance(value, str) and value not in ("on", "off") and all(of(key)) and not others
+        others = any(value in values_of(other) for other in keys if other != key)
+        return isinstance(value, str) and value not in ("on", "off") and all(values_of(key)) and not others
 
     def text(key: str, value: Any) -> str:
         if value in ("", (), [], {}):
@@ -145,10 +146,10 @@ def _texts(found: Sequence[Mapping[str, Any]]) -> list[str]:
         else:
             word = str(value)
         if is_own(word):
-            word = _class_word(word, of(key))
+            word = _class_word(word, values_of(key))
         return word if is_clear(key, value) else f"{names[key]} {word}"
 
-    return [", ".join(text(key, value) for key, value in one.items() if value is not None) for one in found]
+    return [", ".join(text(key, value) for key, value in one.items() if value is not None) for one in differing]
 
 
 def metric_words(metric: str) -> str:

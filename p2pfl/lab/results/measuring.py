@@ -47,12 +47,12 @@ class Backdoor:
             mean: the mean model, [P].
             rows: the models of the evaluated peers, [m, P].
         """
-        found = [
+        measured = [
             success(self._evaluator.outputs(row[None])[0].argmax(1), self._targets)
             for row in torch.cat([mean[None], rows])
         ]
-        row = {BACKDOOR: found[0]}
-        return row | ({f"peer_{BACKDOOR}": float(np.mean(found[1:]))} if len(found) > 1 else {})
+        row = {BACKDOOR: measured[0]}
+        return row | ({f"peer_{BACKDOOR}": float(np.mean(measured[1:]))} if len(measured) > 1 else {})
 
 
 def backdoor_of(setup: Setup, blocks: Sequence[Block], device: torch.device) -> Backdoor | None:
@@ -72,8 +72,8 @@ class _OneByOne:
 
     def rows(self, rows: Tensor) -> dict[str, Tensor]:
         """See `Evaluator.rows`."""
-        found = [self._meter.evaluate(row.numpy()) for row in rows]
-        return {name: torch.tensor([one[name] for one in found], dtype=torch.float64) for name in found[0]}
+        measured = [self._meter.evaluate(row.numpy()) for row in rows]
+        return {name: torch.tensor([one[name] for one in measured], dtype=torch.float64) for name in measured[0]}
 
 
 class ModelEvaluator:
@@ -110,13 +110,13 @@ class ModelEvaluator:
         honest = models[: self.honest]
         mean = torch.from_numpy(honest.mean(axis=0, dtype=np.float64).astype(np.float32))
         rows = torch.from_numpy(models[self._sample])
-        found = {name: values.numpy() for name, values in self._evaluator.rows(rows).items()} if len(rows) else {}
+        measured = {name: values.numpy() for name, values in self._evaluator.rows(rows).items()} if len(rows) else {}
         columns: dict[str, Any] = {"seed": curve.seed, "round": complete, "peer": np.arange(n), "train_loss": losses}
-        for name, values in found.items():
+        for name, values in measured.items():
             columns[name] = np.full(n, math.nan)
             columns[name][self._sample] = values
         curve.peers.append(pd.DataFrame(columns))
         row = {"consensus": consensus_distance(honest)}
         row |= {name: float(values[0]) for name, values in self._evaluator.rows(mean[None]).items()}
-        row |= {f"peer_{name}": float(values.mean()) for name, values in found.items()}
+        row |= {f"peer_{name}": float(values.mean()) for name, values in measured.items()}
         return row | ({} if self._backdoor is None else self._backdoor.measure(mean, rows))

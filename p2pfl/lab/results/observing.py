@@ -124,12 +124,12 @@ class Observer:
         """
         if self._observe is None:
             return
-        found = self._observe(RoundState(self._seed, int(row["round"]), models(), losses, self._gradients))
-        if found is None:
+        observed = self._observe(RoundState(self._seed, int(row["round"]), models(), losses, self._gradients))
+        if observed is None:
             return
-        if not isinstance(found, Mapping):
-            raise InvalidConfig(f"observe returned {type(found).__name__}; return a dict of numbers, or None")
-        for name, value in found.items():
+        if not isinstance(observed, Mapping):
+            raise InvalidConfig(f"observe returned {type(observed).__name__}; return a dict of numbers, or None")
+        for name, value in observed.items():
             if not isinstance(name, str) or name in row or name in NO_METRICS:
                 raise InvalidConfig(f"observe returned {name!r}, which is no new name; take another one")
             try:

@@ -131,14 +131,14 @@ def open_all(paths: Sequence[Path]) -> list[Run]:
     Raises:
         InvalidConfig: a folder contains no run, or a run cannot be read.
     """
-    found: dict[Path, Run] = {}
+    by_path: dict[Path, Run] = {}
     for path in paths:
         inside = [path] if is_complete(path) else [each for each in sorted(path.glob("*")) if is_complete(each)]
         if not inside:
             raise InvalidConfig(f"{path}: neither a simulated run that has ended nor a folder of such")
-        runs = [open_simulated(each) for each in inside if each not in found]
-        found |= {run.path: run for run in sorted(runs, key=_settings) if run.path is not None}
-    return list(found.values())
+        runs = [open_simulated(each) for each in inside if each not in by_path]
+        by_path |= {run.path: run for run in sorted(runs, key=_settings) if run.path is not None}
+    return list(by_path.values())
 
 
 def _settings(run: Run) -> list[tuple[str, bool, float, str]]:
@@ -169,8 +169,8 @@ def open_simulated(path: Path) -> Run:
 
 
 def _summary(path: Path) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(read_text(path / SUMMARY_FILE, "a run's summary"))
-    return found
+    summary: dict[str, Any] = json.loads(read_text(path / SUMMARY_FILE, "a run's summary"))
+    return summary
 
 
 def _parquet(frame: "pd.DataFrame") -> bytes:

@@ -83,13 +83,13 @@ class Unfinished:
 
 def packed(curves: Sequence[Curve]) -> list[dict[str, object]]:
     """Return the curves in types that a file can hold."""
-    found: list[dict[str, object]] = []
+    entries: list[dict[str, object]] = []
     for curve in curves:
         peers = pd.concat(curve.peers, ignore_index=True) if curve.peers else pd.DataFrame()
         columns = {name: torch.from_numpy(peers[name].to_numpy(copy=True)) for name in peers}
-        found.append({"rows": json.dumps(curve.rows), "peers": columns, "outcome": curve.outcome,
+        entries.append({"rows": json.dumps(curve.rows), "peers": columns, "outcome": curve.outcome,
                       "rule": curve.rule.state()})  # fmt: skip
-    return found
+    return entries
 
 
 def unpack(state: Sequence[Mapping[str, Any]], curves: Sequence[Curve]) -> None:

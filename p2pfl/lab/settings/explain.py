@@ -151,8 +151,8 @@ def documented(kind: type[BaseModel]) -> dict[str, str]:
 
 def tables(kind: type[BaseModel]) -> dict[str, type[BaseModel]]:
     """Return the fields of a class that are tables themselves, with their classes."""
-    found = {name: field.annotation for name, field in kind.model_fields.items()}
-    return {name: each for name, each in found.items() if isinstance(each, type) and issubclass(each, BaseModel)}
+    annotations = {name: field.annotation for name, field in kind.model_fields.items()}
+    return {name: each for name, each in annotations.items() if isinstance(each, type) and issubclass(each, BaseModel)}
 
 
 def _type_text(schema: Mapping[str, Any]) -> str:

@@ -52,14 +52,14 @@ def read_matrices(path: Path) -> Matrices:
     """
     try:
         if path.suffix.lower() == ".npy":
-            found = np.load(path, mmap_mode="r", allow_pickle=False)
+            stored = np.load(path, mmap_mode="r", allow_pickle=False)
         else:
-            found = np.loadtxt(io.StringIO(read_text(path, "a matrix").replace(",", " ")), ndmin=2)
+            stored = np.loadtxt(io.StringIO(read_text(path, "a matrix").replace(",", " ")), ndmin=2)
     except (OSError, ValueError) as error:
         raise InvalidConfig(f"{path}: no matrix can be read: {' '.join(str(error).split())}") from error
-    if found.ndim not in (2, 3) or found.shape[-1] != found.shape[-2] or found.dtype.kind not in "fiu":
-        raise InvalidConfig(f"{path} has the shape {list(found.shape)}; it must be a square matrix, or several")
-    matrices = found[None] if found.ndim == 2 else found
+    if stored.ndim not in (2, 3) or stored.shape[-1] != stored.shape[-2] or stored.dtype.kind not in "fiu":
+        raise InvalidConfig(f"{path} has the shape {list(stored.shape)}; it must be a square matrix, or several")
+    matrices = stored[None] if stored.ndim == 2 else stored
     rows, columns = (bool((np.abs(matrices.sum(axis) - 1) <= NEAR).all()) for axis in (2, 1))
     if rows and columns:
         return Matrices(matrices, "doubly", len(matrices))

@@ -38,8 +38,8 @@ def contents(path: Path, table: str) -> str:
 
 
 def _file(path: Path) -> str:
-    found = path.stat()
-    return _read(path, found.st_mtime_ns, found.st_size)
+    status = path.stat()
+    return _read(path, status.st_mtime_ns, status.st_size)
 
 
 @lru_cache(maxsize=100_000)  # All runs of a sweep hash the same files.
@@ -77,17 +77,17 @@ def located(values: Mapping[str, Any], base: Path) -> dict[str, Any]:
         values: the tables. Swept values may name files, too.
         base: the folder that their paths are relative to.
     """
-    found = dict(values)
-    if isinstance(sweep := found.get("sweep"), Mapping):
-        found["sweep"] = {key: _located_values(key, each, base) for key, each in sweep.items()}
+    changed = dict(values)
+    if isinstance(sweep := changed.get("sweep"), Mapping):
+        changed["sweep"] = {key: _located_values(key, each, base) for key, each in sweep.items()}
     for key in FILES:
-        if isinstance(file := get(found, key), str) and file:
-            found = put(found, key, str((base / file).resolve()))
+        if isinstance(file := get(changed, key), str) and file:
+            changed = put(changed, key, str((base / file).resolve()))
     for key in CLASSES:
-        if isinstance(source := get(found, key), str) and is_own(source):
+        if isinstance(source := get(changed, key), str) and is_own(source):
             file, _, name = source.rpartition(":")
-            found = put(found, key, f"{(base / file).resolve()}:{name}")
-    return found
+            changed = put(changed, key, f"{(base / file).resolve()}:{name}")
+    return changed
 
 
 def _located_values(key: str, values: Any, base: Path) -> Any:
@@ -103,12 +103,12 @@ def identified(values: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         InvalidConfig: a file does not exist, or cannot be read.
     """
-    found = dict(values)
+    changed = dict(values)
     for key in FILES:
-        if isinstance(file := get(found, key), str) and file:
-            found = put(found, key, contents(Path(file), key.rpartition(".")[0]))
+        if isinstance(file := get(changed, key), str) and file:
+            changed = put(changed, key, contents(Path(file), key.rpartition(".")[0]))
     for key in CLASSES:
-        if isinstance(source := get(found, key), str) and is_own(source):
+        if isinstance(source := get(changed, key), str) and is_own(source):
             own = ClassFile.read(source, Path(), key)
-            found = put(found, key, f"{own.sha256}:{own.name}")
-    return found
+            changed = put(changed, key, f"{own.sha256}:{own.name}")
+    return changed

@@ -49,12 +49,12 @@ def load_own(scenario: Scenario, key: str, kind: type, more: Mapping[str, object
     terms = getattr(scenario, table)
     what = re.sub(r"(?<=.)(?=[A-Z])", " ", kind.__name__).lower()
     file = ClassFile.read(getattr(terms, name), Path(), what)
-    found = file.load(kind, f"p2pfl.lab.{kind.__name__}", what)
-    found.name = found.__name__
-    fields = getattr(found, "__dataclass_fields__", {})
+    own_class = file.load(kind, f"p2pfl.lab.{kind.__name__}", what)
+    own_class.name = own_class.__name__
+    fields = getattr(own_class, "__dataclass_fields__", {})
     given = {field: value for field, value in (more or {}).items() if field in fields}
     options = getattr(terms, CLASSES[key].partition(".")[2])
-    return file.make(found, what, **given, **options_for(found, options, CLASSES[key], other=given))
+    return file.make(own_class, what, **given, **options_for(own_class, options, CLASSES[key], other=given))
 
 
 def attack_of(scenario: Scenario) -> Attack | None:
@@ -180,8 +180,8 @@ def _verified(owner: object, method: str, made: object, like: Floats, *given: Fl
     """
     name = f"{type(owner).__name__}.{method}"
     if not isinstance(made, np.ndarray) or made.shape != like.shape:
-        found = f"shape {list(made.shape)}" if isinstance(made, np.ndarray) else type(made).__name__
-        raise InvalidConfig(f"{name} returned {found}; return an array of shape {list(like.shape)}")
+        actual = f"shape {list(made.shape)}" if isinstance(made, np.ndarray) else type(made).__name__
+        raise InvalidConfig(f"{name} returned {actual}; return an array of shape {list(like.shape)}")
     if np.isnan(made).any() and all(np.isfinite(each).all() for each in (like, *given)):
         raise InvalidConfig(f"{name} returned nan for finite numbers; look for a division by 0")
     return made.astype(like.dtype, copy=False)

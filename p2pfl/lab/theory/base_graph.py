@@ -152,10 +152,10 @@ def _factors(number: int, largest: int) -> tuple[int, ...] | None:
     """Return the fewest factors from 2 to `largest` with the product `number`; None if there are none."""
     if number == 1:
         return ()
-    found: tuple[int, ...] | None = None
+    best: tuple[int, ...] | None = None
     for factor in range(min(largest, number), 1, -1):
         if number % factor == 0:
             rest = _factors(number // factor, largest)
-            if rest is not None and (found is None or len(rest) + 1 < len(found)):
-                found = (factor, *rest)
-    return found
+            if rest is not None and (best is None or len(rest) + 1 < len(best)):
+                best = (factor, *rest)
+    return best

@@ -55,8 +55,8 @@ def schedule(name: str, n: int, seed: int, /, **options: object) -> Schedule:
 def options_of(name: str) -> Mapping[str, inspect.Parameter]:
     """Return the options of a schedule: keyword arguments of its builder and of the builder of its graph."""
     builders = [*([GRAPHS[name]] if name in GRAPHS else []), SCHEDULES[name]]
-    found = (each for builder in builders for each in inspect.signature(builder).parameters.values())
-    return {each.name: each for each in found if each.kind == each.KEYWORD_ONLY}
+    parameters = (each for builder in builders for each in inspect.signature(builder).parameters.values())
+    return {each.name: each for each in parameters if each.kind == each.KEYWORD_ONLY}
 
 
 def verify_options(name: str, options: Mapping[str, object]) -> None:

@@ -89,14 +89,14 @@ def rule_of(graph: nx.Graph, weights: str | None, option: str = "averaging.optio
 def _from_file(graph: nx.Graph) -> tuple[MixingMatrix, Stochastic]:
     """Return the matrix whose links have the weights of the graph's file."""
     n = len(graph)
-    found = nx.get_edge_attributes(graph, "weight")
-    without = next((edge for edge in graph.edges if edge not in found), None)
+    by_edge = nx.get_edge_attributes(graph, "weight")
+    without = next((edge for edge in graph.edges if edge not in by_edge), None)
     if without is not None:
         raise InvalidConfig(
             f"averaging.options.weights: the file gives no weight to the link {without[0]} {without[1]}"
         )
-    ends = np.fromiter(chain.from_iterable(found), np.int64).reshape(-1, 2)
-    values = np.fromiter(found.values(), np.float64)
+    ends = np.fromiter(chain.from_iterable(by_edge), np.int64).reshape(-1, 2)
+    values = np.fromiter(by_edge.values(), np.float64)
     senders, receivers = ends.T
     if not graph.is_directed():
         senders, receivers = np.concatenate((senders, receivers)), np.concatenate((receivers, senders))

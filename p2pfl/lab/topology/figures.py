@@ -71,7 +71,7 @@ def leakage_figure(
 
     Args:
         graph: on nodes 0 to n-1.
-        names: of the nodes.
+        names: the name of each node.
         title: what the graph is.
         colluders: names of the colluding peers.
         victim: the peer whose update they learn; None: nobody.
@@ -122,7 +122,7 @@ def rounds_figure(title: str, peers: int, rounds: Sequence[Sequence[tuple[int, i
     """Draw who receives from whom, a small picture for each round.
 
     Args:
-        title: of the figure.
+        title: the figure's title.
         peers: how many; put on a circle, clockwise from the top.
         rounds: at most `ROUNDS_DRAWN`, each of pairs (sender, receiver).
     """

@@ -259,7 +259,7 @@ def _load(source: str, peers: int | None, seed: int, options: Mapping[str, Any])
 
 def _neighbors(graph: nx.Graph, names: Sequence[str]) -> Mode:
     degrees = [degree for _, degree in graph.degree]
-    found = Isolation(frozenset([0]), min(graph[0]), at_least=1)
+    isolation = Isolation(frozenset([0]), min(graph[0]), at_least=1)
     return Mode(
         name="neighbors",
         offered=True,
@@ -267,16 +267,16 @@ def _neighbors(graph: nx.Graph, names: Sequence[str]) -> Mode:
         cosine=1.0,
         sent_mean=sum(degrees) / len(degrees),
         sent_most=max(degrees),
-        **_isolation(found, names),
+        **_isolation(isolation, names),
     )
 
 
 def _neighborhoods(graph: nx.Graph, names: Sequence[str], colluders: int) -> Mode:
     degrees = [degree for _, degree in graph.degree]
     sums = neighborhood_sums(graph)
-    found = isolating_set(sums)
+    isolation = isolating_set(sums)
     estimate = best_estimate(sums, colluders)
-    count = 0 if found is None else len(found.colluders)
+    count = 0 if isolation is None else len(isolation.colluders)
     return Mode(
         name="neighborhoods",
         offered=False,
@@ -286,7 +286,7 @@ def _neighborhoods(graph: nx.Graph, names: Sequence[str], colluders: int) -> Mod
         cosine_exact=estimate is None or estimate.exact,
         sent_mean=sum(degrees) / len(degrees),
         sent_most=max(degrees),
-        **_isolation(found, names),
+        **_isolation(isolation, names),
     )
 
 
@@ -302,7 +302,7 @@ def _stars(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: flo
     smallest = min(centers, key=lambda node: (sizes[node], node))
     members = sizes[smallest]
     others = frozenset(graph[smallest])
-    found = Isolation(others - {max(others)} | {smallest}, max(others), at_least=members - 1)
+    isolation = Isolation(others - {max(others)} | {smallest}, max(others), at_least=members - 1)
     return Mode(
         name="stars",
         offered=True,
@@ -313,7 +313,7 @@ def _stars(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: flo
         cosine_after_dropouts=worst_cosine(survivors, colluders, alpha_min),
         sent_mean=2 * (members - 1) / members,
         sent_most=max(sizes[node] for node in centers) - 1,
-        **_isolation(found, names),
+        **_isolation(isolation, names),
     )
 
 
@@ -349,14 +349,14 @@ def _one_sum(what: str, members: int, survivors: int) -> str:
     )
 
 
-def _isolation(found: Isolation | None, names: Sequence[str]) -> dict[str, Any]:
-    if found is None:
+def _isolation(isolation: Isolation | None, names: Sequence[str]) -> dict[str, Any]:
+    if isolation is None:
         return {}
     return {
-        "isolating": len(found.colluders),
-        "at_least": found.at_least,
-        "colluders": tuple(names[peer] for peer in sorted(found.colluders)),
-        "victim": names[found.victim],
+        "isolating": len(isolation.colluders),
+        "at_least": isolation.at_least,
+        "colluders": tuple(names[peer] for peer in sorted(isolation.colluders)),
+        "victim": names[isolation.victim],
     }
 
 
@@ -370,8 +370,8 @@ def _solved_after(peers: int, size: int, colluders: int, seed: int) -> int | Non
     beacon = _beacon(seed)
     rounds = range(10 * peers)
     drawn = (group_sums(groups(beacon, Round(number), range(peers), size), released=True) for number in rounds)
-    found = rounds_until_isolated(drawn, range(colluders))
-    return None if found is None else found[0]
+    solved = rounds_until_isolated(drawn, range(colluders))
+    return None if solved is None else solved[0]
 
 
 def first_groups(report: TopologyReport) -> Sequence[Sequence[int]]:

@@ -40,8 +40,8 @@ class ScheduleReport:
     """The numbers of a schedule of mixing matrices.
 
     Attributes:
-        name: of the topology.
-        options: of the topology, as given.
+        name: the topology's name.
+        options: the topology's options, as given.
         peers: how many.
         kind: whether the rows, the columns or both of the matrices sum to 1.
         period: after how many rounds the matrices repeat; None: they are drawn at random.
@@ -86,12 +86,12 @@ def analyze_schedule(
     """Analyze a topology of `CHANGING`, a matrix from a file or a class in a user's file.
 
     Args:
-        name: of the topology; see `is_schedule`.
+        name: the topology's name; see `is_schedule`.
         peers: how many; 20 unless given.
         seed: of what is drawn at random.
         colluders: how many colluders a star must be private against.
         parameters: how many values the model has.
-        options: of the topology.
+        options: the topology's options.
 
     Raises:
         InvalidConfig: there is no such topology with these options for so many peers, or a number is out of range.

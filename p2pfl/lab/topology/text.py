@@ -80,14 +80,21 @@ def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
     if mode.refused is not None:
         return mode.name, "not possible", "", "", ""
     example = "all others in a group" if mode.victim is None else f"{_listed(mode.colluders)} -> {mode.victim}"
-    cosine = "" if mode.cosine is None else f"{'' if mode.cosine_exact else '>= '}{mode.cosine:.3f}"
-    if mode.cosine_after_dropouts is not None and mode.cosine is not None:
-        cosine += f" to {mode.cosine_after_dropouts:.3f}"
+    cosine = _cosine(mode)
     sent = ""
     if mode.sent_mean is not None and mode.sent_most is not None:
         mean, largest = (_length(value, report.parameters) for value in (mode.sent_mean, mode.sent_most))
         sent = mean if mean == largest else f"{mean}, at most {largest}"
     return mode.name, _needed(mode), example, cosine, sent
+
+
+def _cosine(mode: Mode) -> str:
+    if mode.cosine is None:
+        return ""
+    text = f"{mode.cosine:.3f}" if mode.cosine_exact else f">= {mode.cosine:.3f}"
+    if mode.cosine_after_dropouts is not None:
+        text += f" to {mode.cosine_after_dropouts:.3f}"
+    return text
 
 
 def _needed(mode: Mode) -> str:

@@ -38,15 +38,15 @@ class WorkBuffer:
 
     def __init__(self) -> None:
         self._view = memoryview(bytearray(IDLE_BUFFER))
-        self._busy = 0.0
+        self._last_large_at = 0.0
 
     def take(self, size: int) -> memoryview:
         """Return `size` writable bytes, which are valid until the next call."""
         if size > IDLE_BUFFER:
-            self._busy = trio.current_time()
+            self._last_large_at = trio.current_time()
             if size > len(self._view):
                 self._view = memoryview(bytearray(size))
-        elif len(self._view) > IDLE_BUFFER and trio.current_time() > self._busy + IDLE_AFTER:
+        elif len(self._view) > IDLE_BUFFER and trio.current_time() > self._last_large_at + IDLE_AFTER:
             self._view = memoryview(bytearray(IDLE_BUFFER))
         return self._view[:size]
 
@@ -63,8 +63,9 @@ class ReceiveBuffer:
         self._socket = stream if isinstance(stream, SocketConnection) else None
         self._view = memoryview(bytearray(IDLE_BUFFER))
         self._start = self._end = 0
-        self._busy = 0.0
+        self._last_large_at = 0.0
         self._unyielded = 0
+        """Bytes that were read since other tasks last had a turn."""
 
     def held(self, size: int) -> memoryview | None:
         """Return the next `size` bytes if they have arrived, else None. They are valid until the next call."""
@@ -117,10 +118,14 @@ class ReceiveBuffer:
         capacity = len(self._view)
         held = self._end - self._start
         if size > IDLE_BUFFER:
-            self._busy = trio.current_time()
+            self._last_large_at = trio.current_time()
             if size + READ_AHEAD > capacity and 2 * held >= capacity:
                 self._move(min(2 * capacity, size + 2 * READ_AHEAD))
-        elif capacity > IDLE_BUFFER and self._end <= IDLE_BUFFER and trio.current_time() > self._busy + IDLE_AFTER:
+        elif (
+            capacity > IDLE_BUFFER
+            and self._end <= IDLE_BUFFER
+            and trio.current_time() > self._last_large_at + IDLE_AFTER
+        ):
             self._move(IDLE_BUFFER)
         if self._start and self._start + size > len(self._view):
             self._move(len(self._view))

@@ -121,8 +121,8 @@ async def _offer(lines: "_Lines") -> str:
             pass
     # Implementations separate the names by newlines, lengths, or both.
     names = re.split(r"[^!-~]+", listed)
-    found = [name for protocol, name in KNOWN.items() if protocol in names]
-    return f"offers {' and '.join(found)}" if found else "uses another security protocol"
+    suites = [name for protocol, name in KNOWN.items() if protocol in names]
+    return f"offers {' and '.join(suites)}" if suites else "uses another security protocol"
 
 
 class _Lines(IMultiselectCommunicator):

@@ -70,13 +70,13 @@ class Needs:
         """
         seconds = limit.duration / 1000 if limit.duration > LONGEST_LIMIT else limit.duration
         if 0 < limit.data < self.data:
-            found, needed = size_text(limit.data), size_text(self.data)
+            given, needed = size_text(limit.data), size_text(self.data)
         elif 0 < seconds < self.seconds:
-            found, needed = f"{seconds:g} s", f"{self.seconds:g} s"
+            given, needed = f"{seconds:g} s", f"{self.seconds:g} s"
         else:
             return
         raise Unreachable(
-            f"the relay {relay} ends each connection after {found}, but a round needs {needed}; use one without limits"
+            f"the relay {relay} ends each connection after {given}, but a round needs {needed}; use one without limits"
         )
 
 

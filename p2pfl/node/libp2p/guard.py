@@ -67,10 +67,12 @@ def verify_version() -> None:
     Raises:
         InvalidConfig: it was not.
     """
-    found = version("libp2p")
-    if found not in KNOWN_VERSIONS:
+    installed = version("libp2p")
+    if installed not in KNOWN_VERSIONS:
         known = ", ".join(sorted(KNOWN_VERSIONS))
-        raise InvalidConfig(f"libp2p {found} is installed, but p2pfl needs {known}; run pip install libp2p=={known}")
+        raise InvalidConfig(
+            f"libp2p {installed} is installed, but p2pfl needs {known}; run pip install libp2p=={known}"
+        )
 
 
 def silence() -> None:

@@ -22,14 +22,20 @@ def explain(error: BaseException) -> str:
 
 def errno_in(error: BaseException) -> int | None:
     """Return the number of the system's error that caused an exception; None if there is none."""
-    inner = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
+    inner = _cause(error)
     number = error.errno if isinstance(error, OSError) else None
-    return number if inner is None else errno_in(inner) or number
+    if inner is None:
+        return number
+    return errno_in(inner) or number
 
 
 def objection_in(error: BaseException) -> RemoteError | None:
     """Return the error with which one end of a handshake refused the other; None if the exception has another cause."""
     if isinstance(error, RemoteError):
         return error
-    inner = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
+    inner = _cause(error)
     return None if inner is None else objection_in(inner)
+
+
+def _cause(error: BaseException) -> BaseException | None:
+    return error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__

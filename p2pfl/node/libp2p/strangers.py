@@ -27,6 +27,7 @@ class Strangers(Generic[Connection]):
 
     def __init__(self) -> None:
         self._sources: dict[str, dict[Connection, int]] = {}
+        """By source, its connections, oldest first, each with its number in the order of arrival."""
         self._numbers = itertools.count()
 
     def __len__(self) -> int:
@@ -46,18 +47,24 @@ class Strangers(Generic[Connection]):
 
     def surplus(self) -> tuple[Connection, str] | None:
         """Return a connection to close, and its source, if there are too many; else None."""
-        found = self.largest()
-        if found is None:
+        candidate = self.largest()
+        if candidate is None:
             return None
-        is_over = len(self._sources[found[1]]) > MAX_STRANGERS_FROM_ONE or len(self) > MAX_STRANGERS
-        return found if is_over else None
+        _, source = candidate
+        is_over = len(self._sources[source]) > MAX_STRANGERS_FROM_ONE or len(self) > MAX_STRANGERS
+        return candidate if is_over else None
 
     def largest(self) -> tuple[Connection, str] | None:
         """Return the oldest connection of the source with the most connections, and that source; None without any."""
         if not self._sources:
             return None
-        source, held = max(self._sources.items(), key=lambda item: (len(item[1]), -next(iter(item[1].values()))))
-        return next(iter(held)), source
+
+        def rank(source: str) -> tuple[int, int]:
+            numbers = self._sources[source].values()
+            return len(numbers), -next(iter(numbers))  # Of equally large sources, the one with the oldest connection.
+
+        source = max(self._sources, key=rank)
+        return next(iter(self._sources[source])), source
 
 
 def source_of(address: str) -> str:

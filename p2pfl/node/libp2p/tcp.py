@@ -405,10 +405,10 @@ class TcpTransport(ITransport):
         """Close an unidentified connection, after the system refused a new one; return False if there is none."""
         is_ours = error.errno == errno.EMFILE
         self._on_refused("incoming connections", f"{error.strerror}{ALLOW_MORE_FILES if is_ours else ''}")
-        found = self.strangers.largest()
-        if found is None:
+        largest = self.strangers.largest()
+        if largest is None:
             return False
-        found[0].abort()
+        largest[0].abort()
         return True
 
     def admitted(self, connection: SocketConnection) -> None:

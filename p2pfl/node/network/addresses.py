@@ -23,7 +23,9 @@ _ZONED = re.compile(r"/ip6zone/([A-Za-z0-9._-]+)(/ip6/.*)", re.DOTALL)
 _HOST_PORT = re.compile(r"(?:\[([0-9A-Fa-f:.]+)(?:%([A-Za-z0-9._-]+))?\]|([A-Za-z0-9._-]+)):([0-9]{1,5})")
 _NUMERIC = re.compile(r"(.*\.)?[0-9]+")
 _LAYERS = (["ws"], ["wss"], ["tls", "ws"], ["tls", "sni", "ws"])
+"""The protocols that may follow the port."""
 _ENDINGS: tuple[list[str], ...] = ([], ["p2p"], ["p2p", "p2p-circuit"], ["p2p", "p2p-circuit", "p2p"])
+"""What may follow those: nothing, a peer id, a relay, or a relay and a peer id."""
 
 
 @dataclass(frozen=True)
@@ -55,10 +57,16 @@ class Address:
     proxied: bool = False
 
     def __str__(self) -> str:
-        port = "" if self.kind == "dnsaddr" else f"/tcp/{self.port}{self._layers()}"
-        peer = f"/p2p/{self.peer}" if self.peer else ""
-        zone = f"/ip6zone/{self.zone}" if self.zone else ""
-        return f"{zone}/{self.kind}/{self.host}{port}{peer}{'/p2p-circuit' if self.relay else ''}"
+        text = f"/{self.kind}/{self.host}"
+        if self.zone:
+            text = f"/ip6zone/{self.zone}{text}"
+        if self.kind != "dnsaddr":
+            text += f"/tcp/{self.port}{self._layers()}"
+        if self.peer:
+            text += f"/p2p/{self.peer}"
+        if self.relay:
+            text += "/p2p-circuit"
+        return text
 
     def _layers(self) -> str:
         if not self.tls:
@@ -92,9 +100,13 @@ def parse(text: str) -> Address:
     """
     if text.startswith("wss://"):
         host = text.removeprefix("wss://").removesuffix("/")
-        return replace(_parse_host_and_port(host if _HOST_PORT.fullmatch(host) else f"{host}:443"), web=True, tls=True)
-    if not text.startswith("/"):
-        return _parse_host_and_port(text)
+        if not _HOST_PORT.fullmatch(host):
+            host += ":443"
+        return replace(_parse_host_and_port(host), web=True, tls=True)
+    return _parse_multiaddress(text) if text.startswith("/") else _parse_host_and_port(text)
+
+
+def _parse_multiaddress(text: str) -> Address:
     zoned = _ZONED.fullmatch(text)  # multiaddr 0.2 reads a zone's name as further protocols
     zone, rest = (zoned[1], zoned[2]) if zoned else ("", text)
     try:
@@ -102,33 +114,37 @@ def parse(text: str) -> Address:
     except Exception as error:  # the library raises many types
         raise InvalidConfig(f"{text!r} is not an address; {EXAMPLES}") from error
     kind, host = parts[0] if parts else ("", "")
-    has_port = kind in HOSTS and len(parts) > 1 and parts[1][0] == "tcp"
-    names = [name for name, _ in parts[2 if has_port else 1 :]]
-    layers = next((each for each in _LAYERS if names[: len(each)] == each), []) if has_port else []
-    after = names[len(layers) :]
-    if not (has_port or kind == "dnsaddr") or after not in _ENDINGS:
+    protocols = [name for name, _ in parts]
+    has_port = kind in HOSTS and protocols[1:2] == ["tcp"]
+    if has_port:
+        layers = next((each for each in _LAYERS if protocols[2 : 2 + len(each)] == each), [])
+        ending = protocols[2 + len(layers) :]
+    else:
+        layers = []
+        ending = protocols[1:]
+    if not (has_port or kind == "dnsaddr") or ending not in _ENDINGS:
         raise InvalidConfig(f"{text!r} is not a TCP address; {EXAMPLES}")
     return Address(
         kind,
         host,
         int(parts[1][1]) if has_port else 0,
         zone,
-        peer=PeerId(parts[-len(after)][1]) if after else None,
-        relay=len(after) > 1,
+        peer=PeerId(parts[-len(ending)][1]) if ending else None,
+        relay="p2p-circuit" in ending,
         web=bool(layers),
-        tls=layers not in ([], ["ws"]),
+        tls="tls" in layers or "wss" in layers,
         name=parts[3][1] if "sni" in layers else "",
     )
 
 
 def _parse_host_and_port(text: str) -> Address:
-    found = _HOST_PORT.fullmatch(text)
-    if found is None or int(found[4]) > 65535:
+    match = _HOST_PORT.fullmatch(text)
+    if match is None or int(match[4]) > 65535:
         raise InvalidConfig(f"{text!r} is not an address; {EXAMPLES}")
-    ip6 = found[1]
-    zone = found[2] or ""
-    host = found[3]
-    port = int(found[4])
+    ip6 = match[1]
+    zone = match[2] or ""
+    host = match[3]
+    port = int(match[4])
     try:
         if ip6:
             return Address("ip6", str(ipaddress.IPv6Address(ip6)), port, zone)

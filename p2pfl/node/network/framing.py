@@ -88,7 +88,7 @@ async def write_bulk(
     Args:
         lane: the lane.
         message: the message.
-        payload: of the message.
+        payload: the message's payload.
         trailer: the payload's digest; empty to compute it here if it is needed.
         version: a protocol version that the receiver understands.
 
@@ -113,8 +113,8 @@ async def read_message(
     versions: Versions = SPOKEN,
 ) -> Message | None:
     """Read a message without a payload; None if the lane was closed. See `read_bulk_header`."""
-    found = await read_bulk_header(lane, max_header, allowance, versions)
-    return None if found is None else found[0]
+    header = await read_bulk_header(lane, max_header, allowance, versions)
+    return None if header is None else header[0]
 
 
 async def read_bulk_header(

@@ -114,8 +114,8 @@ def _peer_of(name: str) -> PeerId:
 
 async def _look_up(zeroconf: Zeroconf, name: str, hint: Callable[[PeerId, str], None]) -> None:
     service = ServiceInfo(SERVICE, name)
-    found = await trio.to_thread.run_sync(service.request, zeroconf, LOOK_UP_TIMEOUT * 1000)
-    if found and service.port:
+    has_answered = await trio.to_thread.run_sync(service.request, zeroconf, LOOK_UP_TIMEOUT * 1000)
+    if has_answered and service.port:
         for scoped in service.parsed_scoped_addresses():
             ip, _, zone = scoped.partition("%")
             hint(_peer_of(name), str(Address(f"ip{ipaddress.ip_address(ip).version}", ip, service.port, zone)))

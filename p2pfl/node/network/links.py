@@ -329,10 +329,10 @@ class LinkReader:
         take = partial(self._take, link, kind is LaneKind.BULK, max_header, reading)
         while not link.is_banned:
             lane.divert(take)
-            found = await read_bulk_header(lane, max_header, link.allowance, self._versions)
-            if found is None:
+            header = await read_bulk_header(lane, max_header, link.allowance, self._versions)
+            if header is None:
                 break
-            message, is_hashed = found
+            message, is_hashed = header
             is_bulk = payload_length(message) > 0
             if is_bulk != (kind is LaneKind.BULK):
                 raise Malformed(f"sent a message of the wrong kind on its {kind} lane", link.peer)
@@ -354,10 +354,10 @@ class LinkReader:
         """Pass on the ordinary messages at the start of `data`, and return their length; `_read` gets the rest."""
         taken = 0
         while taken < len(data) and not reading.cancel_called and not link.is_banned:
-            found = first_frame(data[taken:], max_header, link.allowance, self._versions)
-            if found is None:
+            frame = first_frame(data[taken:], max_header, link.allowance, self._versions)
+            if frame is None:
                 break
-            message, payload, length = found
+            message, payload, length = frame
             if bool(payload) != is_bulk or isinstance(message, Whereabouts):
                 break
             taken += length

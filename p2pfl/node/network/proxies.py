@@ -105,11 +105,12 @@ class Proxy:
         """
         host = f"[{address.host}]" if address.kind == "ip6" else address.host
         target = f"{host}:{address.port}"
-        headers = [("Host", target)] + ([("Proxy-Authorization", self.credentials)] if self.credentials else [])
+        headers = [("Host", target)]
+        if self.credentials:
+            headers.append(("Proxy-Authorization", self.credentials))
         talk = h11.Connection(h11.CLIENT, max_incomplete_event_size=MAX_ANSWER)
-        request = (talk.send(h11.Request(method="CONNECT", target=target, headers=headers)) or b"") + (
-            talk.send(h11.EndOfMessage()) or b""
-        )
+        request = talk.send(h11.Request(method="CONNECT", target=target, headers=headers)) or b""
+        request += talk.send(h11.EndOfMessage()) or b""
         try:
             await stream.send_all(request)
             while not isinstance(event := talk.next_event(), h11.Response):

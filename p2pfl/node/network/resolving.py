@@ -113,19 +113,19 @@ class Lookup:
 
     async def _resolve_name(self, address: Address, family: int, first_done: trio.Event, is_first: bool) -> None:
         try:
-            found = await trio.socket.getaddrinfo(address.host, address.port, family, socket.SOCK_STREAM)
+            answers = await trio.socket.getaddrinfo(address.host, address.port, family, socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:  # the latter for a name that DNS cannot have
             reason = getattr(error, "strerror", None) or "it is not a host name"
             self._objections.append(f"the name {address.host} is not found: {reason}")
             self._error = NameNotFound
-            found = []
+            answers = []
         if is_first:
             first_done.set()
         else:
             with trio.move_on_after(RESOLUTION_DELAY):
                 await first_done.wait()
         kind = "ip6" if family == socket.AF_INET6 else "ip4"
-        for ip in dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in found):
+        for ip in dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in answers):
             host, _, zone = ip.partition("%")
             self._add(replace(address, kind=kind, host=host, zone=zone, name=address.name or address.host))
 
@@ -143,11 +143,11 @@ class Lookup:
             for record in list(answer)[:MAX_RESOLVED]:
                 text = b"".join(record.strings).decode("ascii", "replace")
                 try:
-                    found = parse(text.removeprefix("dnsaddr="))
+                    listed = parse(text.removeprefix("dnsaddr="))
                 except InvalidConfig:
                     continue  # for other transports, such as QUIC
-                if found.relay or found.peer in (None, self._peer):
-                    nursery.start_soon(self._resolve, found, depth - 1)
+                if listed.relay or listed.peer in (None, self._peer):
+                    nursery.start_soon(self._resolve, listed, depth - 1)
 
 
 _OTHER = {"ip4": "ip6", "ip6": "ip4"}

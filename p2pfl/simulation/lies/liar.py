@@ -84,7 +84,10 @@ class Way:
 
 def each_message(effects: Sequence[Effect], change: Callable[[Send | SendBulk], list[Effect]]) -> list[Effect]:
     """Replace each message by those that `change` returns."""
-    return [new for effect in effects for new in (change(effect) if isinstance(effect, Send | SendBulk) else [effect])]
+    changed: list[Effect] = []
+    for effect in effects:
+        changed += change(effect) if isinstance(effect, Send | SendBulk) else [effect]
+    return changed
 
 
 def resigned(liar: Liar, message: StatementMessage, content: Content) -> StatementMessage:

@@ -25,9 +25,13 @@ def send_stale(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Send messages of earlier rounds again."""
     sent = [effect for effect in effects if isinstance(effect, Send | SendBulk)]
     liar.sent.extend(sent[: OLD_MESSAGES - len(liar.sent)])
-    old = [each for each in liar.sent if isinstance(each, Send | SendBulk) and sent]
-    old = [each for each in old if each.message.round < sent[-1].message.round]
-    return [*effects, liar.draw.choice(old)] if old and liar.draw.random() < 0.5 else effects
+    if not sent:
+        return effects
+    round = sent[-1].message.round
+    old = [each for each in liar.sent if isinstance(each, Send | SendBulk) and each.message.round < round]
+    if old and liar.draw.random() < 0.5:
+        return [*effects, liar.draw.choice(old)]
+    return effects
 
 
 def send_nan(liar: Liar, effects: list[Effect]) -> list[Effect]:

@@ -42,7 +42,7 @@ def _change_computed(
 
     Args:
         liar: the peer.
-        effects: of its machine.
+        effects: what its honest machine would do.
         steps: see `p2pfl.gossip.round.context.Step`.
         change: replaces a payload.
         chunk: the only chunk to change; None for all.

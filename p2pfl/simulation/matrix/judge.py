@@ -63,9 +63,10 @@ class RevealedOnce(Check):
                 raise InvariantViolated(f"{step.peer.name} unmasks in round {content.round} before a certificate")
             members = self._witness.enrollments[content.session].members
             dropped = len(members) - len(survivors)
-            if isinstance(content, Reveal) and (
-                bool(content.seed) != (statement.signer in survivors) or len(content.pairs) not in (0, dropped)
-            ):
+            if not isinstance(content, Reveal):
+                continue
+            # A survivor reveals its own seed, and a pair's secret only for members that dropped out.
+            if bool(content.seed) != (statement.signer in survivors) or len(content.pairs) not in (0, dropped):
                 raise InvariantViolated(f"{step.peer.name} reveals both kinds, or of another sum, in {content.round}")
 
     def disk_lost(self, peer: PeerView) -> None:
@@ -159,24 +160,39 @@ class Judge:
             raise InvariantViolated(f"{who}: the record does not mention {sorted(unnamed)}")
         if record.round >= self.case.rounds:
             return  # Later rounds average earlier averages; `AveragesComputed` checks those.
+        self._verify_chunks(place, record, base, survivors)
+
+    def _verify_chunks(self, place: int, record: RoundEnded, base: Vector, survivors: tuple[int, ...]) -> None:
+        """Check that each chunk of an average is the survivors' sum, unless a fault explains that it is lost."""
+        session = bytes.fromhex(record.evidence)
         members = self.witness.enrollments[session].members
-        added = 2**31 if self.plan.lie == "overflow" and not self.network.faults.liars.isdisjoint(survivors) else 0
+        liars = self.network.faults.liars
+        added = 2**31 if self.plan.lie == "overflow" and not liars.isdisjoint(survivors) else 0
         right = integer_average([self.witness.contributions[session, each] for each in survivors], len(members), added)
-        lost = {victim.place for victim in self.victims} | self.network.faults.liars
+        lost = {victim.place for victim in self.victims} | liars
         too_many_lost = len(members) - len(lost & set(members)) < votes_needed(len(members))
-        may_be_partial = place in lost or self.plan.lie in (*TO_HALF, "double") or too_many_lost
-        may_be_partial = may_be_partial or self._is_unprovable(survivors)
+        may_lose_any = (
+            place in lost or self.plan.lie in (*TO_HALF, "double") or too_many_lost or self._is_unprovable(survivors)
+        )
         for chunk in range(len(members)):
             part = slice(*bounds(len(base), len(members), chunk))
             if base[part].tobytes() == right[part].tobytes():
                 continue
-            # The deputy of a dead aggregator may be too late, and nobody replaces a signed result that is wrong. Who
-            # contradicts an aggregator is its deputy, whose sum of the chunk does not count either.
-            is_contradicted = self.plan.lie in ("accuse", "rival", "deny", "frame")
-            holders = {members[chunk], *([members[(chunk + 1) % len(members)]] if is_contradicted else [])}
-            holders |= {members[chunk - 1]} if self.plan.lie == "starve" else set()
-            if record.outcome != "partial" or not (may_be_partial or holders & lost):
+            may_be_lost = may_lose_any or self._can_lose(chunk, members) & lost
+            if record.outcome != "partial" or not may_be_lost:
+                who = f"{self._name(place)} in round {record.round}"
                 raise InvariantViolated(f"{who}: chunk {chunk} is not the survivors' sum")
+
+    def _can_lose(self, chunk: int, members: tuple[int, ...]) -> set[int]:
+        """Return the members whose failure or lie may cost a chunk."""
+        # The deputy of a dead aggregator may be too late, and nobody replaces a signed result that is wrong.
+        causes = {members[chunk]}
+        # Who contradicts an aggregator is its deputy, whose sum of the chunk does not count either.
+        if self.plan.lie in ("accuse", "rival", "deny", "frame"):
+            causes.add(members[(chunk + 1) % len(members)])
+        if self.plan.lie == "starve":
+            causes.add(members[chunk - 1])
+        return causes
 
     def _is_unprovable(self, survivors: tuple[int, ...]) -> bool:
         """Return whether two survivors do not help with the check, so that right sums may not count.
@@ -226,9 +242,12 @@ class Judge:
         survivors = self.witness.certificate(session) or ()
         places = [victim.place for victim in self.victims]
         outcomes = set(LIARS_OUTCOMES[self.plan.lie]) if self.plan.lie else set[str]()
-        outcomes |= {"void"} if self.plan.lie in VOID_BESIDE_A_DEATH else set()
-        outcomes |= {"late"} if self.plan.lie in DISPUTING else set()  # `_verify_absent` allows that for one member
-        outcomes |= {"partial", "void"} if self._is_unprovable(survivors) else set()
+        if self.plan.lie in VOID_BESIDE_A_DEATH:
+            outcomes.add("void")
+        if self.plan.lie in DISPUTING:
+            outcomes.add("late")  # `_verify_absent` allows that for one member
+        if self._is_unprovable(survivors):
+            outcomes |= {"partial", "void"}
         for levels in product(*(self._levels(session, victim) for victim in self.victims)):
             lost = {who: level for who, level in zip(places, levels, strict=True) if level is not None}
             state = members, survivors, self.min_survivors, self.plan.members, lost
@@ -265,8 +284,8 @@ class Judge:
                 raise InvariantViolated(f"{self._name(place)}: {reason}, though it was lost in {stage}")
         wrong = set(self._places(record.absent)) & set(self.spared)
         # Beside a missing acknowledgement, one of two members that contradict each other is left out.
-        left_out = bool(self.victims) and self.plan.lie in DISPUTING
-        if len(wrong) > left_out and self.plan.lie not in TO_HALF and not self._enrolled_twice():
+        allowed = 1 if self.victims and self.plan.lie in DISPUTING else 0
+        if len(wrong) > allowed and self.plan.lie not in TO_HALF and not self._enrolled_twice():
             raise InvariantViolated(f"{self._name(place)}: {sorted(wrong)} absent, though they did not fail")
 
     def _verify_end(self) -> None:

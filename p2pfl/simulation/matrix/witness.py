@@ -80,9 +80,10 @@ class Witness:
         if is_second is None:
             return self.certificate(session, is_second=True) or self.certificate(session, is_second=False)
         members = self.enrollments[session].members if session in self.enrollments else ()
+        votes = self.second_votes if is_second else self.votes
         sets = [
             survivors
-            for survivors, signers in (self.second_votes if is_second else self.votes).get(session, {}).items()
+            for survivors, signers in votes.get(session, {}).items()
             if members and len(signers & set(members)) >= votes_needed(len(members))
         ]
         if len(sets) > 1:

@@ -42,11 +42,13 @@ class Adoption:
         if not lacking or not self.context.is_checked or self.context.lacks_base(self.enrolled):
             return
         signed = self.context.statements.of(Adopted, self.enrolled.id)
-        backed = {(who, each) for who, said in signed.items() for each in self._checked_by(who, said)}
+        backed = {(who, result) for who, said in signed.items() for result in self._checked_by(who, said)}
         # Only who adopts a sum vouches for the length of the updates in it.
         if self.context.is_recounted and not self.context.terms.max_update:
-            backed |= {each for chunk in lacking for each in self._computed(chunk)}
-        for (chunk, digest), count in sorted(Counter(each for _, each in backed).items()):
+            for chunk in lacking:
+                backed.update(self._computed(chunk))
+        backers = Counter(result for _, result in backed)
+        for (chunk, digest), count in sorted(backers.items()):
             # False witnesses: colluders alone cannot settle a result.
             if count > self.context.terms.colluders and chunk in lacking and self._lacks(chunk):
                 self._check.settle(chunk, digest)
@@ -56,20 +58,26 @@ class Adoption:
         for each in self._check.results_of(chunk):
             yield each.signer, (chunk, said_as(Result, each).digest)
         # What others found of a result in doubt is the business of `recount`.
-        doubted = self.holdings.result_digests()[chunk], self._check.doubts.get(chunk, (None, None))[1]
+        _, doubted_run = self._check.doubts.get(chunk, (None, None))
+        held = self.holdings.result_digests()[chunk]
         for run, kind in enumerate(RECOUNTS):
             for who, said in self.context.statements.of(kind, self.enrolled.id).items():
-                right = (each for each in said.digests[chunk : chunk + 1] if any(each) and (each, run) != doubted)
-                yield from ((who, (chunk, each)) for each in right)
+                digest = said.digests[chunk] if chunk < len(said.digests) else b""
+                is_doubted = digest == held and run == doubted_run
+                if any(digest) and not is_doubted:  # Zeros stand for a result that the member did not find right.
+                    yield who, (chunk, digest)
 
     def _lacks(self, chunk: int) -> bool:
+        """Return whether this peer has no result of a chunk that counts, and would take the one that others back."""
         holdings = self.holdings
+        if chunk in holdings.results or chunk in holdings.decoding:
+            return False
+        if chunk in holdings.verdicts:
+            return holdings.is_lost(chunk)
         is_overdue = not holdings.has_result(chunk) and chunk in holdings.spare
-        is_open = self.is_signed or is_overdue or chunk in holdings.refuted or chunk in self._check.doubts
+        is_disputed = chunk in holdings.refuted or chunk in self._check.doubts
         # A false challenge for this peer alone would hold up its check until the others are rounds ahead.
-        is_open = is_open or self._check.lacks_challenges(chunk)
-        verdict = holdings.verdicts.get(chunk, Verdict.LOST if is_open else None)
-        return verdict is Verdict.LOST and chunk not in holdings.results and chunk not in holdings.decoding
+        return self.is_signed or is_overdue or is_disputed or self._check.lacks_challenges(chunk)
 
     def _checked_by(self, who: int, said: Adopted) -> list[tuple[int, bytes]]:
         """Return the chunks that a member has checked and adopted, each with the digest of its result.
@@ -80,7 +88,7 @@ class Adoption:
             challenge = self.context.statements.of(kind, self.enrolled.id).get(who)
             if challenge is not None and results_digest(challenge.digests) == said.results:
                 named = enumerate(challenge.digests)
-                return [each for each in named if any(each[1]) and not said.unchecked >> each[0] & 1]
+                return [(chunk, digest) for chunk, digest in named if any(digest) and not said.unchecked & (1 << chunk)]
         return []
 
     # What this peer adopted

@@ -78,9 +78,9 @@ class Check:
         self._rivals: dict[int, Statement] = {}
         """By chunk, a signed result that contradicts the one that is held."""
         self.doubts: dict[int, tuple[int, int]] = {}
-        """By chunk whose result checksums did not settle, its signer and the run; `recount` decides on these."""
+        """The chunks that checksums did not settle, each with its signer and the run; `recount` decides on these."""
         self.contradicted: set[int] = set()
-        """The chunks among them whose result checksums or witnesses contradict: somebody has lied."""
+        """Those of them whose result is contradicted by checksums or witnesses: somebody has lied."""
         self.withheld: set[int] = set()
         """The chunks among them whose check lacks only the signer's own part."""
         self._of_results: dict[tuple[int, int], bytes] = {}
@@ -98,10 +98,14 @@ class Check:
         held = self.context.statements.of(Result, content.session).get(content.chunk)
         signed = self.context.statements.signed(Result, content.session).get(content.chunk)
         is_spare = self.context.is_recounted and signed is not None and signed.signer != signer
-        is_other = held is not None and held.digest != content.digest if is_spare else self._is_rival(content, held)
-        return signer in self.enrolled.holders(content.chunk) and is_other
+        if signer not in self.enrolled.holders(content.chunk):
+            return False
+        if is_spare:  # The other holder's result is kept in reserve, whatever has been decided; see `add_rival`.
+            return held is not None and held.digest != content.digest
+        return self._is_rival(content, held)
 
     def _is_rival(self, content: Result, held: Result | None) -> bool:
+        """Return whether a result differs from the one that is held, while nothing is decided on its chunk."""
         decided = self.holdings.verdicts, self.holdings.refuted, self.doubts
         is_settled = any(content.chunk in each for each in decided)
         return self._run == 0 and not is_settled and held is not None and held.digest != content.digest
@@ -139,13 +143,14 @@ class Check:
         """Give up results that are contradicted. Who is right comes out when the deputy's result is checked."""
         context = self.context
         session = self.enrolled.id
-        effects = list[Effect]()
+        effects: list[Effect] = []
         for chunk, rival in self._rivals.items():
             said = said_as(Result, rival)
             held = context.statements.signed(Result, session).get(chunk)
             if held is None or not self._is_rival(said, said_as(Result, held)):
                 continue
-            if held.signer != rival.signer == self.enrolled.holders(chunk)[0]:
+            aggregator = self.enrolled.holders(chunk)[0]
+            if rival.signer == aggregator and held.signer != aggregator:  # The deputy's result is here already.
                 self._note(chunk, Refuted(rival.signer, said.digest, held.signer), rival)
                 continue
             effects += self._refute(chunk, rival.signer)
@@ -161,7 +166,7 @@ class Check:
         """Send results to members whose challenge names others, so that all know of both or of none."""
         context = self.context
         session = self.enrolled.id
-        effects = list[Effect]()
+        effects: list[Effect] = []
         results = context.statements.signed(Result, session)
         digests = self.holdings.result_digests()
         for who, challenge in context.statements.of(CHALLENGES[0], session).items():
@@ -201,11 +206,13 @@ class Check:
             return []
         self._masked = masked
         self._is_in_sum = is_in_sum if context.masks is None else masked is not None
-        self._began_at = deadlines.now if self._began_at is None else self._began_at
+        if self._began_at is None:
+            self._began_at = deadlines.now
         effects = [*self._take_rivals(), *self._show_rivals()]
         if self._pending is None:
             due = set(holdings.chunks) - holdings.verdicts.keys() - self.doubts.keys()
-            due = due - holdings.refuted.keys() if self._run == 0 else due
+            if self._run == 0:  # What replaces a refuted result is checked in the second run.
+                due -= holdings.refuted.keys()
             # Fitted result: a signer that knew the challenge first could make a false sum pass.
             if not due <= holdings.unchecked.keys() and not deadlines.is_over(Wait.RESULTS) and not is_hopeless():
                 return effects
@@ -242,7 +249,7 @@ class Check:
 
     def _end_run(self) -> None:
         if self._run + 1 < len(CHALLENGES):
-            self._run = self._run + 1
+            self._run += 1
             self._pending = None
             self._checksums = {}
             self._signers = {}
@@ -272,7 +279,7 @@ class Check:
     def _multiply(self) -> list[Effect]:
         """Multiply chunks with the random words, as soon as these are known."""
         context = self.context
-        effects = list[Effect]()
+        effects: list[Effect] = []
         for chunk in sorted(self.pending - self._signers.keys()):
             drawn = self._drawn(chunk, self._run)
             if drawn is None and not self._is_in_sum:
@@ -284,7 +291,8 @@ class Check:
             key, signer = drawn
             if self.holdings.awaits_center():
                 continue
-            self._signers[chunk], size = signer, 2 * self.holdings.unchecked[chunk].nbytes
+            self._signers[chunk] = signer
+            size = 2 * self.holdings.unchecked[chunk].nbytes
             effects.append(Compute(context.key(MULTIPLY[self._run], chunk), self._work(chunk, key, signer), size))
         return effects
 
@@ -300,8 +308,11 @@ class Check:
         if context.terms.takes_median:
             return lambda: (b"", b"", b"")  # It is not linear, so members compute it again.
         is_witness = holdings.other_holder(chunk, signer) == context.terms.me and holdings.is_whole(chunk, signer)
-        uploads = holdings.sent.get(chunk), holdings.uploads[chunk, signer][0] if is_witness else None
-        return partial(plain_sum.multiply, self.enrolled.format, chunk, len(self._survivors), key, result, *uploads)
+        own = holdings.sent.get(chunk)
+        witnessed = holdings.uploads[chunk, signer][0] if is_witness else None
+        return partial(
+            plain_sum.multiply, self.enrolled.format, chunk, len(self._survivors), key, result, own, witnessed
+        )
 
     @property
     def _bits(self) -> int | None:
@@ -397,44 +408,51 @@ class Check:
 
     def _judge(self) -> list[Effect]:
         """Compare the checksums, and decide on each chunk as far as possible; on all once the time is over."""
+        is_over = self._is_time_over()
+        effects: list[Effect] = []
+        for chunk in sorted(self.pending):
+            effects += self._judge_chunk(chunk, is_over=is_over)
+        return effects
+
+    def _is_time_over(self) -> bool:
+        """Return whether checksums that are still missing are waited for no more."""
+        kind = CHECKSUMS[self._run]
+        has_spoken = not self._is_in_sum or self._has_signed(kind)
+        if self.context.deadlines.is_over(Wait.VERDICTS, self._run):
+            return True
+        return has_spoken and (
+            self._are_silent_gone(Wait.TELLERS_GONE, kind)
+            or self._have_others_adopted()
+            or self._do_others_compare(kind)
+        )
+
+    def _judge_chunk(self, chunk: int, *, is_over: bool) -> list[Effect]:
         context = self.context
         session = self.enrolled.id
-        kind = CHECKSUMS[self._run]
-        effects = list[Effect]()
-        has_spoken = not self._is_in_sum or self._has_signed(kind)
-        is_over = context.deadlines.is_over(Wait.VERDICTS, self._run) or (
-            has_spoken
-            and (
-                self._are_silent_gone(Wait.TELLERS_GONE, kind)
-                or self._have_others_adopted()
-                or self._do_others_compare(kind)
-            )
-        )
-        results = context.statements.signed(Result, session)
-        for chunk in sorted(self.pending):
-            signer = self._signers.get(chunk, results[chunk].signer)
-            said: Mapping[int, Products] = context.statements.of(
-                CHECKSUMS[-1] if chunk in self._of_second_run else kind, session
-            )
-            checksum = self._checksums[chunk][2] if chunk in self._checksums else None
-            other = self.holdings.other_holder(chunk, signer)
-            judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, checksum)
-            is_open = judged == (Verdict.INCOMPLETE, True)
-            if is_open and other in self._survivors and other not in said and not is_over:
-                continue  # it may say that it does not have the signer's upload
-            if is_open or (judged is None and is_over):
-                is_own = is_own_part_missing(chunk, signer, other, self._survivors, said)
-                effects += self._leave_open(chunk, is_signers_fault=is_own and not self._is_excused(signer, other))
-            elif judged == (Verdict.UNBOUND, True) and context.is_recounted:
-                self.doubts[chunk] = signer, self._run
-            elif judged is not None and judged[1]:
-                self.close(chunk, judged[0])
-            elif judged is not None and (context.is_recounted or context.are_uploads_shown):
-                self.doubts[chunk] = signer, self._run
-                self.contradicted.add(chunk)
-            elif judged is not None:
-                effects += self._refute(chunk)
-        return effects
+        signer = self._signers.get(chunk, context.statements.signed(Result, session)[chunk].signer)
+        kind = CHECKSUMS[-1] if chunk in self._of_second_run else CHECKSUMS[self._run]
+        said: Mapping[int, Products] = context.statements.of(kind, session)
+        checksum = self._checksums[chunk][2] if chunk in self._checksums else None
+        other = self.holdings.other_holder(chunk, signer)
+        judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, checksum)
+        if judged is None or judged == (Verdict.INCOMPLETE, True):
+            # The other holder may still say that it does not have the signer's upload.
+            awaits_other = other in self._survivors and other not in said
+            if not is_over and (judged is None or awaits_other):
+                return []
+            is_own = is_own_part_missing(chunk, signer, other, self._survivors, said)
+            return self._leave_open(chunk, is_signers_fault=is_own and not self._is_excused(signer, other))
+        verdict, is_right = judged
+        if is_right and verdict is Verdict.UNBOUND and context.is_recounted:
+            self.doubts[chunk] = signer, self._run  # The signer could have hidden an error in its own checksum.
+        elif is_right:
+            self.close(chunk, verdict)
+        elif context.is_recounted or context.are_uploads_shown:
+            self.doubts[chunk] = signer, self._run  # The uploads will show whether the sum or a checksum is false.
+            self.contradicted.add(chunk)
+        else:
+            return self._refute(chunk)
+        return []
 
     def passes_late(self, chunk: int) -> bool:
         """Return whether checksums that came after the deadline show that a result in doubt is the sum."""
@@ -455,9 +473,8 @@ class Check:
         """Return whether a signer may be honest, although only its own checksum is missing.
 
         A signer whose checksum nobody else tells may have died. If the other holder lacks its upload, its death
-        explains
-        nothing: a liar could leave just after it signed. But a holder that lacks the uploads of more members than may
-        collude has a problem of its own.
+        explains nothing: a liar could leave just after it signed. But a holder that lacks the uploads of more members
+        than may collude has a problem of its own.
         """
         context = self.context
         if other is not None and is_bound(self._survivors, signer, other):
@@ -495,10 +512,12 @@ class Check:
 
     def close(self, chunk: int, verdict: Verdict) -> None:
         """Keep a verdict, and let the result be decoded."""
-        holdings, (signer, _) = self.holdings, self.doubts.pop(chunk, (-1, 0))
+        holdings = self.holdings
+        doubt = self.doubts.pop(chunk, None)
         if holdings.is_lost(chunk) and verdict is not Verdict.SETTLED:
             return  # The sum may be right, but an update in it is too long.
-        if signer >= 0 and chunk in self.contradicted:  # Somebody signed wrong checksums, which the record says.
+        if doubt is not None and chunk in self.contradicted:  # Somebody signed wrong checksums, which the record says.
+            signer, _ = doubt
             signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
             holdings.refuted.setdefault(chunk, Refuted(signer, b"" if signed is None else signed.digest))
         holdings.verdicts[chunk] = verdict
@@ -580,11 +599,11 @@ class Check:
     @property
     def summary(self) -> str:
         """The worst verdict, after `refuted` if a result was refuted."""
-        found = set(self.holdings.verdicts.values())
+        verdicts = set(self.holdings.verdicts.values())
         if not self.is_over:
             is_replaced = self.holdings.refuted.keys() <= self.holdings.verdicts.keys()
-            found.add(Verdict.LOST if self.context.is_recounted and not is_replaced else Verdict.INCOMPLETE)
-        worst = next(each for each in reversed(Verdict) if each in found)
+            verdicts.add(Verdict.LOST if self.context.is_recounted and not is_replaced else Verdict.INCOMPLETE)
+        worst = next(each for each in reversed(Verdict) if each in verdicts)
         is_refuted = any(not each.is_unchecked for each in self.holdings.refuted.values())
         return f"refuted, {worst}" if is_refuted else str(worst)
 

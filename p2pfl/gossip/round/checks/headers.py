@@ -60,7 +60,7 @@ class HeaderCheck:
             self.are_right = self._is_sum_possible([headers[who] for who in survivors], masks)
         if self.are_right:
             return []
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if context.terms.me not in context.statements.of(Opening, session):
             effects += context.state(self._secrets.open_headers())
             # A member may have signed other headers for others.
@@ -97,7 +97,8 @@ class HeaderCheck:
         if context.terms.me in context.statements.of(SecondVote, session):
             return []
         deals = context.statements.of(Deal, session)
-        opened = dict[tuple[int, int], tuple[bytes, bytes]]()
+        # By pair of members, in both orders: their header key, and the hash of their pair key.
+        opened: dict[tuple[int, int], tuple[bytes, bytes]] = {}
         for who, opening in context.statements.of(Opening, session).items():
             # Framing: an opening counts only from its owner, and only as far as it matches the owner's commitments.
             if opening.owner == who and who in deals:  # others of the group may sign one, too

@@ -46,7 +46,7 @@ def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes
     """Return whether the members of a session have the base in common from which updates are measured.
 
     Args:
-        context: of the round.
+        context: what the round's stages share.
         enrolled: the session.
         bases: by member, the digest of the base that its advert names.
     """
@@ -66,17 +66,18 @@ class Lengths:
         """Begin to measure.
 
         Args:
-            context: of the round.
+            context: what the round's stages share.
             masks: how vectors are masked.
-            holdings: of the session.
+            holdings: the session's payloads.
             certificate: who is in the sum.
-            secrets: this peer's; None if it only follows the session. Then it relies on what the members sign.
+            secrets: this peer's secrets; None if it only follows the session. Then it relies on what the members sign.
         """
         self.context = context
         self.holdings = holdings
         self.enrolled = certificate.enrolled
         self.survivors = certificate.survivors
-        self.is_open = holdings.are_held_back = True
+        self.is_open = True
+        holdings.are_held_back = True
         self._masks = masks
         self._secrets = secrets if holdings.is_member else None
         self._certificate = certificate
@@ -99,16 +100,15 @@ class Lengths:
         """
         if not self.is_open:
             return []
-        found = Mismatch(self.context.terms.round, self.enrolled.id, self.enrolled.members)
-        if [*self.context.statements.of(Mismatch, self.enrolled.id).values()].count(
-            found
-        ) > self.context.terms.colluders:
-            return [*self.context.state(found), *self._fail()]  # one of those who found a lie is honest
+        mismatch = Mismatch(self.context.terms.round, self.enrolled.id, self.enrolled.members)
+        signed = list(self.context.statements.of(Mismatch, self.enrolled.id).values())
+        if signed.count(mismatch) > self.context.terms.colluders:
+            return [*self.context.state(mismatch), *self._fail()]  # one of those who found a lie is honest
         if self._secrets is None or self.context.named is None or (are_final and not are_unmasked):
             return self._rely_on_members(are_final=are_final)
         if not are_unmasked:
             return []
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if not self._key:
             effects += self._begin(self._secrets, self.context.named, masked)
         effects += self._project_sums()
@@ -139,40 +139,40 @@ class Lengths:
         every = self.holdings.chunks
 
         def projected() -> tuple[list[Words], bytes]:
-            found = list[Words]()
+            projections: list[Words] = []
             for chunk in every:
                 own, common = (partial(each.block_into, chunk, masks=()) for each in (masked, plain))
-                found.append(project(suite, layout, chunk, key, [(1, own), (-1, common)]))
-            return found, b""
+                projections.append(project(suite, layout, chunk, key, [(1, own), (-1, common)]))
+            return projections, b""
 
         return [Compute(context.key(Step.PROJECT), projected, base.nbytes)]
 
-    def projected(self, chunk: int | None, found: Words | list[Words], digest: bytes) -> list[Effect]:
-        """Take a projection: of the result of a chunk with this digest; or without a chunk, of all own ones, to sign.
+    def projected(self, chunk: int | None, projections: Words | list[Words], digest: bytes) -> list[Effect]:
+        """Take the projection of a chunk's result with this digest. If `chunk` is None, sign those of the own update.
 
-        These are signed once, because second ones, after another vote, would look like a lie. And they are signed only
-        if it is certain that the vector was still the one that was uploaded. If an average was written over it
-        meanwhile, nobody knows what was projected.
+        The own projections are signed once, because second ones, after another vote, would look like a lie. And they
+        are signed only if it is certain that the vector was still the one that was uploaded. If an average was written
+        over it meanwhile, nobody knows what was projected.
         """
         context = self.context
         session = self.enrolled.id
         holdings = self.holdings
-        if not isinstance(found, list):
+        if not isinstance(projections, list):
             if chunk is not None and self._sums.get(chunk, (b"",))[0] == digest:
-                self._sums[chunk] = digest, found
+                self._sums[chunk] = digest, projections
             return []
         is_signed = context.terms.me in context.statements.signed(Projection, session)
-        if is_signed or holdings.results or holdings.decoding or length(add_up(found)) > self._longest:
+        if is_signed or holdings.results or holdings.decoding or length(add_up(projections)) > self._longest:
             return []
         return context.state(
-            Projection(context.terms.round, session, tuple(each.astype("<u4").tobytes() for each in found))
+            Projection(context.terms.round, session, tuple(each.astype("<u4").tobytes() for each in projections))
         )
 
     # The sum
 
     def _project_sums(self) -> list[Effect]:
         """Project the results that are here, less the base of each survivor."""
-        effects = list[Effect]()
+        effects: list[Effect] = []
         digests = self.holdings.result_digests()
         base = self._base
         for chunk, payload in self.holdings.unchecked.items():
@@ -195,7 +195,7 @@ class Lengths:
         session = self.enrolled.id
         if not kept:
             return self._fail()
-        told = dict[int, Words]()
+        told: dict[int, Words] = {}
         for who, said in context.statements.of(Projection, session).items():
             if who not in self.survivors or len(said.projections) != len(self.holdings.chunks):
                 continue

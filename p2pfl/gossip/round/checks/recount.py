@@ -1,6 +1,6 @@
 """Recount: compare a result with the uploads, if checksums did not show that it is the sum.
 
-Products are missing if a survivor dies, and the signer's own checksum proves little if nobody else has its upload. An
+Checksums are missing if a survivor dies, and the signer's own checksum proves little if nobody else has its upload. An
 aggregator that lies could wait for that. So the next members after the signer request all uploads of the chunk. They
 must add up to the result. If one upload is gone with its sender, the result less the others must be what that sender
 had committed to. A result counts once more members than may collude, its signer among them, stand for it.
@@ -41,12 +41,12 @@ class Recount:
         self.enrolled = certificate.enrolled
         self.survivors = certificate.survivors
         self._check = check
-        self._found: dict[tuple[int, int], bool | None] = {}
+        self._is_right: dict[tuple[int, int], bool | None] = {}
         """By run and chunk that this peer compares, whether the result is right; None while that is computed."""
         self._false: set[tuple[int, int]] = set()
-        """The same for results that this peer has found not to be the sum."""
+        """Run and chunk of the results that this peer has found not to be the sum."""
         self._unchecked: set[tuple[int, int]] = set()
-        """The same for results that this peer could not compare; see `p2pfl.core.statements.Recount`."""
+        """Run and chunk of the results that this peer could not compare; see `p2pfl.core.statements.Recount`."""
         self._since: dict[tuple[int, int], float] = {}
         """By run and chunk, since when this peer waits for uploads in the clear."""
 
@@ -57,7 +57,7 @@ class Recount:
             masks: to take off the survivors' sum; None until they are known, and for a peer that is not in the session.
             own_chunk: puts this peer's own chunk of this number among the uploads.
         """
-        effects = list[Effect]()
+        effects: list[Effect] = []
         for run in range(len(RECOUNTS)):
             signers = {chunk: signer for chunk, (signer, of_run) in self._check.doubts.items() if of_run == run}
             if not signers or not self._check.is_judged(run):
@@ -67,9 +67,9 @@ class Recount:
             # A silent liar can seem gone to this peer alone. The others compare only when their check has timed out.
             ahead = self.context.deadlines.left(Wait.VERDICTS, run) if self.context.terms.guards.keeps_step else 0.0
             self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, ahead + 6 * stage, 2, run)
-            if self._check.contradicted and self.context.traffic.may_answer(
-                (self.context.terms.me, "products"), self.context.deadlines.now, stage
-            ):
+            key = self.context.terms.me, "checksums"
+            # A liar may have told members different checksums, which convicts it once somebody holds both.
+            if self._check.contradicted and self.context.traffic.may_answer(key, self.context.deadlines.now, stage):
                 effects += self.context.show((*CHALLENGES, *CHECKSUMS), self.enrolled.id, self.survivors)
             if masks is not None:
                 mine = [chunk for chunk in signers if self.context.terms.me in self._recounters(chunk, run)]
@@ -90,12 +90,14 @@ class Recount:
         """
         terms = self.context.terms
         own = [chunk for chunk in chunks if terms.guards.keeps_step and self._signed(chunk).signer == terms.me]
-        self._found |= dict.fromkeys([(run, chunk) for chunk in own], True)
+        self._is_right |= dict.fromkeys([(run, chunk) for chunk in own], True)
         return own
 
     def _silent(self, chunk: int, run: int) -> set[int]:
-        """Return the survivors but for the signer that took no part in the check of a result."""
-        statements, session, (signer, _) = self.context.statements, self.enrolled.id, self._check.doubts[chunk]
+        """Return the survivors that took no part in the check of a result; never its signer."""
+        statements = self.context.statements
+        session = self.enrolled.id
+        signer, _ = self._check.doubts[chunk]
         result = statements.of(Result, session)[chunk]
         said = statements.of(CHECKSUMS[run], session)
         challenges = statements.of(CHALLENGES[run], session).items()
@@ -116,8 +118,10 @@ class Recount:
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
         told = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
-        is_one_lost = not self.context.terms.guards.keeps_step and not silent <= told
-        return tuple(following[: 2 * self._needed - is_one_lost])
+        count = 2 * self._needed
+        if not self.context.terms.guards.keeps_step and not silent <= told:
+            count -= 1
+        return tuple(following[:count])
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:
         """Return whether two other survivors died before their checksums, or are excluded. Being ahead is no death."""
@@ -133,9 +137,11 @@ class Recount:
     def _witnesses(self, chunk: int) -> list[Statement]:
         """Return the statements of those who have found a chunk's result false."""
         result = self._signed(chunk)
-        found = self.context.statements.signed(FalseSum, self.enrolled.id).items()
+        testimonies = self.context.statements.signed(FalseSum, self.enrolled.id).items()
         return [
-            each for who, each in found if who != result.signer and said_as(FalseSum, each).digest == result.digest()
+            each
+            for who, each in testimonies
+            if who != result.signer and said_as(FalseSum, each).digest == result.digest()
         ]
 
     def _testify(self, chunk: int, run: int) -> list[Effect]:
@@ -162,7 +168,7 @@ class Recount:
         context = self.context
         holdings = self.holdings
         enrolled = self.enrolled
-        if (run, chunk) in self._found or self._signed(chunk).signer == context.terms.me:
+        if (run, chunk) in self._is_right or self._signed(chunk).signer == context.terms.me:
             return []
         if chunk not in holdings.recounting:
             holdings.recounting.add(chunk)
@@ -180,12 +186,12 @@ class Recount:
         if len(missing) > 1 and is_awaited and not context.deadlines.is_over(Wait.RECOUNT, run):
             return []
         committed = context.statements.of(Commitments, enrolled.id)
-        if len(missing) > 1 or not missing <= committed.keys():
+        if len(missing) > 1 or not missing <= committed.keys():  # Only one upload can be inferred from the others.
             if self._check.doubts[chunk][0] not in missing:
                 self._unchecked.add((run, chunk))
             self._end(chunk, run, is_right=False)
             return []
-        self._found[run, chunk] = None
+        self._is_right[run, chunk] = None
         terms = context.masks.of(enrolled.base)
         layout = Layout(context.terms.parameters, len(enrolled.aggregators), terms.bits)
         result = np.asarray(holdings.unchecked[chunk], np.uint8)
@@ -203,15 +209,17 @@ class Recount:
         terms = self.context.terms
         deadlines = self.context.deadlines
         if uploads := holdings.plain_uploads(chunk):
-            self._found[run, chunk] = None
+            self._is_right[run, chunk] = None
             result = holdings.unchecked[chunk]
             task = partial(is_result, self.enrolled.format, chunk, result, uploads, takes_median=terms.takes_median)
             return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
         since = self._since.setdefault((run, chunk), deadlines.now)
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if deadlines.now < since + deadlines.patience.seconds:
             return []
-        for who in sorted({each.signer for each in (self._signed(chunk), *self._witnesses(chunk)[:1])} - {terms.me}):
+        # The signer holds all uploads, and so does a witness against it.
+        holders = {each.signer for each in (self._signed(chunk), *self._witnesses(chunk)[:1])}
+        for who in sorted(holders - {terms.me}):
             is_due = context.traffic.may_answer((who, "ask", chunk), deadlines.now, deadlines.patience.seconds)
             if is_due and who not in context.traffic.coming and (chunk, who) not in holdings.answered:
                 holdings.asked.add((chunk, who))
@@ -226,7 +234,7 @@ class Recount:
         self._end(chunk, run, is_right=is_right)
 
     def _end(self, chunk: int, run: int, *, is_right: bool) -> None:
-        self._found[run, chunk] = is_right
+        self._is_right[run, chunk] = is_right
         self.holdings.recounting.discard(chunk)
         if is_right or chunk not in self.enrolled.own_chunks:  # else this peer may have to sum them
             self.holdings.forget_uploads(chunk)
@@ -236,12 +244,12 @@ class Recount:
         context = self.context
         session = self.enrolled.id
         kind = RECOUNTS[run]
-        is_done = all(self._found.get((run, chunk)) is not None for chunk in mine)
-        is_late = context.deadlines.is_over(Wait.RECOUNT, run) and None not in self._found.values()
+        is_done = all(self._is_right.get((run, chunk)) is not None for chunk in mine)
+        is_late = context.deadlines.is_over(Wait.RECOUNT, run) and None not in self._is_right.values()
         if not mine or not (is_done or is_late) or context.terms.me in context.statements.of(kind, session):
             return []
         digests = enumerate(self.holdings.result_digests())
-        right = tuple(each if self._found.get((run, chunk)) else bytes(DIGEST_BYTES) for chunk, each in digests)
+        right = tuple(each if self._is_right.get((run, chunk)) else bytes(DIGEST_BYTES) for chunk, each in digests)
         unchecked = sum(1 << chunk for of_run, chunk in self._unchecked if of_run == run)
         return context.state(kind(context.terms.round, session, right, unchecked))
 
@@ -259,7 +267,7 @@ class Recount:
         judges = set(self.enrolled.members) - {self._signed(chunk).signer}
         others = {who: each for who, each in said.items() if who in judges}
         agree = {who for who, each in others.items() if each.digests[chunk : chunk + 1] == (digest,)}
-        unsure = {who for who, each in others.items() if each.unchecked >> chunk & 1}
+        unsure = {who for who, each in others.items() if each.unchecked & (1 << chunk)}
         witnesses = self._witnesses(chunk)
         is_over = context.deadlines.is_over(Wait.RECOUNTED, run)
         is_unknown = len(agree | unsure) >= self._needed

@@ -52,7 +52,9 @@ class StarRecount:
         session = self.enrolled.id
         is_center = context.terms.me == self._center
         digests = self.holdings.result_digests()
-        effects = [] if masks is None or is_center or self._has_compared else self._compare(masks)
+        effects: list[Effect] = []
+        if masks is not None and not is_center and not self._has_compared:
+            effects += self._compare(masks)
         effects += self._tell() + self._show_checksums()
         agree = {who for who, each in statements.of(Recount, session).items() if each.digests == digests}
         agree |= {each.signer for each in adopters(statements, session, results_digest(digests))}
@@ -72,8 +74,10 @@ class StarRecount:
         elif CHUNK not in self._check.contradicted and self._check.passes_late(CHUNK):
             self._check.close(CHUNK, Verdict.PASSED)  # A center that had all checksums in time shows nothing any more.
             return effects
-        elif self._awaits_leaves(agree) if is_center else self._awaits_center():
-            return effects
+        else:
+            is_waiting = self._awaits_leaves(agree) if is_center else self._awaits_center()
+            if is_waiting:
+                return effects
         return effects + self._check.give_up(CHUNK)
 
     def compared(self, _chunk: int, _run: int, *, is_right: bool) -> None:
@@ -94,9 +98,12 @@ class StarRecount:
         Then one of them also had the center's commitment before the masks came off; see `unmask`.
         """
         survivors = self.certificate.survivors
-        return 2 * len({*leaves, self._center}.intersection(survivors)) - len(survivors) > self.context.terms.colluders
+        backers = len({*leaves, self._center}.intersection(survivors))
+        # Two such sets share at least 2 * backers - n members, and one of those must be honest.
+        return 2 * backers - len(survivors) > self.context.terms.colluders
 
     def _awaits_leaves(self, agree: set[int]) -> bool:
+        """Return whether this peer, the center, keeps the uploads for leaves that may still compare them."""
         context = self.context
         deadlines = self.context.deadlines
         shown = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)
@@ -108,6 +115,7 @@ class StarRecount:
         return (len(busy) > context.terms.colluders or are_needed) and not is_over
 
     def _awaits_center(self) -> bool:
+        """Return whether this peer, a leaf, still waits for the center's uploads or the other leaves' word."""
         context = self.context
         deadlines = self.context.deadlines
         context.set_for_transfer(Wait.RECOUNTED, self.enrolled, 4 * deadlines.stage, len(self._others))
@@ -154,7 +162,7 @@ class StarRecount:
         """Show the center what the check was made of: a leaf may have told it something else than other leaves."""
         context = self.context
         deadlines = self.context.deadlines
-        if not context.traffic.may_answer((self._center, "products"), deadlines.now, deadlines.stage):
+        if not context.traffic.may_answer((self._center, "checksums"), deadlines.now, deadlines.stage):
             return []
         return context.show((Challenge, Products), self.enrolled.id, [self._center])
 

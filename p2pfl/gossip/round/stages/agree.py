@@ -44,7 +44,7 @@ class Agree:
         members = self.enrolled.members
         if self.holdings.is_closed:
             return []
-        missing = set[int]()
+        missing: set[int] = set()
         is_over = deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
         for chunk, who in self.holdings.wanted():
             if not self.holdings.is_whole(chunk, who):

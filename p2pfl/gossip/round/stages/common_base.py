@@ -20,13 +20,14 @@ class CommonBase:
     """Replaces the stages of a sum if it finds a common base.
 
     Attributes:
-        digest: of that base; None while there is none, and if it was not released in time.
+        digest: that base's digest; None while there is none, and if it was not released in time.
     """
 
     def __init__(self, context: Context) -> None:
         self.context = context
         self.digest: bytes | None = None
-        self._is_signed = self._is_given_up = False
+        self._is_signed = False
+        self._is_given_up = False
 
     def advance(self, expected: frozenset[int]) -> list[Effect]:
         """Look for a common base, and sign that this peer adopts it.
@@ -77,18 +78,18 @@ class CommonBase:
 
     @property
     def is_own(self) -> bool:
-        """Whether it is this peer's base. If not, this peer gets it from the others once they have ended."""
+        """Whether the common base is this peer's. If not, this peer gets it from the others once they have ended."""
         return self.digest is not None and self.digest == self.context.base_digest
 
     @property
     def holders(self) -> tuple[int, ...]:
-        """The members that have it, or have signed that they will take it."""
+        """The members that have the common base, or have signed that they will take it."""
         named = {who for who, base in self._bases().items() if base == self.digest}
         return tuple(sorted(named.union(each.signer for each in self._signed(self.digest or b""))))
 
     @property
     def is_released(self) -> bool:
-        """Whether enough members adopt it, this peer among them."""
+        """Whether enough members adopt the common base, this peer among them."""
         return self._is_signed and self.is_own and bool(self.release().proof)
 
     def release(self) -> Released:

@@ -98,7 +98,7 @@ class Enroll:
         """Sign this peer's advert, once it is known when local training ends and what the base's digest is."""
         context = self.context
         base = self.context.named
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if base is not None and not self._is_hashing:
             self._is_hashing = True
             effects.append(Compute(context.key(Step.BASE), lambda: digest(base), base.nbytes))
@@ -155,7 +155,7 @@ class Enroll:
         if self.began is not None or not context.terms.guards.proves_lies:
             return []
         adverts = context.statements.signed(Advert, self.attempt)
-        doubted = set[int]()
+        doubted: set[int] = set()
         for enrollment in context.statements.of(Enrollment, self.attempt).values() if self.enrolled is None else ():
             named = zip(enrollment.members, enrollment.adverts, strict=False)
             doubted |= {who for who, each in named if who in adverts and adverts[who].digest() != each}
@@ -338,7 +338,7 @@ class Enroll:
     def _join(self, enrolled: Enrolled) -> list[Effect]:
         context = self.context
         deadlines = self.context.deadlines
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if context.masks is not None:
             adverts = context.statements.of(Advert, self.attempt)
             keys = {member: adverts[member].keys for member in enrolled.members}
@@ -435,7 +435,7 @@ class Enroll:
         context = self.context
         terms = self.context.terms
         deadlines = self.context.deadlines
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if terms.me not in context.statements.of(Ready, enrolled.id):
             deals = self._take_deals(enrolled)
             if deals is not None:
@@ -804,14 +804,14 @@ class Enroll:
         if not self._is_strict:
             return set()
         proposed = self.context.statements.of(Enrollment, self.attempt)
-        found = set[int]()
+        blameless: set[int] = set()
         may_excuse = self.attempt == 0 or self._few == 1  # Two liars could excuse each other in every attempt.
         for leader, enrollment in proposed.items():
             if enrollment != first and may_excuse:
-                found |= self._joined(enrollment) - {leader}
+                blameless |= self._joined(enrollment) - {leader}
             elif enrollment == first and len(first.members) <= min(self._few + 2, len(self.context.terms.group) - 1):
-                found.add(leader)  # It had to wait for all others; see `_may_be_refused`.
-        return found
+                blameless.add(leader)  # It had to wait for all others; see `_may_be_refused`.
+        return blameless
 
     def _unready(self, session: bytes, members: set[int]) -> set[int]:
         """Return who did not get ready for a session with the same deals as most others; nobody if no others did."""

@@ -65,7 +65,7 @@ class Forward:
         context = self.context
         holdings = self.holdings
         deadlines = self.context.deadlines
-        effects = list[Effect]()
+        effects: list[Effect] = []
         is_over = not holdings.is_closed and deadlines.is_over(Wait.COLLECT)
         if not (is_repeated or is_over or self._asked):
             return []

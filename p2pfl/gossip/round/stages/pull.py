@@ -17,7 +17,7 @@ from p2pfl.gossip.round.traffic import ANSWER_PAUSE, usual_seconds
 
 
 class Pull:
-    """Runs beside all stages of a round."""
+    """Asks for lost statements and chunks, and answers such questions, beside all stages of a round."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -30,7 +30,7 @@ class Pull:
         Args:
             attempt: the number of the attempt to enroll.
             session: the session's id; zeros if there is none.
-            holdings: of the session; None if there is none.
+            holdings: the session's payloads; None if there is none.
             began: whether this peer is in the session and it has begun, so that uploads are due.
         """
         context = self.context
@@ -43,7 +43,9 @@ class Pull:
         effects: list[Effect] = [Send(terms.roster[who], have) for who in terms.group if who != terms.me]
         if holdings is None:
             return effects
-        missing = [*self._missing_results(holdings), *(self._missing_uploads(holdings) if began else ())]
+        missing = list(self._missing_results(holdings))
+        if began:
+            missing += self._missing_uploads(holdings)
         for who, part, chunk in missing:
             effects.append(Send(context.terms.roster[who], Want(terms.charter, terms.round, session, part, chunk)))
         return effects
@@ -65,7 +67,7 @@ class Pull:
         return who if kind is Result else self.context.terms.group.index(who)
 
     def _missing_results(self, holdings: Holdings) -> Iterable[tuple[int, Part, int]]:
-        """Yield (whom to ask, what) for each result that is signed, not here and not under way."""
+        """Yield whom to ask, the part and the chunk, for each result that is signed, not here and not under way."""
         context = self.context
         results = self.context.statements.signed(Result, holdings.enrolled.id)
         coming = {each.chunk for each in context.traffic.coming.values() if each.part is Part.RESULT}
@@ -77,7 +79,7 @@ class Pull:
                     yield who, Part.RESULT, chunk
 
     def _missing_uploads(self, holdings: Holdings) -> Iterable[tuple[int, Part, int]]:
-        """Yield the same for each upload that this peer is to sum."""
+        """Yield whom to ask, the part and the chunk, for each missing upload that this peer is to sum."""
         context = self.context
         committed = self.context.statements.signed(Commitments, holdings.enrolled.id)
         for chunk, who in holdings.wanted():
@@ -106,16 +108,20 @@ class Pull:
     def answer_have(self, sender: int, have: Have, now: float, attempt: int, session: bytes) -> list[Effect]:
         """Send a member of the group the statements that it does not have."""
         context = self.context
-        effects = list[Effect]()
+        effects: list[Effect] = []
         is_member = sender in context.terms.group
         # Amplification: one short request is answered with many statements.
         if not is_member or not context.traffic.may_answer((sender, "have"), now, ANSWER_PAUSE):
             return []
         for kind, held in zip(context.terms.kinds, have.held, strict=False):
-            is_of_attempt = kind in (Advert, Enrollment)
-            is_same = have.attempt == attempt if is_of_attempt else have.session == session
-            signed = context.statements.signed(kind, attempt if is_of_attempt else session)
-            missing = [each for who, each in signed.items() if not (is_same and held >> self._bit(kind, who) & 1)]
+            if kind in (Advert, Enrollment):
+                signed = context.statements.signed(kind, attempt)
+                is_same = have.attempt == attempt
+            else:
+                signed = context.statements.signed(kind, session)
+                is_same = have.session == session
+            theirs = held if is_same else 0  # Bits about another attempt or session say nothing of these statements.
+            missing = [each for who, each in signed.items() if not theirs & (1 << self._bit(kind, who))]
             effects += context.pass_on(missing, [sender])
         return effects + self._ask_back(sender, have, attempt, session)
 
@@ -131,7 +137,8 @@ class Pull:
         terms = self.context.terms
         ready = self.context.statements.of(Ready, session)
         kind: type[Content] = Ready if terms.me in ready else Deal
-        if have.session != session or not (terms.guards.awaits_slow if kind is Ready else terms.guards.keeps_step):
+        asks_back = terms.guards.awaits_slow if kind is Ready else terms.guards.keeps_step
+        if have.session != session or not asks_back:
             return []
         theirs = dict(zip(terms.kinds, have.held, strict=False)).get(kind, 0)
         lacking = theirs & ~self._held(kind, attempt, session, None)

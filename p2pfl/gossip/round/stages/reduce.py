@@ -59,10 +59,12 @@ class Reduce:
         holdings = self.holdings
         context = self.context
         chunks = self.enrolled.own_chunks
-        effects = self._show_summands() + (self._sum(chunks[0], masks) if chunks else [])
+        effects = self._show_summands()
+        if chunks:
+            effects += self._sum(chunks[0], masks)
         if len(chunks) < 2:
             return effects
-        before = chunks[1]
+        before = chunks[1]  # the chunk of the member before this one, whose deputy this peer is
         # An aggregator may also sign its result and then send it to nobody.
         is_unlinked = self.enrolled.holders(before)[0] not in context.linked
         is_gone = context.deadlines.lasts(Wait.ORPHANED, is_unlinked, context.deadlines.stage)
@@ -136,7 +138,7 @@ class Reduce:
             self.holdings.set_aside(chunk)
             signed = None
         self.holdings.arrived[chunk] = (result, commitment)
-        effects = list[Effect]()
+        effects: list[Effect] = []
         if signed is None:
             summands = self.holdings.summands(chunk) or b""
             effects += context.state(Result(context.terms.round, session, chunk, commitment, summands))
@@ -156,7 +158,7 @@ class Reduce:
         context = self.context
         holdings = self.holdings
         enrolled = self.enrolled
-        effects = list[Effect]()
+        effects: list[Effect] = []
         survivors = self.certificate.survivors
         if context.base_digest is None or context.lacks_base(enrolled):
             return []
@@ -185,6 +187,7 @@ class Reduce:
         refuted = holdings.refuted.get(chunk)
         is_same = refuted is not None and refuted.digest == commitment and refuted.rival is None
         if refuted is not None and is_same and refuted.signer == self.enrolled.holders(chunk)[0]:
+            # The deputy got what the aggregator got, so the refutation came from a false checksum.
             holdings.verdicts.setdefault(chunk, Verdict.AGREED)
         if chunk in holdings.verdicts and not holdings.are_held_back:
             return False
@@ -201,13 +204,13 @@ class Reduce:
             self._average = vector
         return self._average
 
-    def decoded(self, chunk: int, found: object) -> None:
+    def decoded(self, chunk: int, answer: object) -> None:
         """Keep a result that was decoded. One that cannot be a sum counts as not received, and its signer as a liar."""
         holdings = self.holdings
         session = self.enrolled.id
         holdings.decoding.discard(chunk)
-        if isinstance(found, tuple):
-            result, totals, distance = found
+        if isinstance(answer, tuple):
+            result, totals, distance = answer
             holdings.results[chunk] = result
             self._decoded[chunk] = (totals, distance)
             holdings.forget(chunk)
@@ -273,10 +276,11 @@ class Reduce:
 
     def keep_results(self, data: Bytes) -> None:
         """Replace the results in memory by the same bytes, which may be mapped from a file."""
-        end = 0
+        start = 0
         for chunk in self.holdings.chunks:
-            part = data[end : (end := end + self.enrolled.format.size(chunk))]
-            self.holdings.results[chunk] = self.enrolled.format.read(part)
+            end = start + self.enrolled.format.size(chunk)
+            self.holdings.results[chunk] = self.enrolled.format.read(data[start:end])
+            start = end
 
     def retire(self) -> None:
         """Forget the average; it can be decoded from the results."""
@@ -313,7 +317,8 @@ class Reduce:
         rest = frozenset(members).difference(context.convictions)
         is_final = bool(missing) and len(rest) < len(members)
         is_final = is_final and not any(is_summable(chunk, survivors, lists, aggregators, rest) for chunk in missing)
-        return deadlines.lasts(Wait.HOPELESS, is_lost, (2 if is_final else 2 + 8) * deadlines.stage)
+        stages = 2 if is_final else 10
+        return deadlines.lasts(Wait.HOPELESS, is_lost, stages * deadlines.stage)
 
 
 def _decoded(
@@ -332,17 +337,17 @@ def _decoded(
         layout: how the session's results are written.
         out: float32 [parameters], the average.
         chunk: the result's number.
-        result: of this chunk.
-        survivors: how many there are.
+        result: the chunk's sum, as it was sent.
+        survivors: how many members are in the sum.
         own: float32 [parameters], what this peer contributed; None if it cannot be compared with the average.
         base: float32 [parameters], if the result is a sum of changes from it.
-        weight: this peer's, if its change is in the sum; then `own` keeps what did not fit into the summed words.
+        weight: this peer's weight, if its change is in the sum; then `own` keeps what did not fit into the words.
 
     Returns:
         The result, what its header says, and the squared distance of `own` to it; None if it cannot be a sum.
     """
     try:
-        found = layout.decode_into(out, chunk, result, survivors, own, base)
+        totals, distance = layout.decode_into(out, chunk, result, survivors, own, base)
     except RemoteError:
         return None
     if weight is not None and own is not None and layout.ring is not None:
@@ -350,4 +355,4 @@ def _decoded(
         layout.ring.leave_residual(part, weight)
         if (unit := layout.units(base, chunk)) is not None:
             part *= unit
-    return result, *found
+    return result, totals, distance

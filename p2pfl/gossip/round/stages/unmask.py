@@ -33,6 +33,7 @@ class Unmask:
         self._secrets = secrets
         self._has_returned = False
         self._seen = (0, 0)
+        """How many reveals and shares were here when the masks were last computed."""
 
     def advance(self, voted: tuple[int, ...] | None) -> list[Effect]:
         """Reveal, and return shares, as far as that is due.
@@ -48,7 +49,9 @@ class Unmask:
         # Split view: with reveals for two sets of survivors, colluders would get both secrets of one member.
         if voted not in (None, certificate.survivors) and not certificate.is_second:
             return []
-        effects, (reveals, _), witness = list[Effect](), context.revealed(certificate), certificate.witness
+        effects: list[Effect] = []
+        reveals, _ = context.revealed(certificate)
+        witness = certificate.witness
         # A star's center must not see the sum before its leaves know its upload, or it could fit that to any result.
         committed = context.statements.of(Commitments, certificate.enrolled.id)
         if witness is not None and context.terms.center not in committed:

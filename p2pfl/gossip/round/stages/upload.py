@@ -42,21 +42,24 @@ class Upload:
         """Prepare to upload.
 
         Args:
-            context: of the round.
-            weight: this peer's, in units of 1 / WEIGHT_ONE.
+            context: what the round's stages share.
+            weight: this peer's weight, in units of 1 / WEIGHT_ONE.
             public_base: float32 [parameters], what everybody knows of this peer's vector, so that noise need not hide
                 it; None without noise.
         """
         self.context = context
         self.vector: Vector | None = None
         self.clipped = 0
-        self.is_change = self.is_spent = self.is_sent = False
+        self.is_change = False
+        self.is_spent = False
+        self.is_sent = False
         self.longest = context.terms.max_update
         self.masked: MaskedVector | None = None
         self._weight = weight
         self._metrics = Metrics()
         self._public_base = public_base
-        self._roots: dict[int, bytes] = {}
+        self._commitments: dict[int, bytes] = {}
+        """By chunk that was sent, its hash."""
         self._headers: dict[int, bytes] = {}
         """By chunk, its masked header."""
         self._again: dict[int, set[int]] = {}
@@ -76,7 +79,7 @@ class Upload:
         """Send no more: this peer follows another session from now on. What was spent stays spent."""
         self.is_sent = False
         self.masked = None
-        self._roots = {}
+        self._commitments = {}
         self._again = {}
 
     # Once
@@ -90,8 +93,8 @@ class Upload:
 
         Args:
             began: the proof that all members are ready.
-            holdings: of that session.
-            secrets: this peer's; None without masks.
+            holdings: that session's payloads.
+            secrets: this peer's secrets; None without masks.
         """
         context = self.context
         enrolled = began.enrolled
@@ -146,7 +149,7 @@ class Upload:
         if vector is None or (certificate is not None and me not in certificate.survivors):
             return []  # nobody waits for the rest
         chunks = len(enrolled.aggregators)
-        chunk = (enrolled.members.index(me) + 1 + len(self._roots)) % chunks
+        chunk = (enrolled.members.index(me) + 1 + len(self._commitments)) % chunks
         weight = self._weight
         metrics = self._metrics
 
@@ -162,7 +165,7 @@ class Upload:
         """Send a chunk that was cut, and cut the next one; after the last, sign the commitments to all."""
         context = self.context
         enrolled = holdings.enrolled
-        self._roots[chunk] = commitment
+        self._commitments[chunk] = commitment
         self._headers[chunk] = payload.data.cast("B")[:HEADER_BYTES].tobytes()
         if not context.is_checked or self.masked is None:
             holdings.sent[chunk] = payload
@@ -171,7 +174,7 @@ class Upload:
             holdings.uploads[chunk, aggregator] = (payload, commitment)
         receiver = deputy if aggregator == context.terms.me else aggregator
         effects = context.send_chunk(receiver, enrolled.id, Part.UPLOAD, chunk, payload)
-        if len(self._roots) < len(enrolled.aggregators):
+        if len(self._commitments) < len(enrolled.aggregators):
             return effects + self.cut_next(holdings)
         self.is_sent = True
         if not context.is_checked:
@@ -180,18 +183,20 @@ class Upload:
         chunks = holdings.chunks
         if context.are_headers_signed:
             effects += context.state(Headers(round, enrolled.id, tuple(self._headers[chunk] for chunk in chunks)))
-        return effects + context.state(Commitments(round, enrolled.id, tuple(self._roots[chunk] for chunk in chunks)))
+        return effects + context.state(
+            Commitments(round, enrolled.id, tuple(self._commitments[chunk] for chunk in chunks))
+        )
 
     # Again
 
     def can_send_again(self, holdings: Holdings, chunk: int) -> bool:
         """Return whether a chunk was sent, and is here or can be masked again."""
-        return chunk in self._roots and (chunk in holdings.sent or self._can_mask_again(holdings, chunk))
+        return chunk in self._commitments and (chunk in holdings.sent or self._can_mask_again(holdings, chunk))
 
     def _can_mask_again(self, holdings: Holdings, chunk: int) -> bool:
         """Return whether this part of the vector is still what was sent; the average may be written over it."""
         is_settled = any(chunk in each for each in (holdings.results, holdings.decoding, holdings.verdicts))
-        return self.context.is_checked and self.masked is not None and chunk in self._roots and not is_settled
+        return self.context.is_checked and self.masked is not None and chunk in self._commitments and not is_settled
 
     def send_again(self, holdings: Holdings, chunk: int, receiver: int) -> list[Effect]:
         """Send a chunk again to a member that asks for it."""
@@ -203,7 +208,7 @@ class Upload:
     def give_to_deputy(self, holdings: Holdings, chunk: int) -> list[Effect]:
         """Put an own chunk among the uploads, for this peer to sum it as a deputy."""
         if chunk in holdings.sent:
-            holdings.uploads[chunk, self.context.terms.me] = holdings.sent[chunk], self._roots[chunk]
+            holdings.uploads[chunk, self.context.terms.me] = holdings.sent[chunk], self._commitments[chunk]
             return []
         return self._mask_again(holdings, chunk, set())
 
@@ -225,12 +230,12 @@ class Upload:
         """Send or keep a chunk that was masked again, if it is exactly what was sent before."""
         receivers = self._again.pop(chunk, None)
         # Mask reuse: two different chunks under the same masks would show their difference.
-        if receivers is None or commitment != self._roots.get(chunk) or chunk in holdings.results:
+        if receivers is None or commitment != self._commitments.get(chunk) or chunk in holdings.results:
             return []
         if chunk in holdings.enrolled.own_chunks or chunk in holdings.recounting:
             holdings.sent[chunk] = payload
         session = holdings.enrolled.id
-        effects = list[Effect]()
+        effects: list[Effect] = []
         for who in sorted(receivers):
             effects += self.context.send_chunk(who, session, Part.UPLOAD, chunk, payload)
         return effects

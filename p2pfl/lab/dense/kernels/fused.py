@@ -34,11 +34,11 @@ def fits(task: Task, model: nn.Module, pool: Examples) -> bool:
     """Return whether this tier supports a task: a perceptron with cross entropy, float32 inputs, and valid classes."""
     if type(task).loss is not Task.loss or pool.inputs.dtype != torch.float32:
         return False
-    found = _widths(model)
+    widths = _widths(model)
     targets = pool.targets
     classes = targets.dtype == torch.int64 and targets.ndim == 1
-    is_flat = bool(found) and (pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten)
-    return is_flat and classes and int(targets.min()) >= 0 and int(targets.max()) < found[-1]
+    is_flat = bool(widths) and (pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten)
+    return is_flat and classes and int(targets.min()) >= 0 and int(targets.max()) < widths[-1]
 
 
 class FusedKernel(Kernel):
@@ -60,15 +60,15 @@ class FusedKernel(Kernel):
                 f"{type(task).__name__}: the tier fused supports only nn.Sequential of Linear and ReLU, cross entropy, "
                 "float32 inputs and valid classes; use the tier stacked or vmap"
             )
-        found = _widths(model)
+        widths = _widths(model)
         order = layout(model)
-        classes = found[-1]
+        classes = widths[-1]
         self._classes = -(-classes // LANES) * LANES
         self.blocks = tuple(
             self._head(name, shape) if i >= len(order.names) - 2 else Block(name, shape, shape[::-1], len(shape) == 2)
             for i, (name, shape) in enumerate(zip(order.names, order.shapes, strict=True))
         )
-        self._widths = [*found[:-1], self._classes]
+        self._widths = [*widths[:-1], self._classes]
         self._inputs = pool.inputs.reshape(len(pool), -1).contiguous()
         self._padding = torch.zeros(self._classes, device=pool.inputs.device)
         self._padding[classes:] = PADDED_LOGIT

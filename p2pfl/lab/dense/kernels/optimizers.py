@@ -98,10 +98,10 @@ class OwnOptimizer:
 
     def state(self) -> dict[str, Tensor]:
         """Return copies of all that the optimizers keep between steps, by chunk, parameter and name."""
-        found = {part: optimizer.state_dict()["state"] for part, (_, optimizer) in self._held.items()}
+        states = {part: optimizer.state_dict()["state"] for part, (_, optimizer) in self._held.items()}
         return {
             f"{OWN}{part}/{place}/{name}": torch.as_tensor(value).clone()
-            for part, places in (found | self._saved).items()
+            for part, places in (states | self._saved).items()
             for place, kept in places.items()
             for name, value in kept.items()
             if value is not None

@@ -42,18 +42,18 @@ def layers(model: nn.Module, inputs: Tensor) -> list[Layer] | None:
     if inputs.ndim not in (2, 4) or not inputs.is_floating_point() or has_hooks(model):
         return None
     planes = inputs.ndim == 4
-    found = []
+    stacked_layers = []
     for module in _leaves(model):
         step = _on_planes(module) if planes else _on_rows(module)
         if step is None:
             return None
         planes = (planes or isinstance(module, nn.Unflatten)) and not isinstance(module, nn.Flatten)
-        found.append(step)
+        stacked_layers.append(step)
     tensors = layout(model).names if any(True for _ in model.parameters()) else ()
     trainable = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
-    if planes or list(tensors) != trainable or sum(layer.tensors for layer in found) != len(trainable):
+    if planes or list(tensors) != trainable or sum(layer.tensors for layer in stacked_layers) != len(trainable):
         return None
-    return found
+    return stacked_layers
 
 
 class StackedKernel(Kernel):
@@ -68,8 +68,8 @@ class StackedKernel(Kernel):
     def __init__(self, task: Task, pool: Examples, chunk: int | None = None) -> None:
         super().__init__(pool, chunk)
         model = make_model(task)
-        found = layers(model, pool.inputs)
-        if found is None:
+        stacked_layers = layers(model, pool.inputs)
+        if stacked_layers is None:
             raise InvalidConfig(
                 f"{type(task).__name__}: the tier stacked supports only nn.Sequential of Linear, Conv2d, pooling, "
                 "GroupNorm and elementwise layers, all trained; use the tier vmap"
@@ -79,8 +79,8 @@ class StackedKernel(Kernel):
             Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)
         )  # fmt: skip
         self._task = task
-        self._layers = found
-        self._ends = list(pairwise(accumulate((layer.tensors for layer in found), initial=0)))
+        self._layers = stacked_layers
+        self._ends = list(pairwise(accumulate((layer.tensors for layer in stacked_layers), initial=0)))
         self._losses = _cross_entropies if type(task).loss is Task.loss else torch.vmap(task.loss)
 
     def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
