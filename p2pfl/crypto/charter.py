@@ -31,16 +31,16 @@ from p2pfl.crypto.suite import SUITES
 COMMITMENT_DOMAIN = "p2pfl/salt-commitment/1"
 
 
-def commitment_to(salt: bytes, federation: str, version: int, peer: str) -> str:
+def commitment_to(salt: bytes, consortium: str, version: int, peer: str) -> str:
     """Return the commitment to a salt, in hexadecimal.
 
     Args:
         salt: 32 bytes.
-        federation: the charter's name.
+        consortium: the charter's name.
         version: the charter's version, so that a salt revealed under one version cannot serve another.
         peer: the member's peer id, so that nobody can copy another member's commitment.
     """
-    return hashlib.sha256(canonical([COMMITMENT_DOMAIN, federation, version, peer, salt])).hexdigest()
+    return hashlib.sha256(canonical([COMMITMENT_DOMAIN, consortium, version, peer, salt])).hexdigest()
 
 
 def beacon_of(charter: BaseCharter) -> bytes:
@@ -120,13 +120,13 @@ CHARTER_DOMAIN = "p2pfl/charter-signature/1"
 _SALT_DOMAIN = "p2pfl/salt/1"
 
 
-def salt_of(identity: Identity, federation: str, version: int) -> bytes:
+def salt_of(identity: Identity, consortium: str, version: int) -> bytes:
     """Return the 32-byte salt that a member contributes to the beacon of one version of a charter.
 
     The salt is derived from the identity, so it need not be stored. It is HKDF (RFC 5869, with SHA-256) over an Ed25519
     signature that has no other use and is never published. Ed25519 is deterministic, so the salt is always the same.
     """
-    signature = identity.sign(_SALT_DOMAIN, canonical([federation, version]))
+    signature = identity.sign(_SALT_DOMAIN, canonical([consortium, version]))
     return HKDF(hashes.SHA256(), SALT_BYTES, salt=None, info=_SALT_DOMAIN.encode()).derive(signature)
 
 

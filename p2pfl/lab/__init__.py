@@ -1,21 +1,18 @@
-"""The convergence lab: runs scenarios of federated learning, sweeps over settings, and compares the results.
+"""The simulator: runs scenarios of federated learning, sweeps over settings, and compares the results.
 
-| file | what is in it |
+| file or folder | what is in it |
 |---|---|
-| `scenario.py`, `scenario_files.py`, `explain.py` | the settings of a scenario; its file; the reference of all keys |
+| `settings/` | the settings of a scenario, its file, and users' own classes that it names |
+| `setup.py`, `attacks.py` | the task, the data and the algorithm of a scenario; its attackers |
 | `simulate.py` | runs a scenario on one of the three engines below |
 | `dense/`, `dense_run.py` | thousands of peers as stacked tensors; a scenario on this engine |
-| `peers/` | real peers' protocol and trainers over a simulated network |
+| `peers.py` | real peers' protocol and trainers over a simulated network |
 | `asynchronous.py` | AD-PSGD in virtual time |
-| `setup.py`, `presence.py`, `rates.py` | task, data and algorithm; who takes part in which rounds; learning rates |
-| `exchanges.py`, `scenario_exchange.py`, `gossip_steps.py`, `matrices.py` | how peers average vectors |
-| `contracts.py`, `plugins.py`, `named_files.py` | users' own classes; the files that a scenario names |
-| `attacks.py`, `noise.py`, `costs.py`, `charter_terms.py` | attackers; privacy; modelled costs; real peers' limits |
-| `runs.py`, `curves.py`, `measuring.py`, `summary.py`, `events.py` | a run's results, and its folder |
-| `unfinished.py` | the state of a run that was stopped |
+| `exchange/`, `scenario_exchange.py` | how stacked peers average vectors, who takes part, and what that costs |
+| `theory/` | schedules of mixing matrices, compressors and robust rules |
 | `sweep.py`, `backends.py` | many runs, on all cores or a cluster |
-| `observing.py` | what users measure after each round |
-| `compare.py`, `labels.py`, `figures.py`, `tables.py` | tables and figures of several runs |
+| `results/` | a run's curves and its folder; tables and figures of several runs |
+| `topology/` | what `p2pfl topology` computes, prints and draws |
 
 This package exports what programs and users' own classes need; docs/simulation.md describes it.
 """

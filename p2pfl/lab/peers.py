@@ -164,7 +164,7 @@ class SimulatedPeer:
     When a peer leaves, its trainer is lost except for the state that was kept with the last checkpoint.
 
     Args:
-        charter: the charter of the federation.
+        charter: the charter of the consortium.
         peer: the peer's id.
         place: its place in the network.
         seed: the seed of the run.

@@ -40,7 +40,7 @@ class Promise:
 
     Attributes:
         initial: the common initial model, float32 [parameters].
-        members: how many members the federation has.
+        members: how many members the consortium has.
         rounds: the number of rounds with local training.
         clip: the largest value that a masked sum of whole models represents; infinite without masks.
         change_clip: the same for a sum of changes, which has words of 16 bits.
@@ -150,12 +150,10 @@ class NearHonestMean(Check):
         weight = peer.weight() / MAX_WEIGHT
         if vector is None or not np.isfinite(vector).all():  # with noise these are words, not values
             return
-        largest = (self._promise.clip if base is None else self._promise.change_clip) / weight
-        largest = (
-            math.inf
-            if guards_of(self._promise.protection).checks_all and record.round >= self._promise.rounds
-            else largest
-        )
+        promise = self._promise
+        largest = (promise.clip if base is None else promise.change_clip) / weight
+        if guards_of(promise.protection).checks_all and record.round >= promise.rounds:
+            largest = math.inf
         model = np.clip(vector.astype(np.float64), -largest, largest) + (0.0 if base is None else base)
         self._uploads[record.session, peer.name] = _Upload(weight, model, base)
         low, high = self._spans.get(record.round, (model, model))
@@ -167,7 +165,9 @@ class NearHonestMean(Check):
             return
         average, before = self._bases[peer.place]
         session = bytes.fromhex(record.evidence)
-        survivors = {*record.heard, *([peer.name] if self._is_in_sum(peer, record, session) else [])}
+        survivors = set(record.heard)
+        if self._is_in_sum(peer, record, session):
+            survivors.add(peer.name)
         honest = {name: self._uploads[session, name] for name in survivors if (session, name) in self._uploads}
         if not honest:
             return
@@ -232,9 +232,8 @@ class NearHonestMean(Check):
         if len(honest) == survivors:
             mean = weights @ models / weights.sum()
             return mean - rounding, mean + rounding
-        if record.settling and (
-            guards_of(promise.protection).checks_all or not guards_of(promise.protection).ends_together
-        ):
+        guards = guards_of(promise.protection)
+        if record.settling and (guards.checks_all or not guards.ends_together):
             return np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf)
         middle = np.zeros_like(models[0]) if base is None else base.astype(np.float64)
         largest = (promise.clip if base is None else promise.change_clip) / promise.least_weight + rounding

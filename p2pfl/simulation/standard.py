@@ -114,7 +114,7 @@ class Case:
 
 
 def charter_of(case: Case) -> Charter:
-    """Return the charter of a simulated federation, without salts and signatures."""
+    """Return the charter of a simulated consortium, without salts and signatures."""
     masks: Literal["on", "off"] = "on" if case.masked else "off"
     topology: Any = case.topology
     protection: Any = case.protection if case.protection > 1 else None

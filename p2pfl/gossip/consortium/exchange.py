@@ -94,12 +94,12 @@ class _Shelf:
         self._hashes[name[0]] = self._digest = None
 
     def hashes(self) -> list[bytes]:
-        lacking = [
+        hashes = [
             known or hashlib.sha256(b"".join(sorted(bucket))).digest()[:BUCKET_BYTES]
             for known, bucket in zip(self._hashes, self.buckets, strict=True)
         ]
-        self._hashes = [*lacking]
-        return lacking
+        self._hashes = [*hashes]
+        return hashes
 
     def digest(self) -> bytes:
         self._digest = self._digest or hashlib.sha256(b"".join(self.hashes())).digest()

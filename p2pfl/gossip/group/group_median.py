@@ -38,7 +38,7 @@ from p2pfl.gossip.vectors import write_mean, write_median
 
 MIN_GROUPS, MAX_GROUPS = 5, 32
 """How many groups a median is taken over. With five, two may contain a liar, or one may and two fail. With more than 32
-a peer would receive too much; groups can be large enough for any federation to have fewer."""
+a peer would receive too much; groups can be large enough for any consortium to have fewer."""
 OPENED, COMBINED = "announced", "median"
 """The steps of this file's computations."""
 LAST_STAGES = 2

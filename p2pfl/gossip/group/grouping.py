@@ -24,7 +24,7 @@ def groups(beacon: bytes, round: Round, members: Sequence[int], size: int) -> tu
     choose the beacon can predict or influence the groups.
 
     Args:
-        beacon: a random value, fixed for the federation, that no member could know before it joined.
+        beacon: a random value, fixed for the consortium, that no member could know before it joined.
         round: the round's number.
         members: their places in the roster.
         size: the fewest members of a group, unless there are fewer in all.
@@ -80,7 +80,7 @@ def stars(beacon: bytes, round: Round, graph: nx.Graph, colluders: int) -> tuple
     earlier centers becomes a center, so no further star would fit in.
 
     Args:
-        beacon: a random value, fixed for the federation, that no member could know before it joined.
+        beacon: a random value, fixed for the consortium, that no member could know before it joined.
         round: the round's number.
         graph: the overlay.
         colluders: how many colluding members each star must tolerate; smaller neighborhoods are no stars.

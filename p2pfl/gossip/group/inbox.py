@@ -51,7 +51,7 @@ class Inbox:
         # A stranger, or a reflection of this peer's own messages.
         if place is None or place == self._plan.me:
             return self._state.drop(peer, NotAMember("is not a member", peer))
-        # Replay from another federation, or from an earlier charter.
+        # Replay from another consortium, or from an earlier charter.
         if message.charter != self._plan.charter:
             theirs, ours = message.charter.hex()[:12], self._plan.charter.hex()[:12]
             return self._state.drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))

@@ -28,7 +28,7 @@ class Start:
         """Return whether to begin before the deadline, given how many members of the own group have begun."""
         plan = self._plan
         members = self._members
-        # If more members than may collude are under way, in this round or a later one, the federation runs.
+        # If more members than may collude are under way, in this round or a later one, the consortium runs.
         # Luring: colluders alone cannot make this peer begin without its other neighbors.
         if members.front(plan.colluders) >= max(1, self._state.round):
             return True

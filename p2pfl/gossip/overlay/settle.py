@@ -50,7 +50,7 @@ class Settling:
 
     Attributes:
         diameter: the diameter of the overlay, in hops.
-        members: the number of members of the federation.
+        members: the number of members of the consortium.
         step: how many rounds without training are done.
         claim: what this peer's next update says.
         joined: the step at which this peer joined; more than 0 if it was away at the beginning. It has no verdict

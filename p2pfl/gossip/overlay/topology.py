@@ -1,4 +1,4 @@
-"""The overlay of a federation: which members are neighbors. Nodes are 0 to n-1, in the order of the charter's roster.
+"""The overlay of a consortium: which members are neighbors. Nodes are 0 to n-1, in the order of the charter's roster.
 
 All links are bidirectional. A graph that is not connected is refused. The first line of each builder's docstring is
 what `p2pfl topology` prints.
@@ -170,12 +170,12 @@ def gaps(graph: nx.Graph, me: int, dead: Collection[int]) -> list[tuple[tuple[in
     A gap is a connected component of the dead nodes that contains a neighbor of `me`. If the living nodes around each
     gap are joined, all living nodes stay connected: a path that leads through a gap enters and leaves it over its rim.
     """
-    gaps_so_far = []
+    pieces = []
     for part in nx.connected_components(graph.subgraph(dead)):
         if not part.isdisjoint(graph[me]):
             rim = {node for gone in part for node in graph[gone]} - part
-            gaps_so_far.append((tuple(sorted(part)), tuple(sorted(rim))))
-    return sorted(gaps_so_far)
+            pieces.append((tuple(sorted(part)), tuple(sorted(rim))))
+    return sorted(pieces)
 
 
 def around(rim: tuple[int, ...], me: int) -> list[int]:

@@ -62,10 +62,9 @@ class Suspended:
     """Whom a session leaves out or waits for, because of what happened in earlier rounds.
 
     Attributes:
-        for_mismatch: members that this round goes on without, to find out who lies; see
-        `p2pfl.gossip.round.elimination`.
-        for_standstill: who is suspended after a standstill; see `p2pfl.gossip.group.suspension`.
-        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension`.
+        for_mismatch: members that this round goes on without, to find out who lies; see `Elimination`.
+        for_standstill: who is suspended after a standstill; see `p2pfl.gossip.group.suspension.Standstill`.
+        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.suspension.Unready`.
         follows_failure: whether the last round of this peer gave it no whole average.
         for_losses: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.losses`.
     """
@@ -143,7 +142,7 @@ class Context:
 
     @property
     def are_uploads_shown(self) -> bool:
-        """Whether the center of a star shows the uploads to its leaves in that case."""
+        """Whether the center of a star shows the uploads to its leaves if checksums do not settle its result."""
         return self.is_checked and self.terms.checks_all and self.terms.center is not None
 
     @property
@@ -172,7 +171,7 @@ class Context:
             return ANY_BASES
         adverts = self.statements.of(Advert, enrolled.attempt)
         least = self.terms.min_survivors
-        by_base = dict[bytes, set[int]]()
+        by_base: dict[bytes, set[int]] = {}
         for who in enrolled.members:
             by_base.setdefault(adverts[who].base, set()).add(who)
         return AnonymitySets(tuple(frozenset(each) for each in by_base.values() if len(each) >= least), least)
@@ -196,7 +195,7 @@ class Context:
         return who == self.terms.me or (who in self.linked and self.deadlines.now <= self.heard_at(who) + lately)
 
     def are_gone(self, members: Collection[int], wait: Wait, run: int = 0) -> bool:
-        """Return whether some members are meant, and none of them gave a sign of life for a whole stage."""
+        """Return whether none of these members gave a sign of life for a whole stage; False if there are none."""
         center = self.terms.center
         # In a star the center passes on what the others say.
         senders = [who if who in self.linked or center in (None, self.terms.me) else center for who in members]
@@ -275,9 +274,9 @@ class Context:
         """Set a deadline for payloads that members first have to compute.
 
         Args:
-            wait: for what.
+            wait: what the deadline is for.
             enrolled: the session.
-            seconds: within which the members begin to compute.
+            seconds: the time within which the members begin to compute.
             vectors: how many whole vectors may come in, at the lowest rate, before the deadline ends in any case.
             run: which run of the check it is, from 0.
         """

@@ -76,7 +76,7 @@ class Setting:
 
     Attributes:
         suite: the charter's cryptographic algorithms.
-        roster: the peer ids of all members of the federation.
+        roster: the peer ids of all members of the consortium.
         attempt: the result of `about_attempt`.
         session: the session's id.
         members: of the session, ascending.

@@ -78,7 +78,7 @@ class Terms:
 
     Attributes:
         charter: the charter's hash.
-        roster: the peer ids of all members of the federation.
+        roster: the peer ids of all members of the consortium.
         me: this peer's place.
         round: the round's number.
         group: the places of all members of this peer's group in this round, ascending.

@@ -24,8 +24,9 @@ def shared(
     If the acknowledgements of two aggregators or more are missing, none of those aggregators survives: one may have
     held the only copy of another one's chunk. Neither does a member whose update too few others would hide.
     """
-    alone = len(lists) < len(aggregators) - 1
-    named = [who for who in members if all(who in each for each in lists.values()) and (who in lists or not alone)]
+    named = [who for who in members if all(who in each for each in lists.values())]
+    if len(aggregators) - len(lists) >= 2:
+        named = [who for who in named if who in lists]
     # Known summands: an update is not hidden by members that may have uploaded known models.
     return alike.hidden(named)
 
@@ -69,9 +70,10 @@ def largest(
     usual = {who for who in members if 2 * sum(who in each for each in lists.values()) > len(lists)}
     live = [who for who in aggregators if who in lists]
     best = value(live)
+    # Leave out one acknowledgement after the other, as long as that makes the choice better.
     while len(live) > threshold(len(aggregators)):
         order = sorted(live, key=lot) if lot else sorted(live, key=lambda who: (len(lists[who]), who))
-        fewer = [[who for who in live if who != left] for left in order]
+        fewer = [[who for who in live if who != left_out] for left_out in order]
         values = [value(each) for each in fewer]
         if max(values) <= best:
             break
@@ -91,7 +93,9 @@ def is_summable(
     aggregator, deputy = pair(aggregators, chunk)
     gone = {who for who in survivors if who not in here}
     by_aggregator = aggregator in here and gone <= lists.get(aggregator, set())
-    return by_aggregator or (deputy in here and gone <= {aggregator} & lists.get(deputy, set()))
+    # Of members that are gone, a deputy has at most the upload of its own aggregator.
+    by_deputy = deputy in here and gone <= ({aggregator} & lists.get(deputy, set()))
+    return by_aggregator or by_deputy
 
 
 def absent(

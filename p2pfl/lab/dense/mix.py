@@ -109,12 +109,10 @@ class Mixer:
             source, target, start, end = part
             target[start:end] = self._sum(source, start, end)
 
-        parts = [
-            (source, target, start, min(start + count, self.n))
-            for source, target in pairs
-            for count in [self._count(source)]
-            for start in range(0, self.n, count)
-        ]
+        parts: list[tuple[Tensor, Tensor, int, int]] = []
+        for source, target in pairs:
+            count = self._count(source)
+            parts += [(source, target, start, min(start + count, self.n)) for start in range(0, self.n, count)]
         small = sum(source.nbytes for source, _ in pairs) < ONE_THREAD_BYTES
         with one_thread_each() if small else nullcontext():
             share(parts, work, 1 if small or not pairs[0][0].is_cpu else torch.get_num_threads())
@@ -125,7 +123,8 @@ class Mixer:
 
     def _sum(self, source: Tensor, start: int, end: int) -> Tensor:
         """Return rows `start` to `end` of the product, as a new tensor."""
-        first, last = self._ends[start - 1] if start else 0, self._ends[end - 1]
+        first = self._ends[start - 1] if start else 0
+        last = self._ends[end - 1]
         return functional.embedding_bag(
             self._columns[first:last], source, self._starts[start:end] - first, mode="sum",
             per_sample_weights=self._values[first:last],

@@ -52,7 +52,9 @@ class Backdoor:
             for row in torch.cat([mean[None], rows])
         ]
         row = {BACKDOOR: measured[0]}
-        return row | ({f"peer_{BACKDOOR}": float(np.mean(measured[1:]))} if len(measured) > 1 else {})
+        if len(measured) > 1:
+            row[f"peer_{BACKDOOR}"] = float(np.mean(measured[1:]))
+        return row
 
 
 def backdoor_of(setup: Setup, blocks: Sequence[Block], device: torch.device) -> Backdoor | None:
@@ -119,4 +121,6 @@ class ModelEvaluator:
         row = {"consensus": consensus_distance(honest)}
         row |= {name: float(values[0]) for name, values in self._evaluator.rows(mean[None]).items()}
         row |= {f"peer_{name}": float(values.mean()) for name, values in measured.items()}
-        return row | ({} if self._backdoor is None else self._backdoor.measure(mean, rows))
+        if self._backdoor is not None:
+            row |= self._backdoor.measure(mean, rows)
+        return row

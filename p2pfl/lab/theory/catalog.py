@@ -54,7 +54,9 @@ def schedule(name: str, n: int, seed: int, /, **options: object) -> Schedule:
 
 def options_of(name: str) -> Mapping[str, inspect.Parameter]:
     """Return the options of a schedule: keyword arguments of its builder and of the builder of its graph."""
-    builders = [*([GRAPHS[name]] if name in GRAPHS else []), SCHEDULES[name]]
+    builders: list[Callable[..., object]] = [SCHEDULES[name]]
+    if name in GRAPHS:
+        builders.insert(0, GRAPHS[name])
     parameters = (each for builder in builders for each in inspect.signature(builder).parameters.values())
     return {each.name: each for each in parameters if each.kind == each.KEYWORD_ONLY}
 
@@ -71,6 +73,7 @@ def verify_options(name: str, options: Mapping[str, object]) -> None:
             has = ", ".join(known) or "none"
             raise InvalidConfig(f"averaging.options: {name} has no option {option!r}; it has {has}")
         kind = known[option]
+        # An integer may stand for a float. A truth value may not stand for an integer, although it is one in Python.
         is_whole = isinstance(value, int) and not isinstance(value, bool) and isinstance(1.0, kind)
         if not (isinstance(value, kind) or is_whole) or (isinstance(value, bool) and kind is not bool):
             wanted = getattr(kind, "__name__", str(kind))

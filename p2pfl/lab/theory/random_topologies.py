@@ -87,9 +87,9 @@ def random_matching(n: int, seed: int) -> Schedule:
 
 
 def random_groups(n: int, seed: int, *, size: int = 8, beacon: bytes | None = None) -> Schedule:
-    """Random groups average, drawn in each round: what federations do by default.
+    """Random groups average, drawn in each round: what consortiums do by default.
 
-    Options: `size`, the intended size of a group, by default the charter's; `beacon`, the beacon of a federation, with
+    Options: `size`, the intended size of a group, by default the charter's; `beacon`, the beacon of a consortium, with
     which the groups are those that its members draw, in the order of the roster. Without a beacon the groups have the
     same sizes, and drawing them is 50 times as fast.
     """
@@ -115,7 +115,7 @@ def random_stars(
     """Disjoint neighborhoods of a fixed graph average, drawn in each round; the other peers keep their vectors.
 
     Options: `overlay`, the name of the graph; `colluders`, by default the charter's: a neighborhood takes part only if
-    it tolerates so many colluders; `beacon`, the beacon of a federation, by default derived from the seed.
+    it tolerates so many colluders; `beacon`, the beacon of a consortium, by default derived from the seed.
     """
     if overlay not in GRAPHS:
         raise InvalidConfig(f"averaging.options.overlay: {overlay!r} is unknown; choose one of {', '.join(GRAPHS)}")

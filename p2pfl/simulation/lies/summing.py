@@ -56,15 +56,13 @@ def _change_computed(
         liar.right[digest(payload)] = made[0]
         return payload, digest(payload)
 
-    return [
-        replace(effect, work=partial(wrong, effect.work))
-        if isinstance(effect, Compute)
-        and isinstance(effect.key, WorkKey)
-        and effect.key.step in steps
-        and chunk in (None, effect.key.chunk)
-        else effect
-        for effect in effects
-    ]
+    def changed(effect: Effect) -> Effect:
+        if not isinstance(effect, Compute) or not isinstance(effect.key, WorkKey):
+            return effect
+        is_meant = effect.key.step in steps and chunk in (None, effect.key.chunk)
+        return replace(effect, work=partial(wrong, effect.work)) if is_meant else effect
+
+    return [changed(effect) for effect in effects]
 
 
 # Uploads
@@ -97,11 +95,17 @@ def overflow(liar: Liar, effects: list[Effect]) -> list[Effect]:
 def _chunk(liar: Liar, offset: int = 0) -> int | None:
     """Return the number of the chunk that the peer sums, or that of a later member; None without a session."""
     if liar.session is not None and liar.session.terms.center is not None:
-        return 0 if (liar.place == liar.session.terms.center) == (offset == 0) else None
-    return (liar.members.index(liar.place) + offset) % len(liar.members) if liar.place in liar.members else None
+        # A star has one chunk. It is the center's own, and for a leaf that of another member.
+        is_center = liar.place == liar.session.terms.center
+        return 0 if is_center == (offset == 0) else None
+    if liar.place not in liar.members:
+        return None
+    return (liar.members.index(liar.place) + offset) % len(liar.members)
 
 
 def _without(effects: list[Effect], chunk: int | None, part: Part = Part.UPLOAD) -> list[Effect]:
+    """Drop the payloads of a chunk: its uploads, also those that are shown to others, or its result."""
+
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
         parts = (part, Part.SUMMANDS) if part is Part.UPLOAD else (part,)
@@ -320,8 +324,9 @@ def deny(liar: Liar, effects: list[Effect]) -> list[Effect]:
 def obstruct(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Tell false checksums, then send no upload again, and confirm no sum."""
     is_certified = liar.session is not None and liar.session.survivors is not None
-    for chunk in range(len(liar.members) if is_certified else 0):
-        effects = _without(effects, chunk)
+    if is_certified:
+        for chunk in range(len(liar.members)):
+            effects = _without(effects, chunk)
     return each_own(liar, tell_other_checksums(liar, effects), _confirm_nothing)
 
 

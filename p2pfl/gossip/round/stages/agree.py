@@ -103,7 +103,9 @@ class Agree:
             # Of two sets that are equally large the lot chooses, and not whoever votes first.
             is_small |= is_drawn and len(proposal.survivors) == len(survivors) and proposal.survivors != survivors
             is_small |= self._is_unfair(proposal.survivors, survivors)
-            if votes > (terms.colluders if is_small else 0) and self._is_justified(proposal):
+            # A worse proposal is taken up only if an honest member is among its voters.
+            least_votes = terms.colluders + 1 if is_small else 1
+            if votes >= least_votes and self._is_justified(proposal):
                 return context.state(proposal)
         if len(survivors) < self.enrolled.min_survivors:
             return []
@@ -124,8 +126,10 @@ class Agree:
         are_all = len(lists) == len(aggregators)
         is_awaited = self._is_awaiting(lists)
         is_certain = are_all and all(map(context.is_here, members))
-        seconds = (place + (not is_certain)) * context.deadlines.stage
-        is_my_turn = context.deadlines.lasts(Wait.PROPOSE, are_enough and not is_awaited, seconds)
+        stages = place if is_certain else place + 1  # Each leader before this peer gets a stage.
+        is_my_turn = context.deadlines.lasts(
+            Wait.PROPOSE, are_enough and not is_awaited, stages * context.deadlines.stage
+        )
         return is_my_turn or (are_enough and context.deadlines.is_due(Wait.PROPOSE_ANYWAY))
 
     def _must_object(self, lists: Mapping[int, set[int]]) -> bool:
