@@ -1,13 +1,17 @@
 """`p2pfl privacy`: the noise that a charter adds, and what a member has spent of its privacy budgets."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from p2pfl.commands.common import AsJson, ConfigFile, charter_file, emit, page, say
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
+
+if TYPE_CHECKING:
+    from p2pfl.core.charter import BaseCharter
+    from p2pfl.node.disk.home import Home
 
 privacy_app = typer.Typer()
 
@@ -20,9 +24,10 @@ def privacy(
     config: ConfigFile = Path("peer.toml"),
     as_json: AsJson = False,
 ) -> None:
-    """Show the noise that a charter adds, how many rounds its privacy budgets allow, and what this member has spent."""
-    from p2pfl.commands.text.privacy import NO_NOISE, describe_noise, describe_spent, privacy_values
-    from p2pfl.node.disk.charter_file import load_charter
+    """Show the noise that a charter adds, and what this member's jobs and policies have spent of its budgets."""
+    from p2pfl.commands.text.privacy import NO_NOISE, describe_datasets, describe_noise, describe_spent, privacy_values
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.disk.charter_file import load_any_charter, load_charter
     from p2pfl.node.disk.home import CONFIG_FILE, open_home
     from p2pfl.node.disk.spending import spendings
     from p2pfl.node.monitoring.status import shortest
@@ -34,18 +39,30 @@ def privacy(
         charter = None
     home = open_home(config) if charter is None else None
     path = home.charter_path if home is not None else charter_file(charter or Path())
-    known = load_charter(path)
-    spent = None if home is None else spendings(home, known)
+    known = load_charter(path) if home is None else load_any_charter(path)
+    spent = spendings(home, known) if home is not None and isinstance(known, Charter) else None
+    datasets = [] if home is None else _dataset_budgets(home, known)
     following = f"p2pfl charter sign {quoted(path)}, if you agree"
     if home is not None:
         following = f"p2pfl status {quoted(home.path)}"
     if as_json:
-        emit({"charter": str(shortest(path)), **privacy_values(known, spent), "next": following})
+        emit({"charter": str(shortest(path)), **privacy_values(known, spent), "datasets": datasets, "next": following})
         return
-    if known.privacy is None:
-        say(NO_NOISE)
-        return
-    for line in describe_noise(known):
+    lines: list[str] = []
+    if isinstance(known, Charter):
+        lines += [NO_NOISE] if known.privacy is None else describe_noise(known)
+    if spent is not None:
+        lines += describe_spent(spent)
+    for line in (*lines, *describe_datasets(datasets)):
         say(line)
-    for line in () if spent is None else describe_spent(spent):
-        say(line)
+
+
+def _dataset_budgets(home: "Home", charter: "BaseCharter") -> list[dict[str, Any]]:
+    """Return the budgets of a member's data sets; none if it runs only its charter's own training."""
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.consortium.budgets import dataset_budgets
+    from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER, LedgerFile
+
+    if isinstance(charter, Charter) and not (home.path / LEDGER_FOLDER).exists():
+        return []
+    return dataset_budgets(LedgerFile(home))

@@ -7,7 +7,8 @@ from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.charter import check_name
 from p2pfl.core.settings import Settings
-from p2pfl.core.terms import Names, Sha256
+from p2pfl.core.terms import MAX_EPSILON, Names, Sha256
+from p2pfl.core.verdict import SAFE_EPSILON
 
 DEFAULT_DATASET = "default"
 """The name of the data set that the table `[data]` describes."""
@@ -82,6 +83,9 @@ class DatasetLimits(Settings):
 class Policy(Settings):
     """Jobs that the peer approves without asking a person: a table `[[approve]]`.
 
+    A policy looks only at the terms, the ledger and the names of columns. It leaves every job that is WEAKER, or can
+    show single people, to a person.
+
     Attributes:
         kinds: the kinds of job.
         proposers: the members whose proposals it applies to.
@@ -89,10 +93,17 @@ class Policy(Settings):
         dataset: the data set that such jobs use.
         columns: the columns that a job may read; None for all.
         min_members: the fewest members with which a job may run.
-        per_day: the most jobs that this policy approves in 24 hours. It also limits how often a proposer can have the
-            groups drawn again.
-        tasks: the SHA-256 of each task file that may run. Built-in tasks need none.
+        per_day: the most jobs that this policy approves, or fails to check, in 24 hours. It also limits how often a
+            proposer can have the groups drawn again.
+        tasks: the SHA-256 of each task file that may run, also without noise. Built-in tasks need none.
         expressions: the filters, groupings, cuts and offsets that a study may use, word for word.
+        training_epsilon: the total of all trainings that policies approve on the data set, at delta 1e-5. Five default
+            trainings fit into 8. If its policies differ, the lowest counts.
+        without_noise: also approves built-in trainings without noise, or with a WEAKER kind of it, and has no total.
+            Other members can then rebuild rows.
+        max_rounds: the most rounds of a training.
+        max_steps: the most local steps of a training, in all rounds together.
+        max_parameters: the most values that a training's model may average.
     """
 
     kinds: Annotated[Names, Field(min_length=1)]
@@ -104,6 +115,16 @@ class Policy(Settings):
     per_day: Annotated[int, Field(ge=1, le=200)] = 10
     tasks: Annotated[tuple[Sha256, ...], Field(strict=False)] = ()
     expressions: Names = ()
+    training_epsilon: Annotated[float, Field(ge=0.1, le=MAX_EPSILON, allow_inf_nan=False)] = SAFE_EPSILON
+    without_noise: bool = False
+    max_rounds: Annotated[int, Field(ge=1)] = 1000
+    max_steps: Annotated[int, Field(ge=1)] = 100_000
+    max_parameters: Annotated[int, Field(ge=1)] = 25_000_000
+
+    @property
+    def has_total(self) -> bool:
+        """Whether `training_epsilon` limits what it approves."""
+        return "training" in self.kinds and not self.without_noise
 
 
 class PeerConfig(Settings):

@@ -11,19 +11,19 @@ from threading import Lock
 from typing import Any
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import TERMS_FILE, Sign
 from p2pfl.core.trace import Evaluated
-from p2pfl.gossip.consortium.rules import State, total_epsilon
+from p2pfl.gossip.consortium.rules import State
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.consortium.audit import PASSPORT_SUFFIX, passport_text
+from p2pfl.node.consortium.budgets import dataset_budgets
 from p2pfl.node.consortium.client import Consortium, JobHandle
-from p2pfl.node.consortium.decisions import spent_on
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Job, OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.job import RUN_FOLDER
@@ -54,21 +54,20 @@ class Outcome:
     notes: list[str] = field(default_factory=list)
     files: dict[str, Path | Callable[[], bytes]] = field(default_factory=dict)
     statement: Statement | None = None
+    warnings: list[str] = field(default_factory=list)
 
 
 def dataset_names(consortium: Consortium) -> list[str]:
     """Return the names of the member's data sets, the usual one first."""
-    config = consortium.file.home.config
-    return list(dict.fromkeys([*[DEFAULT_DATASET] * bool(config.data or not config.datasets), *config.datasets]))
+    return consortium.file.home.dataset_names()
 
 
 def datasets(consortium: Consortium) -> Iterator[dict[str, Any]]:
-    """Yield each data set with the number of its jobs, and its privacy budget."""
+    """Yield each data set with the number of its jobs, its privacy budget, and the total of its policies."""
     file = consortium.file
     signed = Counter(sign.dataset for job in file.ledger.proposals() if (sign := job.first(Sign, file.me)))
-    for name in dataset_names(consortium):
-        costs, budget = spent_on(file, name), file.home.dataset(name).limits.epsilon
-        yield {"name": name, "jobs": signed[name], "budget": budget, "spent": total_epsilon(costs)}
+    for budget in dataset_budgets(file):
+        yield budget | {"jobs": signed[budget["name"]]}
 
 
 def columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
@@ -155,7 +154,7 @@ def progress_of(consortium: Consortium, job: str) -> Outcome:
     keys, x = [*(key for key in METRICS if key in last), *(key for key in last if key not in METRICS)], sorted(rounds)
     series = Series("", x, [rounds[each].get(keys[0]) for each in x])
     plot = Plot("curve", "On your held-out rows", "lines", "round", METRICS.get(keys[0], keys[0]), [series])
-    return Outcome([(last[key], METRICS.get(key, key)) for key in keys[:4]], plots=[plot] * (len(x) > 1))
+    return Outcome([(last[key], METRICS.get(key, key)) for key in keys[:4]], plots=[plot] if len(x) > 1 else [])
 
 
 def outcome_of(job: JobHandle) -> Outcome:
@@ -163,6 +162,7 @@ def outcome_of(job: JobHandle) -> Outcome:
     own, exported = job.finished(), []
     if own.kind == "training":
         outcome, model = progress_of(job.consortium, job.id), own.folder / RUN_FOLDER / MODEL_FILE
+        outcome.warnings += read_warnings(own.folder / RUN_FOLDER)
         if any(label == METRICS["auc"] for _, label in outcome.figures):
             outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
         outcome.notes.append(
@@ -177,7 +177,7 @@ def outcome_of(job: JobHandle) -> Outcome:
                     (found.alone, f"{name} alone"),
                     (benefit, "your benefit"),
                 ]
-        exported = [model] * model.exists()
+        exported = [model] if model.exists() else []
         outcome.files |= {each.name: each for each in exported}
     else:
         outcome = _of_vertical(job, own) if own.kind == "vertical" else _of_study(job.result())

@@ -249,7 +249,8 @@ def test_each_form_makes_a_job_whose_six_lines_are_in_chinese(page, kind, form):
     assert shown.status == 202, re.findall(r'role="alert">.*', shown.text)
     for line in re.findall(r"<dd>(.*)", shown.text)[1:]:  # the first quotes the study's own title
         assert not re.search(r"[a-z]+ [a-z]+ [a-z]+", line), "add this clause to zh.toml"
-    assert (judged := re.findall(r'class="judged">(.*)', shown.text))
+    judged = re.findall(r'class="judged">(.*)', shown.text)
+    assert judged
     assert not re.search(r"[a-z]+ [a-z]+ [a-z]+", "".join(judged)), "add this clause to zh.toml"
 
 

@@ -1,11 +1,11 @@
 """What `p2pfl privacy` prints: the noise that a charter adds, what it protects and costs, and what is spent."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Budget, epsilon_of, noise_for
 from p2pfl.core.text import counted
@@ -14,7 +14,7 @@ from p2pfl.gossip.group.grouping import group_sizes
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.node.disk.spending import Spending, Spendings
 
-NO_NOISE = "no [privacy] in the charter: sums have no noise, and nothing limits what many sums reveal about a member"
+NO_NOISE = "no [privacy] in the charter: sums have no noise, and other members can rebuild some rows from them"
 
 
 def describe_noise(charter: Charter) -> Iterator[str]:
@@ -123,8 +123,11 @@ def _describe_total(spent: Spending) -> Iterator[str]:
         yield f"in all    epsilon {spent.total:.4g} together with the earlier versions of the charter{beyond}"
 
 
-def privacy_values(charter: Charter, spent: Spendings | None) -> dict[str, Any]:
+def privacy_values(charter: BaseCharter, spent: Spendings | None) -> dict[str, Any]:
     """Return the values behind `describe_noise` and `describe_spent`, for JSON."""
+    about = {"federation": charter.name, "version": charter.version, "hash": charter.hash().hex()}
+    if not isinstance(charter, Charter):
+        return about | {"agreed": 0, "rounds": 0, "members": None, "examples": None, "spent": None}
     noise, budget, examples = noise_of(charter), charter.budget, charter.example_budget
     terms = None if charter.privacy is None else charter.privacy.examples
     of_members = of_examples = None
@@ -149,13 +152,29 @@ def privacy_values(charter: Charter, spent: Spendings | None) -> dict[str, Any]:
             "delta": examples.delta,
             "bears": examples.max_rounds,
         }
-    return {
-        "federation": charter.name,
-        "version": charter.version,
-        "hash": charter.hash().hex(),
+    return about | {
         "agreed": charter.training.rounds,
         "rounds": charter.rounds,
         "members": of_members,
         "examples": of_examples,
         "spent": None if spent is None else asdict(spent),
     }
+
+
+def describe_datasets(budgets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield lines for `p2pfl.node.consortium.budgets.dataset_budgets`: what jobs have spent, and policies have used."""
+    for each in budgets:
+        yield f"data set  {each['name']}: {_spent_text(each['spent'], each['budget'])}"
+        if (policies := each["policies"]) is not None:
+            yield f"{'':10}policies have used {policies['used']:.0%} of their epsilon {policies['epsilon']:g}"
+            if policies["unbounded"]:
+                trainings = counted(policies["unbounded"], "training")
+                yield f"{'':10}that does not cover {trainings} which they approved without a bound"
+        yield from (f"warning   {line}" for line in each["warnings"])
+
+
+def _spent_text(spent: float | None, budget: float | None) -> str:
+    limit = "no budget is set" if budget is None else f"its budget is {budget:g}"
+    if spent is None:
+        return f"the noise of its jobs protects different units, so their epsilons cannot be added; {limit}"
+    return f"jobs with noise have spent epsilon {spent:.3g}, added up; {limit}"

@@ -24,6 +24,14 @@ from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.entries import commitment_for
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import Duty, State, proposal_of, standing
+from p2pfl.node.consortium.budgets import (
+    CHARGE,
+    CHARGED_ORDERS,
+    missing_spending,
+    remember_datasets,
+    spent_on,
+    unlimited_names,
+)
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder, job_in_force, open_job, own_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
@@ -67,44 +75,60 @@ class JobRequest:
     options: Mapping[str, Any] = field(default_factory=dict)
 
 
-def propose(file: LedgerFile, signer: Signer, wish: JobRequest, tell: Callable[[str], None], confirm: Confirm) -> str:
+def propose(
+    file: LedgerFile, signer: Signer, request: JobRequest, tell: Callable[[str], None], confirm: Confirm
+) -> str:
     """Propose a job, and approve it for this member; return its id. After an error, nothing has changed.
 
     Raises:
         InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
     """
-    home, kind, version = file.home, kind_named(wish.kind), file.ledger.present
+    home, kind, version = file.home, kind_named(request.kind), file.ledger.present
     file.create()
     file.verify_not_restored()
-    invited, dataset = _invited(file, wish.members), home.dataset(wish.dataset or usual_dataset(home))
-    fewest = len(invited) if wish.min_members is None else wish.min_members
+    invited, dataset = _invited(file, request.members), home.dataset(request.dataset or usual_dataset(home))
+    fewest = len(invited) if request.min_members is None else request.min_members
     if not 2 <= fewest <= len(invited):
         raise InvalidConfig(f"min_members is {fewest}; it must be from 2 to {len(invited)}, the number of the invited")
-    options = validate(kind.options, dict(wish.options), f"the options of a job of the kind {wish.kind}")
-    earlier = None if wish.continues is None else _continued(file, wish.kind, wish.continues)
+    options = validate(kind.options, dict(request.options), f"the options of a job of the kind {request.kind}")
+    earlier = None if request.continues is None else _continued(file, request.kind, request.continues)
     make_folder(home.path / JOBS_FOLDER)
     with tempfile.TemporaryDirectory(prefix=".draft-", dir=home.path / JOBS_FOLDER) as made:
         folder = JobFolder(Path(made, "job"))
         folder.create()
-        request = Request(
-            wish.kind, wish.values, wish.beside, folder.files, home, dataset, options, invited, earlier, tell, fewest
+        drafting = Request(
+            request.kind,
+            request.values,
+            request.beside,
+            folder.files,
+            home,
+            dataset,
+            options,
+            invited,
+            earlier,
+            tell,
+            fewest,
         )
-        title, terms = kind.draft(request)
+        title, terms = kind.draft(drafting)
         # Members that are not invited see the file's hash, and without the random part could guess the terms.
         content = json.dumps({"terms": terms, "random": os.urandom(16).hex()}, allow_nan=False)
         write_atomic(folder.files / TERMS_FILE, content.encode(), KEY_MODE)
         values = {
-            "kind": wish.kind, "title": title[:200] if wish.title is None else wish.title, "note": wish.note,
-            "invited": invited, "min_members": fewest, "continues": None if earlier is None else earlier.id,
+            "kind": request.kind,
+            "title": title[:200] if request.title is None else request.title,
+            "note": request.note,
+            "invited": invited,
+            "min_members": fewest,
+            "continues": None if earlier is None else earlier.id,
             "files": {path.name: _described(path) for path in sorted(folder.files.iterdir()) if path.is_file()},
-        }  # fmt: skip
+        }
         proposal = validate(Propose, values, "the proposal")
         drafted = open_job(file, JobEntries("0" * 64, version, [], proposal, file.me), folder)
         rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
-        own = with_own_part(file, drafted, dataset.name, wish.options)
+        own = with_own_part(file, drafted, dataset.name, request.options)
         checked = _check(file, own)
         confirm(own, checked)
-        folder.keep_options(wish.options)
+        folder.keep_options(request.options)
         with file.locked():
             rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
             _verify_allowance(file)
@@ -112,6 +136,7 @@ def propose(file: LedgerFile, signer: Signer, wish: JobRequest, tell: Callable[[
             approved = file.entry(_approval(proposed.id, signer, dataset, checked, None), signer, version, proposed)
             folder.path.rename(JobFolder.of(home, proposed.id).path)
             sync_folder(home.path / JOBS_FOLDER)
+            remember_datasets(file)
             file.write(proposed, approved)
     return proposed.id
 
@@ -119,14 +144,14 @@ def propose(file: LedgerFile, signer: Signer, wish: JobRequest, tell: Callable[[
 def _invited(file: LedgerFile, members: tuple[str, ...] | None) -> tuple[str, ...]:
     names = file.charter.names()
     invited = names if members is None else tuple(sorted({file.me, *members}))
-    for name in sorted({*invited} - {*names}):
-        raise InvalidConfig(f"{name} is not a member; the members are {', '.join(names)}")
+    if strangers := {*invited} - {*names}:
+        raise InvalidConfig(f"{min(strangers)} is not a member; the members are {', '.join(names)}")
     if len(invited) < 2:
         raise InvalidConfig(f"a job needs another member beside {file.me}; the members are {', '.join(names)}")
-    for name in sorted({*invited} & {*read_peer_state(file).without_jobs}):
+    if without_jobs := {*invited} & {*read_peer_state(file).without_jobs}:
         raise InvalidConfig(
-            f"{name} takes no jobs: it runs `p2pfl peer` or an older release; ask it to run `p2pfl serve`, or leave "
-            "it out"
+            f"{min(without_jobs)} takes no jobs: it runs `p2pfl peer` or an older release; ask it to run "
+            "`p2pfl serve`, or leave it out"
         )
     return invited
 
@@ -204,8 +229,10 @@ def approve(
         )
     name = dataset or (usual_dataset(file.home) if before is None else before.dataset)
     own = with_own_part(file, open_job(file, job), name, options)
+    # A person may add options to a policy's approval, but its conditions stay as they are.
+    is_by_policy = policy is not None or (before is not None and before.policy is not None)
     try:
-        checked = _check(file, own)
+        checked = _check(file, own, is_by_policy=is_by_policy)
     except InvalidConfig as error:
         folder.note_failed_check(str(error))
         raise
@@ -225,6 +252,7 @@ def approve(
         folder.keep_options(options)
         folder.note_problem("")
         if before is None:
+            remember_datasets(file)
             file.write(file.entry(approval, signer, job.version))
 
 
@@ -266,24 +294,29 @@ def _verify_allowance(file: LedgerFile) -> None:
         )
 
 
-def _check(file: LedgerFile, job: OwnJob[Any]) -> Checked:
+def _check(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False) -> Checked:
     kind = kind_named(job.kind)
-    _verify_budget(file, job.dataset, kind.cost(job.charter))
-    checked = kind.check(job)
+    cost = kind.cost(job.charter)
+    _verify_budget(file, job.dataset, cost)
+    checked = kind.check_terms(job) if is_by_policy else kind.check(job)
+    if not kind.gives_settings_to_task(job.charter):
+        job.dataset.verify_keys()
+    warnings = [*checked.warnings]
+    if cost:
+        warnings += missing_spending(file, job.dataset.name)
+    if not is_by_policy:  # whoever wrote the policy has chosen its data set, and the doctor warns of that
+        warnings += unlimited_names(file, job.dataset.name)
     try:
         kind.verify_members(job)
     except InvalidConfig as error:  # fewer may take part in the end, so only the start decides
         if job.min_members == len(job.charter.members):
             raise
-        return replace(checked, warnings=(*checked.warnings, f"if all who are invited take part: {error}"))
-    return checked
-
-
-def spent_on(file: LedgerFile, dataset: str, but: str = "") -> list[Mapping[str, float]]:
-    """Return the costs of all that has been signed on a data set: jobs, and the trainings of the charter's versions."""
-    versions = [version.charter for digest, version in file.ledger.versions.items() if digest != but]
-    own = [kind_named("training").cost(each) for each in versions if isinstance(each, Charter) and each.rounds]
-    return [*rules.costs(file.ledger, file.me, dataset), *(filter(None, own) if dataset == DEFAULT_DATASET else ())]
+        warnings.append(f"if all who are invited take part: {error}")
+    conditions = dict(checked.conditions)
+    # The charge is a part of the approval's entry, and so on the disk before that leaves.
+    if is_by_policy and (divergences := kind.divergences(job.charter, CHARGED_ORDERS)):
+        conditions[CHARGE] = divergences
+    return replace(checked, warnings=tuple(warnings), conditions=conditions)
 
 
 def _verify_budget(file: LedgerFile, dataset: Dataset, cost: Mapping[str, float], but: str = "") -> None:
@@ -307,7 +340,8 @@ def charge_own_training(file: LedgerFile) -> None:
             raise InvalidConfig(
                 f"version {charter.version} does not train here: {reason}; agree on more noise"
             ) from error
-    file.create()
+    with file.locked():
+        remember_datasets(file)
 
 
 def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> None:
@@ -387,6 +421,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
             "job": job.id, "start": lineup.start, "charter": signed.hash().hex(), "dataset": own.dataset.name,
             "signature": signed.signatures[file.me], "salt": signed.salts[file.me], "cost": dict(cost),
         }  # fmt: skip
+        remember_datasets(file)
         _write(file, signer, job, validate(Sign, values, "the signature"))
 
 

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.gossip.consortium.rules import State, total_epsilon
-from p2pfl.node.consortium.decisions import spent_on
+from p2pfl.node.consortium.budgets import spent_on
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.neighbors import Neighbors

@@ -21,19 +21,19 @@ import trio
 
 from p2pfl.core.errors import InvalidConfig, LocalError, P2pflError
 from p2pfl.core.extras import missing_extra
+from p2pfl.core.ledger import Approve
 from p2pfl.core.text import printable
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyring import Signer
 from p2pfl.crypto.sm2 import Sm2SigningKey
-from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder, job_in_force
 from p2pfl.node.consortium.job_transport import ASK, JobTransport
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.consortium.policies import policy_for
+from p2pfl.node.consortium.policies import apply_policies
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.store import exclusive
-from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Runtime, kind_named
+from p2pfl.node.jobs.kind import JobFailed, OwnJob, Runtime, kind_named
 from p2pfl.node.network.transport import DuplexStream, StreamHandler
 
 FAILED, FINAL = 1, 3
@@ -102,7 +102,8 @@ def main(work: Work, config: Path, job: str) -> int:
         if work is Work.TRAIN:
             _train(home, signer)
         elif work is Work.APPROVE:
-            _approve(LedgerFile(home), job, signer)
+            file = LedgerFile(home)
+            apply_policies(file, signer, file.find(job))
         else:
             file = LedgerFile(home)
             own = job_in_force(file, file.find(job))
@@ -111,6 +112,7 @@ def main(work: Work, config: Path, job: str) -> int:
             with exclusive(folder.path, "the job's last process is still ending"):
                 if work is Work.RUN:
                     folder.note_problem("")
+                    _verify_rows(file, own)
                     folder.keep_result(kind.run(own, runtime))
                 else:
                     trio.run(_answer, transport, kind.answerer(own, runtime))
@@ -159,16 +161,16 @@ def _train(home: Home, signer: Signer) -> None:
     run_charter(Peer.prepare(home, JobTransport(home, load_charter(home.charter_path)), signer))
 
 
-def _approve(file: LedgerFile, job: str, signer: Signer) -> None:
-    entries = file.find(job)
-    number = policy_for(file, entries)
-
-    def confirm(_: OwnJob[Any], checked: Checked) -> None:
-        for warning in checked.warnings:
-            raise InvalidConfig(f"policy {number} does not approve it: {warning}")
-
-    if number is not None:
-        decisions.approve(file, signer, entries, file.home.config.approve[number - 1].dataset, {}, confirm, number)
+def _verify_rows(file: LedgerFile, job: OwnJob[Any]) -> None:
+    """If a policy has approved a job without reading a row, apply the guards that need the rows."""
+    approval = file.find(job.id).first(Approve, file.me)
+    if approval is None or approval.policy is None:
+        return
+    try:
+        kind_named(job.kind).verify_rows(job)
+    except InvalidConfig as error:
+        JobFolder(job.folder).note_failed_check(str(error))
+        raise JobFailed(f"{error}; have it proposed again, and approve it in person") from error
 
 
 async def _answer(transport: JobTransport, handler: StreamHandler) -> None:

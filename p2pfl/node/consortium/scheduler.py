@@ -33,7 +33,7 @@ LOOK, REVIEW = 0.1, 2.0
 RETRY = 5.0
 """Seconds before a step that has failed is tried again."""
 CHECK_SECONDS, CHECK_AGAIN = 3600.0, 600.0
-"""The longest time for a policy's check of the data, and the time before one that has failed is repeated."""
+"""The longest time for a policy's check, and the time before one that has failed is repeated."""
 
 Tell = Callable[[str, int], None]
 """Prints and logs a line, at a level of `logging`."""
@@ -243,14 +243,16 @@ class JobScheduler:
                 yield job
 
     async def _apply_policy(self, job: JobEntries) -> None:
-        """Let a process check the data and approve: that loads the table, and maybe torch."""
-        async with self._checking:  # one at a time, so that `per_day` holds
+        """Let a process read the terms and the table's header, and answer. That can take much memory."""
+        async with self._checking:  # one at a time, so that `per_day` and `training_epsilon` hold
             if len(rules.open_jobs(self._file.ledger, self._file.me)) >= rules.MAX_OPEN_JOBS:
                 raise InvalidConfig(f"its policy waits, because {self._file.me} has {rules.MAX_OPEN_JOBS} open jobs")
             with trio.move_on_after(CHECK_SECONDS):
                 await run_process(Work.APPROVE, self._file.home, job.id, self._signer, trio.Event(), 0.0)
             self._file.refresh()
-        if job.first(Approve, self._file.me) is None:
+        if job.first(Refuse, self._file.me) is not None:
+            self._say(job, "refused; `p2pfl jobs` says why", logging.WARNING)
+        elif job.first(Approve, self._file.me) is None:
             self._not_before[job.id] = trio.current_time() + CHECK_AGAIN
             self._say(job, "waits for a person; `p2pfl jobs` says why no policy approved it", logging.WARNING)
         else:

@@ -1,9 +1,10 @@
 """A member's folder: the settings in `peer.toml`, the private keys, and where everything else is."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -39,6 +40,10 @@ if TYPE_CHECKING:
 CONFIG_FILE = "peer.toml"
 REVEALED_FILE = "revealed-salts"
 """The file in a member's folder with a line for each version that it has signed: federation, version, commitments."""
+TABLE_KEYS = ("path", "test_path", "reading")
+"""The keys of a data set that p2pfl's own reader of tables takes."""
+LIKE_A_LIMIT = 0.85
+"""How similar to a limit a key must be to count as a slip, by `difflib`: one wrong letter in seven."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +59,33 @@ class Dataset:
     name: str
     data: dict[str, Any]
     limits: DatasetLimits
+
+    def table_path(self) -> Path:
+        """Return the file of its table.
+
+        Raises:
+            InvalidConfig: it names none.
+        """
+        if not isinstance(path := self.data.get("path"), str | os.PathLike):
+            raise InvalidConfig(f"the data set {self.name} names no table; give it a path in peer.toml")
+        return Path(path)
+
+    def task_keys(self) -> list[str]:
+        """Return the keys that only a task's code can read."""
+        return sorted(self.data.keys() - {*TABLE_KEYS})
+
+    def verify_keys(self) -> None:
+        """Check that a job on its table reads every key: the operator may have meant another as a limit.
+
+        Raises:
+            InvalidConfig: it has another key.
+        """
+        if keys := self.task_keys():
+            known = ", ".join((*TABLE_KEYS, *DatasetLimits.model_fields))
+            raise InvalidConfig(
+                f"the data set {self.name} has the key {keys[0]!r}, which this job would ignore; in peer.toml, use "
+                f"only {known}, and give a task's own keys a data set of their own"
+            )
 
 
 @dataclass(frozen=True)
@@ -104,6 +136,13 @@ class Home:
         """The `[data]` table for the task, with absolute paths in `path` and `test_path`; URLs stay as they are."""
         return self._with_absolute_paths(self.config.data)
 
+    def dataset_names(self) -> list[str]:
+        """Return the names of the data sets, the usual one first."""
+        names = [*self.config.datasets]
+        if self.config.data or not names:
+            names.insert(0, DEFAULT_DATASET)
+        return list(dict.fromkeys(names))
+
     def dataset(self, name: str = DEFAULT_DATASET) -> Dataset:
         """Return a data set. `default` is `[data]`, together with `[datasets.default]` if there is such a table.
 
@@ -117,6 +156,8 @@ class Home:
         values = {**(self.config.data if name == DEFAULT_DATASET else {}), **known.get(name, {})}
         limits = {key: values.pop(key) for key in DatasetLimits.model_fields if key in values}
         checked = validate(DatasetLimits, limits, f"{where}: datasets.{name}")
+        if slip := next(_misspelled_limits(known.get(name, {})), None):
+            raise InvalidConfig(f"{where}: datasets.{name}: {slip[0]} would limit nothing; write {slip[1]} beside path")
         return Dataset(name, self._with_absolute_paths(values), checked)
 
     def _with_absolute_paths(self, data: Mapping[str, Any]) -> dict[str, Any]:
@@ -191,6 +232,16 @@ class Home:
         """Return a function that asks for the passphrase once and remembers it."""
         file = self.path / self.config.passphrase_file if self.config.passphrase_file else None
         return cache(lambda: ask_passphrase(file, self.identity_path))
+
+
+def _misspelled_limits(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each key of a data set that was meant as a limit, with that limit. Other keys may be a task's own."""
+    limits = DatasetLimits.model_fields.keys()
+    for key in sorted(table.keys() - limits):
+        for limit in get_close_matches(key.strip().lower(), limits, 1, LIKE_A_LIMIT):
+            yield key, limit
+        if key.lower() in ("limits", "limit", "privacy") and isinstance(table[key], Mapping):
+            yield from ((f"{key}.{limit}", limit) for limit in limits if limit in table[key])
 
 
 def open_home(config_path: Path) -> Home:

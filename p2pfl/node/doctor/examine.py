@@ -24,6 +24,7 @@ from p2pfl.node.disk.store import is_held
 from p2pfl.node.doctor import own_checks
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.member_checks import member_findings
+from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.doctor.probes import Visits
 from p2pfl.node.doctor.start_checks import monitoring_findings
 from p2pfl.node.monitoring.status import is_finished
@@ -75,6 +76,7 @@ def examine(
         found.append(failed("settings", error))
         return Report("", tuple(found), f"p2pfl init NAME, or p2pfl doctor with a member's folder instead of {config}")
     found.append(Finding("settings", Level.OK, f"{home.path / home.file}: member {home.config.name}"))
+    found += policy_findings(home)
     charter, unreadable = _read_charter(home)
     found += [*own_checks.extras_findings(home, charter, environment), *unreadable]
     identity, findings = own_checks.key_findings(home, charter)

@@ -3,17 +3,19 @@
 | who calls | what |
 |---|---|
 | the proposer's command | `draft` |
-| anybody who shows a job, the standing peer too | `charter`, `name_of`, `judge`, `summary`, `scope`, `cost`, `describe`
-| | the approver's command, or a process of its own for a policy | `check` | | the standing peer, under the ledger's
-lock, before it signs | `verify_members` | | the job's process | `run`; after the end, `answerer` | | commands and
-notebooks, after the end | `result`, `evaluate`, `predict`, `export`, `report` |
+| anybody who shows or judges a job | `charter`, `name_of`, `judge`, `summary`, `scope`, `cost`, `describe` |
+| the approver's command | `check` |
+| a policy, in a process of its own | `check_terms`, `divergences` |
+| the standing peer, under the ledger's lock, before it signs | `verify_members` |
+| the job's process | `verify_rows` if a policy has approved; `run`; after the end, `answerer` |
+| commands and notebooks, after the end | `result`, `report` |
 
 The standing peer imports the kind's file, and must stay small. So import torch, pandas, scipy and Arrow only inside the
 methods that other processes call. Terms come from another member: the charter's class must bound and check them.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from importlib import import_module
@@ -59,13 +61,17 @@ class Scope:
         columns: the columns that the job reads; None if it may read anything.
         tasks: the SHA-256 of each file of code that it runs.
         expressions: its filters, groupings and cuts, word for word.
-        needs_person: why no policy may approve it; empty if one may.
+        needs_person: why no policy may approve it, whatever its verdict; empty if one may.
+        rounds, steps, parameters: a training's rounds, its local steps in all of them, and the size of its model.
     """
 
     columns: tuple[str, ...] | None = None
     tasks: tuple[str, ...] = ()
     expressions: tuple[str, ...] = ()
     needs_person: str = ""
+    rounds: int = 0
+    steps: int = 0
+    parameters: int = 0
 
 
 @dataclass(frozen=True)
@@ -74,7 +80,7 @@ class Checked:
 
     Attributes:
         notes: lines for the approver, such as the number of rows.
-        warnings: lines that a person must read. With any, no policy approves.
+        warnings: lines that a person must read. With any from `Kind.check_terms`, no policy approves.
         conditions: goes into the approval, so **every member of the consortium sees it**, and from there into
             `Kind.charter`. At most 4 KiB as JSON.
     """
@@ -107,7 +113,7 @@ class EarlierJob:
 
     Attributes:
         id: the hash of its proposal.
-        kind: its name in `kinds.KINDS`.
+        kind: its name in `KINDS`.
         datasets: its members, each with its own name for the data set that it gave.
         is_own: whether this member has signed it. If not, its folder may not exist.
         folder: its folder at this member.
@@ -128,7 +134,7 @@ class Job(Generic[AnyCharter]):
 
     Attributes:
         id: the hash of its proposal, in hexadecimal.
-        kind: its name in `kinds.KINDS`.
+        kind: its name in `KINDS`.
         charter: before the start, a draft with all who are invited; after it, with those who take part.
         proposer: the name of the member that proposed it. It always takes part.
         min_members: the fewest members with which it can run; after the start, their number.
@@ -196,7 +202,7 @@ class Request:
     """What a proposer asks for.
 
     Attributes:
-        kind: its name in `kinds.KINDS`.
+        kind: its name in `KINDS`.
         values: the job's file, or the command's options, without the keys that all kinds have.
         beside: the folder in which to look for files that `values` names.
         files: an empty folder. All plain files that `Kind.draft` writes there go to the invited members.
@@ -283,7 +289,7 @@ class Kind(ABC, Generic[AnyCharter]):
 
     @abstractmethod
     def name_of(self, charter: AnyCharter) -> str:
-        """Return the name in `kinds.KINDS` that these terms have. A proposal under another name is not valid."""
+        """Return the name in `KINDS` that these terms have. A proposal under another name is not valid."""
 
     def judge(self, charter: AnyCharter, min_members: int) -> Judgment:  # noqa: ARG002
         """Return what these terms can show of one person. Reads no file, and never runs a proposer's code."""
@@ -301,9 +307,31 @@ class Kind(ABC, Generic[AnyCharter]):
         """Return the epsilon for each unit that the noise protects, `member` or `example`; empty without noise."""
         return {}
 
+    def divergences(self, charter: AnyCharter, orders: Sequence[int]) -> Mapping[int, float]:  # noqa: ARG002
+        """Return the most that the job can cost one row, as a Renyi divergence of each order; empty without a bound."""
+        return {}
+
+    def gives_settings_to_task(self, charter: AnyCharter) -> bool:  # noqa: ARG002
+        """Return whether a task gets the data set's keys. Otherwise any key but those of a table is an error."""
+        return False
+
+    def check_terms(self, job: OwnJob[AnyCharter]) -> Checked:  # noqa: ARG002
+        """Check all that needs no data: the terms, the proposal's files, the options and the earlier jobs.
+
+        A policy's answer follows from it, and the proposer sees that answer and its time. So it must never open the
+        data set, or run a task's code on it.
+        """
+        return Checked(warnings=("this kind of job cannot be checked without reading rows",))
+
     @abstractmethod
     def check(self, job: OwnJob[AnyCharter]) -> Checked:
-        """Check this member's data and options, and that the job can run with `job.min_members` members."""
+        """Check what `check_terms` does, and this member's data. A person reads the result."""
+
+    def verify_rows(self, job: OwnJob[AnyCharter]) -> None:
+        """Apply the guards that need the rows, to a job that a policy has approved. Called before each `run`.
+
+        After an `InvalidConfig` the job has failed, and the data set's policies wait until a person has approved one.
+        """
 
     def verify_members(self, job: OwnJob[AnyCharter]) -> None:
         """Check the members that the start names, also against `job.earlier()`. Must be quick.
@@ -348,27 +376,11 @@ class Kind(ABC, Generic[AnyCharter]):
     def describe(self, job: OwnJob[AnyCharter]) -> list[str]:
         """Return the lines that `p2pfl jobs` prints about the result of a job that is done."""
 
-    def evaluate(self, job: OwnJob[AnyCharter], table: Path | None) -> Values:  # noqa: ARG002
-        """Return the model's metrics by name, on a table or on this member's held-out rows."""
-        raise _lacks(job, "model to evaluate")
-
-    def predict(self, job: OwnJob[AnyCharter], table: Path, out: Path) -> list[str]:  # noqa: ARG002
-        """Write predictions for a table to `out`, and return lines to print."""
-        raise _lacks(job, "model to predict with")
-
-    def export(self, job: OwnJob[AnyCharter], out: Path | None, form: str | None) -> list[Path]:  # noqa: ARG002
-        """Write the model in the format `form`, and return the files. None leaves the choice to the kind."""
-        raise _lacks(job, "model to export")
-
     def report(self, job: OwnJob[AnyCharter], out: Path | None) -> list[Path]:  # noqa: ARG002
         """Write a report into the folder `out`, and return the files."""
-        raise _lacks(job, "report")
-
-
-def _lacks(job: Job[Any], what: str) -> InvalidConfig:
-    return InvalidConfig(
-        f"job {job.id[:8]} is of the kind {job.kind}, and has no {what}; `p2pfl jobs` shows its result"
-    )
+        raise InvalidConfig(
+            f"job {job.id[:8]} is of the kind {job.kind}, and has no report; `p2pfl jobs` shows its result"
+        )
 
 
 KINDS = {

@@ -21,7 +21,14 @@ from p2pfl.node.disk.home import Dataset
 from p2pfl.node.disk.store import read_bytes, write_atomic
 from p2pfl.node.jobs import kind
 from p2pfl.node.jobs.kind import Checked, Job, JobFailed, OwnJob, Result, Values
-from p2pfl.node.jobs.study_history import OwnRows, exposed_members, keep_own_rows, near_jobs, read_own_rows
+from p2pfl.node.jobs.study_history import (
+    OwnRows,
+    exposed_members,
+    keep_own_rows,
+    missing_records,
+    near_jobs,
+    read_own_rows,
+)
 from p2pfl.studies.answer import ANSWER_FILE, MODEL_FILE, Answer
 from p2pfl.studies.catalog import StudyCharter, study_of
 from p2pfl.studies.fitted import load_fitted
@@ -163,50 +170,48 @@ class StudyKind(kind.Kind[StudyCharter]):
     def scope(self, job: Job[StudyCharter]) -> kind.Scope:
         """See `Kind`."""
         study = job.charter.study
-        is_open = job.min_members < study.colluders + 2
-        why = study.needs_person() or "so few members learn each other's sums" * is_open
-        return kind.Scope(tuple(job.charter.columns), expressions=study.expressions(), needs_person=why)
+        return kind.Scope(
+            tuple(job.charter.columns), expressions=study.expressions(), needs_person=study.needs_person()
+        )
+
+    def check_terms(self, job: OwnJob[StudyCharter]) -> Checked:
+        """See `Kind`. The approval adds no levels: they would show that this member's rows have them."""
+        study = _with_own_floor(job)
+        _verify_terms(job, study)
+        others, warnings = {*job.charter.names()} - {job.member}, missing_records(job)
+        if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
+            warnings.append(_exposure(exposed, "they approve"))
+        return Checked((), tuple(warnings), _conditions(job, {}))
 
     def check(self, job: OwnJob[StudyCharter]) -> Checked:
         """See `Kind`."""
-        from p2pfl.studies.files import unlisted  # noqa: PLC0415
-        from p2pfl.studies.rehearsal import lacking_outcomes  # noqa: PLC0415
-        from p2pfl.tables.read_options import options_of  # noqa: PLC0415
-
-        study = job.charter.study.changed(min_rows=max(job.charter.study.min_rows, job.options.min_rows))
-        _verify_terms(job, study)
-        more = unlisted(study, job.charter.columns, table_path(job.dataset), options_of(job.dataset.data))
+        of_terms, study, more = self.check_terms(job), _with_own_floor(job), _unlisted_levels(job)
         prepared, notes = _prepared(job, study, extended(job.charter.columns, more))
-        given = {"min_rows": job.options.min_rows, "levels": more, "exposed": job.member in job.options.consent}
-        conditions = validate(_Conditions, given, "the approval").model_dump(mode="json")
-        if len(json.dumps(conditions)) > MAX_CONDITION_BYTES:
-            raise InvalidConfig(f"the proposal lacks too many values of {', '.join(more)}; propose it with --levels")
-        sketch = sketch_of(prepared.rows, study.by)
-        near = near_jobs(job, sketch, study.min_rows)
-        if (before := read_own_rows(job.folder)) is None or not before.starts:
-            levels = {name: [*each.levels[:-1]] for name, each in prepared.rows.items() if each.levels}
-            own = OwnRows(dataset=job.dataset.name, digest=digest_of(prepared.rows), near=[*near], levels=levels)
-            keep_own_rows(job.folder, own, sketch)
+        conditions = _conditions(job, more)
         warnings = [
             f"approving tells all members that {name} has the values {', '.join(each)} here"
             for name, each in more.items()
         ]
-        warnings += [
-            f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows"
-            for other, rows in near.items()
-        ]
-        warnings += [  # Stops a policy from approving a key or an amount as a category, to probe for single rows.
-            f"most rows have a rare value of {name}; the answer can show whether any row has a listed one"
-            for name, each in prepared.rows.items()
-            if each.levels and name not in study.levels and 2 * each.counts()[-1] > each.counts().sum()
-        ]
-        warnings += lacking_outcomes(study, {"this table": prepared.rows})
-        others = {*job.charter.names()} - {job.member}
-        if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
-            warnings.append(_exposure(exposed, "they approve"))
+        warnings += [*_row_warnings(job, study, prepared), *of_terms.warnings]
         told = f"{count(prepared.rows):,} rows take part"
-        told += f"; {prepared.dropped:,} more lack a value" * bool(prepared.dropped)
+        if prepared.dropped:
+            told += f"; {prepared.dropped:,} more lack a value"
         return Checked((*notes, told), tuple(warnings), conditions)
+
+    def verify_rows(self, job: OwnJob[StudyCharter]) -> None:
+        """See `Kind`."""
+        if (before := read_own_rows(job.folder)) is not None and before.starts:
+            return  # `_next_start` sees to it that the rows are the same
+        study, needs = job.charter.study, job.charter.study.needs()
+        for name, values in _unlisted_levels(job).items():
+            if name in (*needs.outcomes, needs.target):
+                raise InvalidConfig(f"the proposal lacks these values of the outcome {name}: {', '.join(values)}")
+        prepared, _ = _prepared(job, study, job.charter.columns)
+        warnings = _row_warnings(job, study, prepared)
+        # Once more, now that these rows are written down. So two studies that start together cannot both pass.
+        warnings += _nearness(near_jobs(job, sketch_of(prepared.rows, study.by), study.min_rows))
+        if warnings:
+            raise InvalidConfig(warnings[0].rstrip("."))
 
     def verify_members(self, job: OwnJob[StudyCharter]) -> None:
         """See `Kind`."""
@@ -269,6 +274,51 @@ def table_path(dataset: Dataset) -> Path:
 def _at(study: Study, folder: Path) -> Study:
     """Return the study with its model, if it has one, in this folder. No path from a proposal is ever opened."""
     return study.changed(model=str(folder / MODEL_FILE)) if getattr(study, "model", "") else study
+
+
+def _with_own_floor(job: OwnJob[StudyCharter]) -> Study:
+    """Return the study with the `min_rows` that this member's approval asks for."""
+    return job.charter.study.changed(min_rows=max(job.charter.study.min_rows, job.options.min_rows))
+
+
+def _unlisted_levels(job: OwnJob[StudyCharter]) -> dict[str, list[str]]:
+    from p2pfl.studies.files import unlisted  # noqa: PLC0415
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    return unlisted(_with_own_floor(job), job.charter.columns, table_path(job.dataset), options_of(job.dataset.data))
+
+
+def _conditions(job: OwnJob[StudyCharter], levels: Mapping[str, list[str]]) -> Values:
+    given = {"min_rows": job.options.min_rows, "levels": levels, "exposed": job.member in job.options.consent}
+    conditions = validate(_Conditions, given, "the approval").model_dump(mode="json")
+    if len(json.dumps(conditions)) > MAX_CONDITION_BYTES:
+        raise InvalidConfig(f"the proposal lacks too many values of {', '.join(levels)}; propose it with --levels")
+    return conditions
+
+
+def _row_warnings(job: OwnJob[StudyCharter], study: Study, prepared: Prepared) -> list[str]:
+    """Write down the rows that a study gets, unless it has started, and return how they could show single people."""
+    from p2pfl.studies.rehearsal import lacking_outcomes  # noqa: PLC0415
+
+    sketch = sketch_of(prepared.rows, study.by)
+    near = near_jobs(job, sketch, study.min_rows)
+    if (before := read_own_rows(job.folder)) is None or not before.starts:
+        levels = {name: [*each.levels[:-1]] for name, each in prepared.rows.items() if each.levels}
+        own = OwnRows(dataset=job.dataset.name, digest=digest_of(prepared.rows), near=[*near], levels=levels)
+        keep_own_rows(job.folder, own, sketch)
+    rare = [  # A key or an amount that is read as a category would probe for single rows.
+        f"most rows have a rare value of {name}; the answer can show whether any row has a listed one"
+        for name, each in prepared.rows.items()
+        if each.levels and name not in study.levels and 2 * each.counts()[-1] > each.counts().sum()
+    ]
+    return [*_nearness(near), *rare, *lacking_outcomes(study, {"this table": prepared.rows})]
+
+
+def _nearness(near: Mapping[str, int]) -> list[str]:
+    return [
+        f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows"
+        for other, rows in near.items()
+    ]
 
 
 def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:

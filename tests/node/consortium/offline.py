@@ -7,6 +7,7 @@ import time
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
+from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.consortium.rules import Duty, duty
 from p2pfl.node.consortium import decisions
 from p2pfl.node.jobs.kind import Checked, Kind, Scope, Summary
@@ -32,6 +33,9 @@ class Toy(Kind):
     def name_of(self, charter):
         return charter.real_kind
 
+    def judge(self, charter, min_members):
+        return Judgment(Verdict.TOTALS, "Nothing.")
+
     def summary(self, job):
         return Summary("nothing", "nothing", "nothing", "none", "none", job.who())
 
@@ -41,10 +45,13 @@ class Toy(Kind):
     def cost(self, charter):
         return {} if charter.epsilon is None else {"member": charter.epsilon}
 
+    def check_terms(self, job):
+        return Checked(warnings=(job.charter.warning,) if job.charter.warning else ())
+
     def check(self, job):
         if job.dataset.data.get("is_bad"):
             raise InvalidConfig("the data does not fit")
-        return Checked(warnings=(job.charter.warning,) if job.charter.warning else ())
+        return self.check_terms(job)
 
     def run(self, job, runtime):
         raise NotImplementedError

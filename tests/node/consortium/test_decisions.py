@@ -10,12 +10,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.ledger import Version
-from p2pfl.node.consortium import decisions, process
+from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium, JobEnded
 from p2pfl.node.consortium.files import RESULT, path_for
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.peer_state import SERVE_LOCK, PeerState, write_peer_state
-from p2pfl.node.consortium.policies import verify_policies
+from p2pfl.node.consortium.policies import apply_policies, verify_policies
 from p2pfl.node.disk.store import exclusive
 
 OTHERS = ("bank-b", "bank-c")
@@ -187,7 +187,8 @@ def test_each_versions_training_is_charged_to_the_default_data_set(banks):
 
 def by_policy(banks, job):
     """Do what the peer of bank-b has its process do; return whether that approved."""
-    process._approve(banks["bank-b"].file, job.id, banks["bank-b"].signer)
+    file = banks["bank-b"].file
+    apply_policies(file, banks["bank-b"].signer, file.find(job.id))
     return "bank-b" in banks["bank-b"].job(job.id).approved
 
 

@@ -87,7 +87,7 @@ def test_a_training_that_cannot_run_is_not_proposed(banks, values, fault):
 def test_two_members_train_only_without_masks_which_no_policy_approves(banks):
     job = propose(banks, target="default", members=["bank-b"], averaging={"masks": "off"})
     assert "WITHOUT MASKS" in job.summary().sends
-    assert KIND.scope(job.terms()).needs_person
+    assert "averaging.masks" in [each.setting for each in job.judgment().weaker]
 
 
 def test_a_full_batch_is_a_warning(banks):
@@ -101,9 +101,7 @@ def test_a_large_delta_buys_no_smaller_cost(banks):
     assert 1 < KIND.cost(usual)["member"] == KIND.cost(loose)["member"] < 4
 
 
-def test_no_policy_approves_masks_that_one_member_could_see_through(banks):
-    assert not KIND.scope(propose(banks, target="default").terms()).needs_person
-    assert KIND.scope(propose(banks, target="default", averaging={"colluders": 0}).terms()).needs_person
+def test_small_weights_of_the_others_are_a_warning(banks):
     with pytest.warns(UserWarning, match="nearly equal"):
         propose(
             banks, target="default", averaging={"weights": "samples", "samples_max": 200, "alpha_min": 0.01}

@@ -1,11 +1,12 @@
 """A training as a job. It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder."""
 
 import codecs
+import json
 import os
 import re
 import time
 import tokenize
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,11 +14,12 @@ from typing import Any
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import quoted
 from p2pfl.core.trace import Event, Note, PeerFinished, PeerStarted, RoundEnded, Waiting
-from p2pfl.core.verdict import Judgment
+from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.charter_file import render_charter
 from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
@@ -31,14 +33,12 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
 from p2pfl.node.jobs.training.contributions import terms as contributions
+from p2pfl.node.jobs.training.data_check import data_report, table_of
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
 from p2pfl.node.jobs.training.verdict import judge_training
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
 RUN_FOLDER = "run"
-SHOWN_FAULTS = 3
-DELTA = 1e-5
-"""The largest delta at which a job is charged. Else a proposer could buy a small epsilon with a large delta."""
 
 
 class Training(Kind[Charter]):
@@ -69,28 +69,43 @@ class Training(Kind[Charter]):
         return summarize(job) if terms is None else contributions.with_contributions(summarize(job), job, terms)
 
     def scope(self, job: Job[Charter]) -> Scope:
-        """Return the columns of a built-in task's table, or the hash of another task's file, which can read all."""
-        task, table = job.charter.task, job.charter.task.table
-        unmasked = "it sends this member's model without masks" if job.charter.averaging.masks == "off" else ""
-        if not unmasked and not job.charter.averaging.colluders:
-            unmasked = "with colluders = 0, its masks promise nothing against one dishonest member"
-        if job.charter.contributions is not None:
-            return Scope(needs_person="it tells all members how good this member's data is")
-        if task.source == SCRIPT:
-            return Scope(needs_person="somebody has to run a script for it")
-        if task.source not in BUILT_IN:
-            return Scope(tasks=(task.sha256,), needs_person=unmasked)
-        is_table = task.source == "tabular" and table is not None
-        return Scope((*table.columns, table.target.column) if is_table and table else None, needs_person=unmasked)
+        """Return its size, and the columns of its table, or the hash of another task's file, which can read all."""
+        charter, table = job.charter, table_of(job.charter)
+        steps = charter.rounds * charter.training.local_steps
+        scope = Scope(rounds=charter.rounds, steps=steps, parameters=charter.model.parameters)
+        if charter.contributions is not None:
+            return replace(scope, needs_person="it tells all members how good this member's data is")
+        if charter.task.source == SCRIPT:
+            return replace(scope, needs_person="somebody has to run a script for it")
+        if charter.task.source not in BUILT_IN:
+            return replace(scope, tasks=(charter.task.sha256,))
+        return scope if table is None else replace(scope, columns=(*table.columns, table.target.column))
+
+    def divergences(self, charter: Charter, orders: Sequence[int]) -> Mapping[int, float]:
+        """Return the divergences of all steps or sums that its epsilon allows, since a restart repeats some."""
+        if judge_training(charter).verdict is not Verdict.BOUNDED:
+            return {}
+        # Each kind of noise gives a bound of its own, so the lower one holds.
+        bounds = []
+        if (examples := charter.example_budget) is not None:
+            bounds.append(dict(zip(ORDERS, examples.divergences(examples.max_steps), strict=True)))
+        if (budget := charter.budget) is not None:
+            rho = 4 * budget.rho * budget.max_rounds  # one row can turn an update around: twice the distance
+            bounds.append({order: order * rho for order in orders})
+        return {order: min(bound[order] for bound in bounds) for order in orders}
+
+    def gives_settings_to_task(self, charter: Charter) -> bool:
+        """Return whether the task is another than `tabular`."""
+        return table_of(charter) is None
 
     def cost(self, charter: Charter) -> Mapping[str, float]:
-        """Return the epsilon of all its rounds."""
+        """Return the epsilon of all its rounds. A larger delta than the usual one buys no smaller epsilon."""
         budget, examples, cost = charter.budget, charter.example_budget, {}
         if budget is not None:
-            budget = replace(budget, delta=min(DELTA, budget.delta))
+            budget = replace(budget, delta=min(SAFE_DELTA, budget.delta))
             cost["member"] = budget.spent(charter.rounds * budget.rho) if charter.rounds else 0.0
         if examples is not None:
-            examples = replace(examples, delta=min(DELTA, examples.delta))
+            examples = replace(examples, delta=min(SAFE_DELTA, examples.delta))
             cost["example"] = examples.spent(charter.rounds * examples.steps)
         return cost
 
@@ -98,8 +113,8 @@ class Training(Kind[Charter]):
         """Return the charter's own number, but at least one: else a single member could hand out a false model."""
         return max(1, charter.averaging.colluders)
 
-    def check(self, job: OwnJob[Charter]) -> Checked:
-        """Check the files, the topology for each possible number of members, and this member's data."""
+    def check_terms(self, job: OwnJob[Charter]) -> Checked:
+        """Check the files, and the topology for each possible number of members."""
         from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415
         from p2pfl.node.disk.charter_check import terms_faults  # noqa: PLC0415
 
@@ -108,14 +123,19 @@ class Training(Kind[Charter]):
         if charter.averaging.topology == "edges" and job.min_members < len(charter.members):
             raise InvalidConfig("averaging.edges names all members, so all must take part; remove min_members")
         for count in range(job.min_members, len(charter.members)):
-            for fault in topology_faults(charter.model_copy(update={"members": charter.members[:count]})):
-                raise InvalidConfig(f"with {count} members, which min_members allows: {fault}")
-        for fault in terms_faults(job.files / RESERVED_FILE, charter):
-            raise InvalidConfig(fault)
+            if faults := topology_faults(charter.model_copy(update={"members": charter.members[:count]})):
+                raise InvalidConfig(f"with {count} members, which min_members allows: {faults[0]}")
+        if faults := terms_faults(job.files / RESERVED_FILE, charter):
+            raise InvalidConfig(faults[0])
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)
-        examples, notes = _examples(job)
-        return Checked(notes, (*_full_batches(charter, examples), *_small_weights(charter), *_unknown_start(job)))
+        return Checked(warnings=(*_small_weights(charter), *_unknown_start(job), *_start_without_noise(job)))
+
+    def check(self, job: OwnJob[Charter]) -> Checked:
+        """Check the terms, and read this member's data."""
+        of_terms, report = self.check_terms(job), data_report(job)
+        warnings = (*report.warnings, *_full_batches(job.charter, report.examples), *of_terms.warnings)
+        return Checked(report.notes, warnings)
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
         """Check that the sum for contributions has the members of earlier ones."""
@@ -222,9 +242,9 @@ def _verify_files(job: Job[Charter]) -> None:
     hashes = {model.file: model.sha256} | (
         {} if task.source in BUILT_IN else {task.source.rpartition(":")[0]: task.sha256}
     )
-    found = {path.name for path in job.files.iterdir() if path.is_file()} - {TERMS_FILE}
-    for name in sorted(found ^ hashes.keys()):
-        raise InvalidConfig(f"the proposal's files are not those that its terms name: {name}; refuse it")
+    names = {path.name for path in job.files.iterdir() if path.is_file()} - {TERMS_FILE}
+    if differing := names ^ hashes.keys():
+        raise InvalidConfig(f"the proposal's files are not those that its terms name: {min(differing)}; refuse it")
     for name, sha256 in hashes.items():
         if sha256_of(job.files / name, "a file of the proposal") != sha256:
             raise InvalidConfig(f"the proposal's file {name} is not the one that its terms name; refuse it")
@@ -243,53 +263,6 @@ def _is_utf8(path: Path) -> bool:
     with suppress(SyntaxError), path.open("rb") as opened:
         return codecs.lookup(tokenize.detect_encoding(opened.readline)[0]).name in ("utf-8", "utf-8-sig", "ascii")
     return False
-
-
-def _examples(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
-    """Read this member's data as the training will; return the number of training examples, and lines about them."""
-    charter, data = job.charter, job.dataset.data
-    private = None if charter.privacy is None else charter.privacy.examples
-    if charter.task.source == "tabular" and charter.task.table is not None and private is None:
-        return _rows(job)
-    if charter.task.source == SCRIPT:
-        return 0, ("this job trains in a script of yours, which calls p2pfl.join with its id once you have approved",)
-    from p2pfl.learning.loading.members import task_of_member  # noqa: PLC0415 - loads torch
-    from p2pfl.learning.task import load_agreed_task, read_data  # noqa: PLC0415 - loads torch
-
-    examples = len(read_data(task_of_member(load_agreed_task(charter, job.files).task, charter, data), data).train)
-    if not examples:  # a task with its own loop need not tell
-        return 0, (f"the task has opened the data set {job.dataset.name}",)
-    if private is not None and private.samples_min is not None and examples < private.samples_min:
-        raise InvalidConfig(
-            f"the data set {job.dataset.name} has {examples} training examples, fewer than "
-            f"privacy.examples.samples_min = {private.samples_min}, so the noise would not protect them; refuse the job"
-        )
-    return examples, (f"the data set {job.dataset.name} has {examples} training examples",)
-
-
-def _rows(job: OwnJob[Charter]) -> tuple[int, tuple[str, ...]]:
-    """Check a table without torch."""
-    from p2pfl.tables.check import check_table  # noqa: PLC0415
-    from p2pfl.tables.ranges import WIDEN  # noqa: PLC0415
-    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
-
-    data, table, rows = job.dataset.data, job.charter.task.table, []
-    remarks: list[str] = []
-    if not isinstance(data.get("path"), str) or table is None:
-        raise InvalidConfig(f"the data set {job.dataset.name} names no table; give it a path in peer.toml")
-    for path in (data[key] for key in ("path", "test_path") if key in data):
-        found = check_table(Path(path), table, options_of(data), with_inputs=False)
-        if found.faults:
-            # Several at once, since each may cost a new proposal. Nobody can edit the terms of a job.
-            shown = ". Also: ".join(map(str, found.faults[:SHOWN_FAULTS]))
-            shown = shown.replace(WIDEN, "have the job proposed again with a wider range")
-            more = f" (and {len(found.faults) - SHOWN_FAULTS} more)" if len(found.faults) > SHOWN_FAULTS else ""
-            raise InvalidConfig(f"the data set {job.dataset.name} does not fit the job: {shown}{more}")
-        rows.append(found.rows)
-        remarks += [f"read: {note}" for note in found.notes]
-        remarks += [f"check this: {line}" for profile in found.profiles for line in profile.warnings]
-    notes = (f"the data set {job.dataset.name} fits: {data['path']}, {rows[0]} rows", *remarks)
-    return rows[0] if len(rows) > 1 else rows[0] - rows[0] // 5, notes
 
 
 def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
@@ -326,3 +299,19 @@ def _unknown_start(job: OwnJob[Charter]) -> tuple[str, ...]:
         return (f"the initial model is not this member's result of job {job.continues[:8]}",)
     new = ", ".join(name for name in job.charter.names() if name not in earlier.datasets)
     return (f"{new} took no part in job {job.continues[:8]}, and with this proposal gets its model",) if new else ()
+
+
+def _start_without_noise(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Say if this job's noise may be taken to cover a model that was trained without any."""
+    if job.continues is None or job.charter.privacy is None:
+        return ()
+    earlier = next((each for each in job.earlier() if each.id == job.continues), None)
+    if earlier is None:
+        return ()
+    try:
+        has_noise = "privacy" in json.loads((earlier.folder / "files" / TERMS_FILE).read_bytes())["terms"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return (f"the terms of job {earlier.id[:8]} are not here, so its model may have had no noise",)
+    if has_noise:
+        return ()
+    return (f"the model of job {earlier.id[:8]} had no noise, and this job's epsilon does not cover what it shows",)

@@ -49,7 +49,7 @@ def _is_bound(epsilon: float, delta: float) -> bool:
 
 
 def _mixes_rows(charter: Charter) -> bool:
-    """Versions 1 and 2 of `tabular` hold rows out by their places, so one row more moves hundreds of others."""
+    """Versions 1 and 2 of `tabular` hold rows out by their places, and one cell can make them refuse a table."""
     return charter.task.source == "tabular" and not charter.task.is_tabular_3
 
 
@@ -71,7 +71,7 @@ def _claim_for_rows(charter: Charter) -> str:
 def _claim_for_members(charter: Charter) -> str:
     """Return what the noise in sums guarantees; empty if it gives no bound."""
     budget = charter.budget
-    if budget is None or not _is_bound(budget.epsilon, budget.delta):
+    if budget is None or not _is_bound(budget.epsilon, budget.delta) or _mixes_rows(charter):
         return ""
     claim = (
         f"Unless {charter.averaging.colluders + 1} or more members cooperate, the averages reveal at most "
@@ -94,9 +94,7 @@ def _weak_noise(charter: Charter) -> Iterator[Weakness]:
             yield _without_noise(f"{key}.epsilon", consequence)
         if budget is not None and budget.delta > SAFE_DELTA:
             yield _without_noise(f"{key}.delta", f"above delta {SAFE_DELTA:g}, the bound may fail for some rows")
-    if privacy.examples is None:
-        return
-    if privacy.examples.rate is None:
+    if privacy.examples is not None and privacy.examples.rate is None:
         yield _without_noise("privacy.examples.samples_min", "others can learn your exact number of rows")
     if _mixes_rows(charter):
         yield _without_noise("task.sha256", "in this version of tabular, one row can change how others are used")
@@ -127,7 +125,7 @@ def _weak_averaging(charter: Charter) -> Iterator[Weakness]:
 
 def _unusual_settings(charter: Charter) -> Iterator[Weakness]:
     """Yield the settings that matter only where no noise gives a bound."""
-    if getattr(charter.model, "seed", None) is None:
+    if charter.model.seed is None:
         yield _without_noise("model.seed", "the proposer chose the initial model, which can be built to show rows")
     table = charter.task.table
     usual = TrainingTerms() if table is None else TABLE_TRAINING

@@ -1,0 +1,212 @@
+"""What a member's data sets have spent of their privacy budgets, and of the totals of their policies.
+
+Both follow from the member's own entries in the ledger, so they outlive a deleted job and come back after a restore.
+The ledger knows a data set by its name. `ledger/datasets.json` ties each name to the files that it has stood for, so
+that a second name for a file does not begin at zero.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.config import DEFAULT_DATASET
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.example_privacy import conversion_cost
+from p2pfl.core.ledger import Approve, Sign
+from p2pfl.core.verdict import SAFE_DELTA
+from p2pfl.gossip.consortium import rules
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
+from p2pfl.node.jobs.kind import kind_named
+
+DATASETS_FILE = "datasets.json"
+CHARGE = "divergences"
+"""The key in the conditions of a policy's approval that has the job's Renyi divergences, by order."""
+CHARGED_ORDERS = (2, 3, 4, 5, 6, 8, 10, 12, 16, 24, 32, 48, 64, 128, 256)
+"""A charge has all of these, because the operator may change the total, and with it the order that counts."""
+
+
+@dataclass(frozen=True)
+class PolicyTotal:
+    """The limit on all trainings that policies approve on a data set.
+
+    Proposers choose later jobs after they have seen earlier ones. So the divergences are added at one order, which
+    follows from the limit alone (Feldman and Zrnic 2021, arXiv 2008.11193).
+
+    Attributes:
+        epsilon: the limit, at `SAFE_DELTA`.
+        charges: the divergences of each training that policies have approved, by order.
+        unbounded: how many further trainings they have approved, which no noise bounds.
+    """
+
+    epsilon: float
+    charges: tuple[Mapping[int, float], ...] = ()
+    unbounded: int = 0
+
+    @property
+    def order(self) -> int:
+        """The order that leaves room for the most Gaussian noise, whose divergence is proportional to the order."""
+        return max(CHARGED_ORDERS, key=lambda order: self._allowed(order) / order)
+
+    @property
+    def used(self) -> float:
+        """The share of the limit that is used; above 1 if it is exceeded."""
+        return sum(map(self.share_of, self.charges))
+
+    def share_of(self, divergences: Mapping[int, float]) -> float:
+        """Return the share of the limit that one job takes."""
+        return divergences[self.order] / self._allowed(self.order)
+
+    def _allowed(self, order: int) -> float:
+        return self.epsilon - conversion_cost(order, SAFE_DELTA)
+
+
+def policy_total(file: LedgerFile, dataset: str) -> PolicyTotal | None:
+    """Return the total of the policies for trainings on a data set; None if none of them has one."""
+    names = names_of(file, dataset)
+    policies = [policy for policy in file.home.config.approve if policy.dataset in names and policy.has_total]
+    if not policies:
+        return None
+    charges, unbounded = [], 0
+    for job in file.ledger.proposals():
+        approval = job.first(Approve, file.me)
+        if approval is None or approval.policy is None or approval.dataset not in names:
+            continue
+        if isinstance(charge := approval.conditions.get(CHARGE), dict):
+            charges.append({int(order): float(str(divergence)) for order, divergence in charge.items()})
+        elif rules.proposal_of(job).kind == "training":
+            unbounded += 1
+    return PolicyTotal(min(policy.training_epsilon for policy in policies), tuple(charges), unbounded)
+
+
+def spent_on(file: LedgerFile, dataset: str, but: str = "") -> list[Mapping[str, float]]:
+    """Return the costs of all that has been signed on a data set: jobs, and the trainings of the charter's versions.
+
+    Args:
+        file: the ledger.
+        dataset: its name. All other names of its files count too.
+        but: the hash of a version whose training does not count.
+    """
+    names = names_of(file, dataset)
+    costs = [cost for name in sorted(names) for cost in rules.costs(file.ledger, file.me, name)]
+    if DEFAULT_DATASET in names:
+        versions = [version.charter for digest, version in file.ledger.versions.items() if digest != but]
+        trainings = [charter for charter in versions if isinstance(charter, Charter) and charter.rounds]
+        costs += filter(None, map(kind_named("training").cost, trainings))
+    return costs
+
+
+def names_of(file: LedgerFile, dataset: str) -> set[str]:
+    """Return a data set's name, and all others that stand or have stood for one of its files."""
+    tables = _known_tables(file)
+    own = tables.get(dataset, set())
+    return {dataset, *(name for name, others in tables.items() if own & others)}
+
+
+def remember_datasets(file: LedgerFile) -> None:
+    """Write down the files for which the data sets' names stand now. Call it under the ledger's lock."""
+    tables = _known_tables(file)
+    if tables != _remembered_tables(file):
+        content = json.dumps({name: sorted(digests) for name, digests in tables.items()})
+        write_atomic(file.folder / DATASETS_FILE, content.encode(), KEY_MODE)
+
+
+def _known_tables(file: LedgerFile) -> dict[str, set[str]]:
+    tables = _remembered_tables(file)
+    for name in file.home.dataset_names():
+        if isinstance(path := file.home.dataset(name).data.get("path"), str):
+            tables.setdefault(name, set()).add(_digest_of(path, file.home))
+    return tables
+
+
+def _digest_of(path: str, home: Home) -> str:
+    """Name a file by a hash, since a URL may hold a password; and from the member's folder, which may move."""
+    place = path if "://" in path else os.path.relpath(os.path.realpath(path), os.path.realpath(home.path))
+    return hashlib.sha256(os.fsencode(place)).hexdigest()
+
+
+def _remembered_tables(file: LedgerFile) -> dict[str, set[str]]:
+    path = file.folder / DATASETS_FILE
+    if not path.exists():
+        return {}
+    try:
+        stored = json.loads(read_bytes(path, "the record of data sets"))
+        return {name: set(digests) for name, digests in stored.items()}
+    except (ValueError, TypeError, AttributeError) as error:
+        raise InvalidConfig(f"{path}: is damaged; restore it from your backup") from error
+
+
+def missing_spending(file: LedgerFile, dataset: str) -> Iterator[str]:
+    """Yield warnings of spending that may belong to a data set, and is not counted.
+
+    A person's approval of a job with noise on this data set settles all that came before it.
+    """
+    if file.home.dataset(dataset).limits.epsilon is None and policy_total(file, dataset) is None:
+        return
+    names = names_of(file, dataset)
+    counted = {name for present in file.home.dataset_names() for name in names_of(file, present)} | names
+    lost: set[str] = set()
+    is_settled = False
+    for approval, sign in _charged_jobs(file):
+        if approval.dataset not in counted:
+            lost.add(approval.dataset)
+        elif approval.dataset in names and approval.policy is None and sign is not None:
+            lost.clear()
+            is_settled = True
+    advice = "lower its epsilon, and the training_epsilon of its policies, by what is spent"
+    for name in sorted(lost):
+        yield (
+            f"earlier jobs were charged to the data set {name}, which peer.toml no longer has; if {dataset} has the "
+            f"same people, give it that name again, or {advice}"
+        )
+    first = min(version.charter.version for version in file.ledger.versions.values())
+    if first > 1 and not is_settled:
+        yield (
+            f"this folder's ledger begins with version {first} of the charter; if the data set {dataset} took part "
+            f"before, under another key or folder, {advice}"
+        )
+
+
+def _charged_jobs(file: LedgerFile) -> Iterator[tuple[Approve, Sign | None]]:
+    """Yield this member's approval and signature of each job that has cost it something, the oldest first."""
+    for entry in file.ledger.entries:
+        approval, job = entry.body.content, file.ledger.job(entry.job)
+        if entry.author != file.me or not isinstance(approval, Approve) or job is None:
+            continue
+        sign = job.first(Sign, file.me)
+        if CHARGE in approval.conditions or (sign is not None and sign.cost):
+            yield approval, sign
+
+
+def unlimited_names(file: LedgerFile, dataset: str) -> Iterator[str]:
+    """Yield a warning for each other name of a data set's file under which it has a lower privacy budget."""
+    own = file.home.dataset(dataset).limits.epsilon
+    for name in sorted(names_of(file, dataset) & {*file.home.dataset_names()}):
+        budget = file.home.dataset(name).limits.epsilon
+        if budget is not None and (own is None or budget < own):
+            yield (
+                f"the data set {dataset} names the same file as {name}, and does not keep to its epsilon {budget:g}; "
+                "give both the same epsilon"
+            )
+
+
+def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
+    """Return each data set's budget, what is spent of it, and the total of its policies, as plain values."""
+    budgets = []
+    for name in file.home.dataset_names():
+        total, policies = policy_total(file, name), None
+        if total is not None:
+            policies = {"epsilon": total.epsilon, "used": total.used, "unbounded": total.unbounded}
+        budgets.append({
+            "name": name,
+            "budget": file.home.dataset(name).limits.epsilon,
+            "spent": rules.total_epsilon(spent_on(file, name)),
+            "policies": policies,
+            "warnings": [*missing_spending(file, name), *unlimited_names(file, name)],
+        })  # fmt: skip
+    return budgets

@@ -1,0 +1,285 @@
+"""What policies approve of real kinds of job, what their answers tell a proposer, and what budgets count."""
+
+import json
+import shutil
+
+import pandas as pd
+import pytest
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.config import Policy
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Approve, End
+from p2pfl.gossip.consortium.ledger import Version
+from p2pfl.node.consortium import decisions, process
+from p2pfl.node.consortium.budgets import PolicyTotal, policy_total
+from p2pfl.node.consortium.policies import _against_job, apply_policies, verify_policies
+from p2pfl.node.doctor.policy_checks import policy_findings
+from p2pfl.node.jobs.kind import Job, JobFailed
+from p2pfl.node.jobs.training.job import KIND
+from tests.node.test_verdict import BOUNDED, NOISY_SUMS, PLAIN, SAFE, outside
+
+OTHERS = ("bank-b", "bank-c")
+KINDS = ["toy", "training", "describe", "regression", "vertical"]
+POLICY = {"kinds": KINDS, "proposers": ["bank-a"], "members": ["bank-a", "bank-c"], "dataset": "loans"}
+DESCRIBE = {"kind": "describe", "columns": ["income", "region"]}
+LOGISTIC = {"kind": "regression", "formula": "default ~ log(income) + region", "family": "logistic"}
+NOISE = {"examples": {"noise": 4.29, "clip": 1.0, "epsilon": 3.0, "rate": 0.25}}
+
+
+def set_policy(banks, **keys):
+    banks.configure("bank-b", lambda values: values.update(approve=[POLICY | keys]))
+
+
+def proposed(banks, *terms, **keys):
+    job = banks["bank-a"].propose(*terms, tell=print, **keys)
+    banks.carry()
+    return job
+
+
+def training(banks, income=100_000.0, regions=("north", "south"), classes=("no", "yes")):
+    """Propose a training with the default noise, and with a range and lists that the proposer has chosen."""
+    columns = {
+        "income": {"kind": "number", "low": 0.0, "high": income, "mean": 1.0, "deviation": 1.0},
+        "region": {"kind": "category", "values": regions},
+    }
+    table = {"target": {"column": "default", "classes": classes}, "columns": columns, "scaling": "charter"}
+    return proposed(banks, task={"source": "tabular", "table": table}, training={"local_steps": 2}, privacy=NOISE)
+
+
+def answer(banks, job):
+    """Apply the policies of bank-b; return the conditions of its approval, which are all that the others see of it."""
+    file = banks["bank-b"].file
+    apply_policies(file, banks["bank-b"].signer, file.find(job.id))
+    banks.carry()
+    return file.find(job.id).first(Approve, "bank-b").conditions
+
+
+def edit_table(banks, change):
+    path = banks.folders["bank-b"] / "loans.csv"
+    change(pd.read_csv(path)).to_csv(path, index=False)
+
+
+def objection(charter, **keys):
+    return _against_job(Policy(**POLICY | keys), Job("0" * 64, "training", charter, "a", 3, None, None))
+
+
+@pytest.mark.parametrize("setting", BOUNDED)
+def test_no_policy_approves_a_setting_just_outside_its_range(setting):
+    assert objection(outside(setting))
+
+
+@pytest.mark.parametrize("setting", BOUNDED)
+def test_without_noise_accepts_weak_noise_and_no_other_lost_guard(setting):
+    is_other_guard = setting.startswith(("averaging.", "contributions")) and setting != "averaging.group_size"
+    assert bool(objection(outside(setting), without_noise=True)) == is_other_guard
+
+
+def test_a_listed_task_needs_no_noise():
+    charter = Charter.model_validate(PLAIN | {"task": {"source": "own.py:Task", "sha256": "1" * 64}})
+    assert "tasks do not list" in objection(charter)
+    assert not objection(charter, tasks=["1" * 64])
+
+
+@pytest.mark.parametrize(("key", "size"), [("max_rounds", 60), ("max_steps", 240), ("max_parameters", 100)])
+def test_a_policy_bounds_the_size_of_a_training(key, size):
+    charter = Charter.model_validate(SAFE)
+    assert not objection(charter, **{key: size})
+    assert f"{key} is {size - 1}" in objection(charter, **{key: size - 1})
+
+
+TABLES = {
+    "no rows": lambda table: table[:0],
+    "one rich row": lambda table: table.assign(income=[371_000, *table.income[1:]]),
+    "other values": lambda table: table.assign(income="unknown", region="east", default="maybe"),
+}
+
+
+@pytest.mark.parametrize("change", TABLES.values(), ids=TABLES)
+@pytest.mark.parametrize("kind", ["training", "describe", "regression"])
+def test_two_tables_with_the_same_columns_get_the_same_answer(banks, kind, change):
+    set_policy(banks)
+    terms = {"describe": DESCRIBE, "regression": LOGISTIC}
+    jobs = [training(banks) if kind == "training" else proposed(banks, terms[kind]) for _ in range(2)]
+    usual = answer(banks, jobs[0])
+    edit_table(banks, change)
+    assert answer(banks, jobs[1]) == usual
+
+
+def test_no_policy_approves_a_vertical_job(banks):
+    set_policy(banks, min_members=2)
+    job = proposed(banks, {"kind": "vertical", "action": "count"}, options={"id": ["age", "income", "debt"]})
+    with pytest.raises(InvalidConfig, match="no policy approves this kind"):
+        answer(banks, job)
+
+
+def test_an_absent_column_is_told_to_the_proposer_and_counts_for_the_day(banks):
+    set_policy(banks, per_day=1)
+    edit_table(banks, lambda table: table.drop(columns="region"))
+    with pytest.raises(InvalidConfig, match="has no column region"):
+        answer(banks, job := proposed(banks, DESCRIBE))
+    banks.carry()
+    assert job.refused == {"bank-b": "policy 1: its data set has no column region"}
+    with pytest.raises(InvalidConfig, match="its check has failed for 1"):
+        answer(banks, banks.propose())
+
+
+def test_a_job_that_fits_another_data_set_is_left_to_a_person(banks):
+    set_policy(banks)
+    shutil.copy(banks.folders["bank-b"] / "loans.csv", banks.folders["bank-b"] / "cards.csv")
+    banks.add_dataset("bank-b", "cards", "cards.csv")
+    edit_table(banks, lambda table: table.drop(columns="region"))
+    with pytest.raises(InvalidConfig, match="has no column region"):
+        answer(banks, job := proposed(banks, DESCRIBE))
+    assert "bank-b" in banks["bank-b"].job(job.id).approve("cards").approved
+
+
+def started(banks, terms):
+    """Have a study approved, at bank-b by its policy, and signed; apply the guards that need the rows of bank-b."""
+    answer(banks, job := proposed(banks, terms))
+    banks["bank-c"].job(job.id).approve(tell=print)
+    banks.carry()
+    for name in ("bank-a", "bank-a", *OTHERS):
+        banks.step(name, job)
+    bank = banks["bank-b"]
+    try:
+        process._verify_rows(bank.file, bank.job(job.id).in_force())
+    except JobFailed:
+        decisions.end(bank.file, bank.signer, bank.file.find(job.id), End(job=job.id, outcome="failed"))
+        raise
+
+
+def test_the_guards_for_rows_end_a_study_and_then_a_person_must_approve_one(banks):
+    set_policy(banks)
+    started(banks, DESCRIBE)
+    edit_table(banks, lambda table: table[1:])
+    with pytest.raises(JobFailed, match="by only 1"):
+        started(banks, DESCRIBE)
+    with pytest.raises(InvalidConfig, match="so a person approves the next job"):
+        answer(banks, job := banks.propose())
+    banks["bank-b"].job(job.id).approve()
+    assert answer(banks, banks.propose()) == {}
+
+
+def test_an_outcome_that_the_proposal_lacks_ends_a_study(banks):
+    set_policy(banks)
+    edit_table(banks, lambda table: table.assign(default=["maybe", *table.default[1:]]))
+    with pytest.raises(JobFailed, match="outcome default: maybe"):
+        started(banks, LOGISTIC)
+
+
+def test_the_order_follows_from_the_total():
+    assert [PolicyTotal(epsilon).order for epsilon in (1.0, 8.0, 64.0)] == [16, 4, 2]
+
+
+def test_the_sixth_default_training_waits_also_after_its_folders_are_gone(banks, p2pfl):
+    set_policy(banks)
+    for _ in range(5):
+        answer(banks, job := training(banks))
+        job.withdraw()
+    last = training(banks)
+    for folder in (banks.folders["bank-b"] / "jobs").iterdir():
+        if folder.name != last.id:
+            shutil.rmtree(folder)
+    with pytest.raises(InvalidConfig, match=r"have used 8\d% of their training_epsilon 8, and this job needs 1\d%"):
+        answer(banks, last)
+    assert "% of their epsilon 8" in p2pfl("privacy", banks.folders["bank-b"])
+    (loans,) = json.loads(p2pfl("privacy", banks.folders["bank-b"], "--json"))["datasets"]
+    assert loans["policies"]["used"] == pytest.approx(5 * 0.859 / 4.912, rel=0.01)
+    set_policy(banks, without_noise=True)
+    assert answer(banks, last)
+    assert "policies have used" not in p2pfl("privacy", banks.folders["bank-b"])
+
+
+def test_noise_in_sums_counts_four_times():
+
+    charter = Charter.model_validate(NOISY_SUMS)
+    assert KIND.divergences(charter, [4]) == {4: pytest.approx(4 * 4 * charter.budget.max_rounds / (2 * 9.0**2))}
+
+
+@pytest.mark.parametrize("keys", [{"min_row": 50}, {"Epsilon": 1.0}, {"epslion": 1.0}, {"limits": {"epsilon": 1.0}}])
+def test_a_misspelled_limit_is_an_error_whatever_the_job(banks, keys):
+    banks.add_dataset("bank-b", "loans", "loans.csv", **keys)
+    with pytest.raises(InvalidConfig, match="would limit nothing"):
+        verify_policies(banks["bank-b"].file.home)
+    assert [finding.level for finding in policy_findings(banks["bank-b"].file.home)] == ["FAIL"]
+
+
+@pytest.mark.parametrize("key", ["budget", "per_day", "columns"])
+def test_a_key_that_a_job_would_ignore_stops_every_approval(banks, key):
+    set_policy(banks)
+    banks.add_dataset("bank-b", "loans", "loans.csv", **{key: 1})
+    job = proposed(banks, DESCRIBE)
+    for approve in (lambda: answer(banks, job), banks["bank-b"].job(job.id).approve):
+        with pytest.raises(InvalidConfig, match=f"has the key '{key}'"):
+            approve()
+
+
+def rename(banks, **datasets):
+    banks.configure("bank-b", lambda values: values.update(datasets=datasets, approve=[]))
+
+
+def test_a_budget_follows_its_file_to_another_name(banks):
+    banks.add_dataset("bank-b", "loans", "loans.csv", epsilon=8.0)
+    banks.run(banks.propose(approvers=OTHERS, epsilon=5.0))
+    (banks.folders["bank-b"] / "link.csv").symlink_to("loans.csv")
+    rename(banks, credits={"path": "./link.csv", "epsilon": 8.0})
+    with pytest.raises(InvalidConfig, match="5 is spent"):
+        banks.propose(approvers=OTHERS, epsilon=5.0)
+
+
+def test_a_policys_total_follows_its_file_too(banks):
+    set_policy(banks)
+    answer(banks, training(banks))
+    rename(banks, credits={"path": "loans.csv"})
+    set_policy(banks, dataset="credits")
+    assert policy_total(banks["bank-b"].file, "credits").used > 0.1
+
+
+def test_a_second_name_without_the_budget_is_a_warning(banks):
+    rename(banks, loans={"path": "loans.csv", "epsilon": 8.0}, open={"path": "loans.csv"})
+    with pytest.warns(UserWarning, match="names the same file as loans"):
+        banks["bank-b"].job(banks.propose().id).approve("open")
+
+
+def lose_name(banks):
+    banks.run(banks.propose(approvers=OTHERS, epsilon=1.0))
+    (banks.folders["bank-b"] / "loans.csv").rename(banks.folders["bank-b"] / "credits.csv")
+
+
+def begin_later(banks):
+    """Leave bank-b with the ledger of a new folder, which begins with a later version."""
+    ledger = banks["bank-b"].file.ledger
+    version = ledger.versions[ledger.present]
+    ledger.versions[ledger.present] = Version(version.charter.model_copy(update={"version": 2}), version.since)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "warning"),
+    [(lose_name, None, "which peer.toml no longer has"), (None, begin_later, "under another key or folder")],
+)
+def test_a_budget_without_its_record_needs_a_person_once(banks, before, after, warning):
+    if before:
+        before(banks)
+    rename(banks, credits={"path": "credits.csv", "epsilon": 8.0})
+    set_policy(banks, dataset="credits")
+    if after:
+        after(banks)
+    with pytest.raises(InvalidConfig, match=warning):
+        answer(banks, job := banks.propose(epsilon=1.0))
+    with pytest.warns(UserWarning, match=warning):
+        banks["bank-b"].job(job.id).approve()
+    banks.carry()
+    banks["bank-c"].job(job.id).approve()
+    banks.carry()
+    banks.run(job)
+    assert answer(banks, banks.propose(epsilon=1.0)) == {}
+
+
+@pytest.mark.parametrize("keys", [{"without_noise": True}, {"tasks": ["1" * 64]}])
+def test_the_doctor_warns_of_a_policy_that_needs_no_noise(banks, keys):
+    set_policy(banks)
+    assert not [*policy_findings(banks["bank-b"].file.home)]
+    set_policy(banks, **keys)
+    (finding,) = policy_findings(banks["bank-b"].file.home)
+    assert (finding.level, "without noise" in finding.what) == ("warn", True)

@@ -1,0 +1,278 @@
+"""The verdict on terms. Each setting is harmless, or has a value here at which it prints WEAKER."""
+
+import re
+import subprocess
+import sys
+from typing import get_args
+
+import pytest
+from pydantic import BaseModel
+
+from p2pfl.commands.text.charter import describe_charter
+from p2pfl.core.charter import BaseCharter, Charter
+from p2pfl.core.settings import merged, settings_from
+from p2pfl.core.terms import TABULAR_3
+from p2pfl.core.verdict import Verdict
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.jobs.kind import KINDS, Job, Kind, kind_named
+from p2pfl.node.jobs.training.verdict import TABLE_TRAINING, judge_training
+from p2pfl.studies.catalog import STUDIES, study_of
+from p2pfl.studies.study import Study
+from p2pfl.studies.verdict import judge_study
+from p2pfl.tables import draft
+from p2pfl.vertical.terms import VerticalTerms
+from p2pfl.vertical.verdict import judge_vertical
+from p2pfl.web.language import reword
+
+AGE = {"kind": "number", "low": 0.0, "high": 100.0, "mean": 50.0, "deviation": 20.0}
+TABLE = {"target": {"column": "default", "classes": ["no", "yes"]}, "columns": {"age": AGE}, "scaling": "charter"}
+PLAIN = {
+    "name": "job-1",
+    "invited": ["a", "b", "c", "d"],
+    "task": {"source": "tabular", "sha256": TABULAR_3, "table": TABLE},
+    "model": {"file": "model", "sha256": "0" * 64, "parameters": 100, "seed": 0},
+    "training": {"local_steps": 4, "batch_size": 256},
+    "averaging": {"protection": 4},
+}
+EXAMPLES = {"noise": 6.0, "clip": 1.0, "epsilon": 8.0, "rate": 0.25}
+SAFE = PLAIN | {"privacy": {"examples": EXAMPLES}}
+NOISY_SUMS = merged(PLAIN, {"training": {"clip_norm": 1.0}, "privacy": {"noise": 9.0, "epsilon": 8.0}})
+WEIGHTED = merged(SAFE, {"averaging": {"weights": "samples", "samples_max": 1000, "weight_classes": 4}})
+SIXTEEN = merged(SAFE, {"invited": [f"m{number}" for number in range(16)], "averaging": {"regroup": "never"}})
+
+BOUNDED = {
+    "privacy": (SAFE, None),
+    "privacy.epsilon": (NOISY_SUMS, 8.01),
+    "privacy.delta": (NOISY_SUMS, 1.1e-5),
+    "privacy.examples.epsilon": (SAFE, 8.01),
+    "privacy.examples.delta": (SAFE, 1.1e-5),
+    "privacy.examples.samples_min": (SAFE, 2000),
+    "task.sha256": (SAFE, [*BUILT_IN["tabular"]][1]),
+    "averaging.masks": (SAFE, "off"),
+    "averaging.colluders": (SAFE, 0),
+    "averaging.audit": (SAFE, "off"),
+    "averaging.protection": (SAFE, 3),
+    "averaging.topology": (SAFE, "complete"),
+    "averaging.regroup": (SIXTEEN, "each-round"),
+    "averaging.alpha_min": (WEIGHTED, 0.49),
+    "averaging.weight_classes": (WEIGHTED, 5),
+    "contributions": (PLAIN, {}),
+    # These matter only without noise.
+    "model.seed": (PLAIN, None),
+    "training.batch_size": (PLAIN, 255),
+    "training.local_steps": (PLAIN, 3),
+    "training.rounds": (PLAIN, 61),
+    "training.learning_rate": (PLAIN, 0.1),
+    "task.table.hidden": (PLAIN, [33]),
+    "averaging.group_size": (PLAIN, 7),
+}
+"""For a setting of a training: terms in which it is safe, and a value just outside its range."""
+HARMLESS = {
+    # The accountant covers them, and without noise the verdict is the worst one already.
+    "privacy": "noise survivors",
+    "privacy.examples": "noise clip rate",
+    "training": "algorithm options window clip_norm patience",
+    "model": "file sha256 parameters averaged constant",
+    "averaging": "edges topology_seed weights samples_max clip bits change_clip random_parts parts defense "
+    "combine_groups tolerance settle_rounds",
+    # The six lines name foreign code, and a policy must list its hash.
+    "task": "source",
+    # They translate a row, and never refuse it.
+    "task.table": "scaling",
+    "task.table.target": "column classes low high outside notation missing_codes mean deviation",
+    "task.table.columns": "kind low high outside mean deviation values other missing notation missing_codes",
+    # A member sends the same, however long it waits or whatever it pays.
+    "deadlines": "start round heartbeat silence absent",
+    "contributions": "fee fees price min_rows",
+}
+
+BOUNDED_IN_STUDIES = {
+    "min_rows": ({"kind": "describe", "min_rows": 4}, 3),
+    "open_sums": ({"kind": "describe", "open_sums": True}, 2),
+    "colluders": ({"kind": "describe", "open_sums": True, "colluders": 2}, 3),
+}
+"""For a setting of all studies: terms just outside its range, and the number of members."""
+SHOWING_PEOPLE = {
+    "survival.every_event": {"kind": "survival", "time": "days", "event": "died", "every_event": True},
+    "evaluate.model": {"kind": "evaluate", "model": "model.json", "target": "default"},
+}
+HARMLESS_IN_STUDIES = {
+    # They select rows, so a policy must list them word for word.
+    "": "where by levels",
+    # The rules for small cells hold for any value.
+    "describe": "columns quantiles",
+    "crosstab": "columns",
+    "compare": "columns",
+    "correlation": "columns",
+    "regression": "formula positive merge_rare family robust",
+    "survival": "time event positive",
+    "cox": "formula positive merge_rare ties",
+    "iv": "target positive columns bins cuts",
+    "scorecard": "target positive columns bins cuts min_iv points odds pdo",
+    "evaluate": "score target positive all_rows columns",
+    # The verdict is the worst one for any value.
+    "trees": "target predicts columns trees depth rate bins leaf_rows l2 weights increasing decreasing patience "
+    "held_out",
+}
+
+VERTICAL = {"action": "train", "holder": "bank", "most_ids": 100, "target": "default"}
+BOUNDED_IN_VERTICAL = {
+    "model": {"model": "trees"},
+    "steps": {"steps": 5},
+    "waive_label_limits": {"waive_label_limits": True},
+    "key_bits": {"scheme": "paillier", "key_bits": 2048},
+}
+HARMLESS_IN_VERTICAL = (
+    "action holder most_ids id_parts keep target scheme trees depth rate held_out seed lookups patience"
+)
+"""The verdict is the worst one for any value, and the six lines name what matters."""
+
+
+def settings_of(model, prefix=""):
+    """Yield the dotted key of each setting that is not a table of settings."""
+    for name, field in model.model_fields.items():
+        tables = [*tables_in(field.annotation)]
+        if not tables:
+            yield f"{prefix}{name}"
+        for table in tables:
+            yield from settings_of(table, f"{prefix}{name}.")
+
+
+def tables_in(annotation):
+    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        yield annotation
+    for argument in get_args(annotation):
+        yield from tables_in(argument)
+
+
+def keys_in(tables):
+    return {f"{table}.{key}".lstrip(".") for table, keys in tables.items() for key in keys.split()}
+
+
+def outside(setting):
+    """Return the terms of a training in which a setting is just outside its range."""
+    terms, value = BOUNDED[setting]
+    if setting == "privacy.examples.samples_min":
+        terms = merged(terms, {"privacy": {"examples": {"rate": None}}})
+    for key in reversed(setting.split(".")):
+        value = {key: value}
+    return Charter.model_validate(merged(terms, value))
+
+
+def summary_of(charter):
+    return kind_named("training").summary(Job("0" * 64, "training", charter, "a", 3, None, None))
+
+
+def assert_translated(judgment):
+    for text in (judgment.verdict.value, judgment.reason, *(each.consequence for each in judgment.weaker)):
+        assert not re.search(r"[a-z]+ [a-z]+", reword("zh", text)), "add this clause to zh.toml"
+
+
+def test_every_setting_of_a_training_is_classified():
+    settings = {*settings_of(Charter)} - {*settings_of(BaseCharter)}  # the rest is the consortium's
+    assert settings == keys_in(HARMLESS) | BOUNDED.keys() - {"privacy", "contributions"}
+
+
+def test_every_setting_of_a_study_is_classified():
+    own = {f"{kind}.{key}" for kind, study in STUDIES.items() for key in study.model_fields.keys() - Study.model_fields}
+    classified = keys_in(HARMLESS_IN_STUDIES) | BOUNDED_IN_STUDIES.keys() | SHOWING_PEOPLE.keys()
+    assert own | Study.model_fields.keys() == classified
+
+
+def test_every_setting_of_a_vertical_job_is_classified():
+    assert {*settings_of(VerticalTerms)} == {*HARMLESS_IN_VERTICAL.split(), *BOUNDED_IN_VERTICAL}
+
+
+def test_every_kind_of_job_has_a_judge_of_its_own():
+    assert all(type(kind_named(name)).judge is not Kind.judge for name in KINDS)
+
+
+@pytest.mark.parametrize("terms", [SAFE, NOISY_SUMS, WEIGHTED, SIXTEEN])
+def test_safe_terms_are_bounded_and_lose_no_guard(terms):
+    judgment = judge_training(Charter.model_validate(terms))
+    assert (judgment.verdict, judgment.weaker) == (Verdict.BOUNDED, ())
+    assert_translated(judgment)
+
+
+@pytest.mark.parametrize("setting", BOUNDED)
+def test_a_setting_just_outside_its_range_is_weaker_wherever_terms_are_shown(setting):
+    before = judge_training(Charter.model_validate(BOUNDED[setting][0]))
+    charter = outside(setting)
+    judgment = judge_training(charter)
+    assert [each.setting for each in judgment.weaker if each not in before.weaker] == [setting]
+    assert any(line.startswith("WEAKER") and f"({setting})" in line for line in describe_charter(charter))
+    assert setting in summary_of(charter).others_learn.partition("WEAKER")[2]
+    assert_translated(judgment)
+
+
+@pytest.mark.parametrize(
+    "setting", ["privacy", "privacy.epsilon", "privacy.examples.epsilon", "privacy.examples.delta", "task.sha256"]
+)
+def test_without_a_bound_nothing_says_no_rows(setting):
+    charter = outside(setting)
+    assert judge_training(charter).verdict is Verdict.PEOPLE
+    assert "no rows" not in summary_of(charter).sends
+    assert "some rows, which they can rebuild" in summary_of(charter).others_learn
+
+
+def test_under_noise_the_proposer_may_choose_the_model_and_the_batch():
+    chosen = settings_from(["training.batch_size=1", "training.local_steps=1", "task.table.hidden=[512]"])
+    assert not judge_training(Charter.model_validate(merged(SAFE, chosen | {"model": {"seed": None}}))).weaker
+
+
+def test_the_bound_of_foreign_code_says_what_it_rests_on():
+    charter = Charter.model_validate(merged(SAFE, {"task": {"source": "own.py:Task"}}))
+    assert "as far as the task's code is honest" in judge_training(charter).reason
+    assert_translated(judge_training(charter))
+
+
+def test_with_several_groups_the_six_lines_promise_only_a_cohort():
+    assert "over your cohort of 3 or more" in summary_of(Charter.model_validate(SIXTEEN)).others_learn
+    assert "only if" not in summary_of(outside("averaging.regroup")).others_learn
+
+
+def test_the_usual_settings_of_a_table_are_those_that_are_drafted():
+    assert (TABLE_TRAINING.local_steps, TABLE_TRAINING.batch_size) == (draft.STEPS, draft.BATCH)
+
+
+@pytest.mark.parametrize(("terms", "members"), BOUNDED_IN_STUDIES.values())
+def test_a_study_just_outside_a_range_is_weaker(terms, members):
+    usual = judge_study(study_of({"kind": "describe"}), 3)
+    assert (usual.verdict, usual.weaker) == (Verdict.TOTALS, ())
+    judgment = judge_study(study_of(terms), members)
+    assert len(judgment.weaker) == 1
+    assert_translated(judgment)
+
+
+@pytest.mark.parametrize(
+    "terms", [*SHOWING_PEOPLE.values(), {"kind": "trees", "target": "default"}, {"kind": "describe", "min_rows": 1}]
+)
+def test_a_study_with_small_cells_can_show_single_people(terms):
+    judgment = judge_study(study_of(terms), 3)
+    assert judgment.verdict is Verdict.PEOPLE
+    assert_translated(judgment)
+
+
+@pytest.mark.parametrize("action", ["count", "match", "train", "transfer"])
+def test_every_vertical_job_can_show_single_people(action):
+    target = "default" if action in ("train", "transfer") else None
+    judgment = judge_vertical(VerticalTerms(**VERTICAL | {"action": action, "target": target}))
+    assert (judgment.verdict, judgment.weaker) == (Verdict.PEOPLE, ())
+    assert_translated(judgment)
+
+
+@pytest.mark.parametrize("setting", BOUNDED_IN_VERTICAL)
+def test_a_vertical_job_just_outside_a_range_is_weaker(setting):
+    judgment = judge_vertical(VerticalTerms(**VERTICAL | BOUNDED_IN_VERTICAL[setting]))
+    assert [each.setting for each in judgment.weaker] == [f"vertical.{setting}"]
+    assert_translated(judgment)
+
+
+@pytest.mark.long
+def test_judging_loads_no_torch():
+    code = (
+        "import sys; from p2pfl.core.charter import Charter; from p2pfl.node.jobs.kind import KINDS, kind_named; "
+        f"kinds = [kind_named(name) for name in KINDS]; kind_named('training').judge(Charter(**{PLAIN}), 3); "
+        "sys.exit('torch' in sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
