@@ -46,9 +46,13 @@ def test_a_row_gives_the_gradient_of_torch_scaled_by_the_longest_of_any_class(cl
     gradients = TableGradients(model, examples, clip)
     for place in range(6):
         row, target = examples.inputs[place], examples.targets[place]
-        labels = torch.arange(classes) if classes else [target]
-        longest = max(float(gradient(task, model, row, label).norm()) for label in labels)
-        expected = gradient(task, model, row, target) / max(clip, longest)
+        own = gradient(task, model, row, target)
+        if classes:
+            longest = max(gradient(task, model, row, label).norm() for label in torch.arange(classes))
+        else:
+            deviations = float((model(row[None]).detach() - target).abs()) / 0.5
+            longest = own.norm() * max(1.0, table_gradients.USUAL_ERROR / deviations)
+        expected = own / max(clip, longest)
         np.testing.assert_allclose(gradients.sum(torch.tensor([place])) / CLIP_UNITS, expected, atol=3e-4)
 
 

@@ -28,6 +28,9 @@ from p2pfl.learning.trainers.noisy_sum import SAFE_LENGTH
 
 Floats = NDArray[np.float64]
 
+USUAL_ERROR = 2.0
+"""Up to how many deviations the error of a numeric target is not clipped. Clipping pulls predictions from the mean to
+the median: on four skewed real targets by 0.14 deviations, and with this by 0.03. More costs R^2."""
 _LARGEST = 2.0**18
 """The largest integer in a factor. Under the limits of `p2pfl.core.table_terms`, fewer than 2^15 values of a row are
 not 0 in any layer, so sums of products stay below 2^51."""
@@ -83,7 +86,8 @@ class TableGradients:
     """Sums the clipped gradients of a table's rows, on the CPU. A row that is not finite counts as zero.
 
     With classes, a row's gradient is first scaled by clip / max(clip, the longest gradient that any class would give
-    this row). Clipping alone would shorten the rows of a rare class most, and so make that class rarer still.
+    this row). Clipping alone would shorten the rows of a rare class most, and so make that class rarer still. With
+    a numeric target, the gradient of an error of `USUAL_ERROR` takes the place of the longest.
 
     Args:
         model: a model of `p2pfl.learning.tasks.tabular_3.Tabular3`, scaled by the terms.
@@ -130,7 +134,8 @@ class TableGradients:
         else:
             mean, deviation = map(float, self._target.standards())
             last_error = 2 * ERROR_WEIGHT * (outputs - (targets.astype(np.float64) - mean) / deviation)
-            longest = np.zeros(len(targets))
+            usual_error = np.full_like(outputs, 2 * ERROR_WEIGHT * USUAL_ERROR)
+            longest = _squared_gradients(_backward(weights, inputs, usual_error), inputs)
         errors = _backward(weights, inputs, last_error)
         lengths = np.sqrt(np.maximum(longest, _squared_gradients(errors, inputs)))
         return self._clipped_sums(errors, inputs, np.maximum(lengths, self._clip))

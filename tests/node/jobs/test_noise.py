@@ -1,0 +1,118 @@
+"""Peers under `privacy.examples.rate`: one count serves all starts, and no row ends a training or is told."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import TableTerms
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.learning.credit import TABLE, draw_credits
+from p2pfl.node.charter.noise_terms import with_noise
+from p2pfl.node.disk.count_file import COUNT_FILE
+from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.warnings_file import read_warnings
+from p2pfl.node.jobs.training import best_average, run
+from p2pfl.node.jobs.training.best_average import OwnBest
+from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.tables.draft import with_scales
+from tests.node.jobs.peers import Peers, found
+
+
+def noisy(folder, sizes, rounds=3, **averaging):
+    """Return the folders of members with so many rows, under the default noise."""
+    random, data = np.random.RandomState(0), []
+    for place, rows in enumerate(sizes):
+        draw_credits(random.randint(4, size=rows), random).to_csv(folder / f"{place}.csv", index=False)
+        data.append({"path": str(folder / f"{place}.csv")})
+    terms = with_noise({"training": {"rounds": 60}, "averaging": averaging}, 3.0)
+    terms["training"]["rounds"] = rounds
+    table = TableTerms.model_validate(with_scales(TABLE.model_dump(exclude_none=True), folder / "0.csv"))
+    return found(folder, len(sizes), "tabular", terms, table, data)
+
+
+class Crash(Exception):
+    pass
+
+
+def begin(peer, monkeypatch):
+    """Run a peer up to the moment when it would first use the network."""
+
+    async def crash(_):
+        raise Crash
+
+    monkeypatch.setattr(run._Run, "_take_part", crash)
+    with pytest.raises(Crash):
+        run.run_charter(peer)
+
+
+@pytest.mark.long
+def test_the_first_count_serves_all_starts_and_gives_the_weight(tmp_path, monkeypatch):
+    home = noisy(tmp_path, [500, 50, 50], weights="samples", samples_max=600, weight_classes=None)[0]
+    first, *others = (Peer.prepare(home) for _ in range(6))
+    assert len({peer.weight for peer in others}) > 1, "the exact number would give one weight"
+    assert first.weight == pytest.approx(first.count / 600 * WEIGHT_ONE, abs=1)
+    begin(first, monkeypatch)
+    pd.read_csv(tmp_path / "0.csv").head(10).to_csv(tmp_path / "0.csv", index=False)
+    again = Peer.prepare(home)
+    assert (again.count, again.weight) == (first.count, first.weight)
+    steps = [peer.trainer.train(np.zeros(peer.initial.size, np.float32), 0).norm for peer in (first, again)]
+    assert steps[1] == pytest.approx(steps[0], rel=0.25)
+    with pytest.raises(InvalidConfig, match="another process began this training"):
+        run.run_charter(next(peer for peer in others if peer.count != first.count))
+    (home.run_path / STATE_FOLDER / COUNT_FILE).unlink()
+    with pytest.raises(InvalidConfig, match="a second one would exceed the privacy budget"):
+        Peer.prepare(home)
+
+
+def test_a_count_above_the_largest_allowed_is_cut_off(tmp_path):
+    assert Peer.prepare(noisy(tmp_path, [500, 50, 50], weights="samples", samples_max=100)[0]).weight == WEIGHT_ONE
+
+
+@pytest.mark.parametrize("masks", ["on", "off"])
+def test_members_with_no_row_and_with_one_end_like_the_others_and_nobody_tells_a_loss(tmp_path, masks):
+    pump = Peers(noisy(tmp_path, [300, 0, 1], masks=masks), judges=True).finish()
+    for place, node in pump.nodes.items():
+        assert (node.events[-1].outcome, node.events[-1].agreed) == ("done", True)
+        assert {(each.loss, each.group_loss) for each in node.rounds} == {(None, None)}
+        assert (pump.model(place) == pump.model(0)).all()
+    assert "sends only noise" in pump.notes(1)[0]
+
+
+def test_a_failure_in_the_own_best_average_is_a_warning(tmp_path, monkeypatch):
+    peer = Peer.prepare(noisy(tmp_path, [300, 50, 50])[0])
+    monkeypatch.setattr(best_average, "losses_of_rows", lambda *_: 1 / 0)
+    best, model = OwnBest(peer), peer.initial.take()
+    best.see(0, model, 0.5)
+    chosen = best.choose(model, 0.5, is_done=True)
+    assert chosen.model is model
+    assert chosen.warnings == ("this member's held-out data has not checked the model: division by zero",)
+
+
+def test_what_was_clipped_is_kept_for_the_result_once(tmp_path, monkeypatch):
+    home = noisy(tmp_path, [300, 50, 50])[1]
+    pd.read_csv(tmp_path / "1.csv").assign(age=120).to_csv(tmp_path / "1.csv", index=False)
+    for _ in range(2):
+        begin(Peer.prepare(home), monkeypatch)
+    warnings = read_warnings(home.run_path)
+    assert any("age" in warning for warning in warnings)
+    assert len(set(warnings)) == len(warnings)
+
+
+@pytest.mark.long
+def test_the_norm_bound_spares_honest_noise_among_cohorts_of_very_unequal_members(tmp_path, monkeypatch):
+    distances, step = [], Bounds.step
+
+    def noted(*arguments):
+        adopted, distance = step(*arguments)
+        distances.append(distance)
+        return adopted, distance
+
+    monkeypatch.setattr(Bounds, "step", noted)
+    homes = noisy(tmp_path, [20_000, *[25] * 9], rounds=12, regroup="never", group_size=6)
+    pump = Peers(homes).finish()
+    for place, node in pump.nodes.items():
+        assert (node.events[-1].outcome, node.events[-1].agreed) == ("done", True)
+        assert (pump.model(place) == pump.model(0)).all()
+    assert 0 < max(distances) < 1
