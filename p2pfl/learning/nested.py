@@ -77,8 +77,11 @@ def as_tensors(value: Any, *, are_targets: bool = False) -> Nested:
             f"a {type(value).__name__} that is no table of numbers cannot become a tensor; give tensors or arrays, or "
             "a Dataset and Task.collate for text and for examples of different lengths"
         )
-    is_long = array.dtype.kind in "iu" and (are_targets or array.dtype != np.uint8)
-    wanted = np.float32 if array.dtype.kind == "f" else np.int64 if is_long else array.dtype
+    wanted = array.dtype
+    if array.dtype.kind == "f":
+        wanted = np.dtype(np.float32)
+    elif array.dtype.kind in "iu" and (are_targets or array.dtype != np.uint8):
+        wanted = np.dtype(np.int64)
     return torch.from_numpy(np.require(array, wanted, ["C", "W"]))
 
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.learning.task import Data, Task, make_model, read_data
+from p2pfl.learning.task import Data, LoopTask, Task, make_model, read_data
 from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import load_model
 from p2pfl.node.disk.run_files import MODEL_FILE
@@ -58,8 +58,18 @@ class TrainedModel:
 
 
 def true_data(task: Task, settings: Mapping[str, object]) -> Data:
-    """Read a member's examples for a report: held-out targets are not clipped, as they are in training."""
-    return read_data(task.for_reports() if isinstance(task, Tabular) else task, settings)
+    """Read a member's examples for a report: held-out targets are not clipped, as they are in training.
+
+    Raises:
+        InvalidConfig: they cannot be read, or one part is empty, which a training with noise allows.
+    """
+    data = read_data(task.for_reports() if isinstance(task, Tabular) else task, settings)
+    if not isinstance(task, LoopTask) and not (len(data.train) and len(data.test)):
+        raise InvalidConfig(
+            f"this member has {len(data.train)} usable examples for training and {len(data.test)} held out, and this "
+            "needs some of both; check its data set"
+        )
+    return data
 
 
 def peers_named(run: Run, member: str | None) -> list[PeerRun]:

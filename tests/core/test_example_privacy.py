@@ -11,6 +11,7 @@ from p2pfl.core.example_privacy import ORDERS, ExampleBudget, conversion_cost, l
 from p2pfl.core.terms import ExampleTerms, TrainingTerms
 from p2pfl.crypto.suite import suite
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.node.disk.spending import total_epsilon
 
 DELTA = 1e-5
 
@@ -68,6 +69,13 @@ def test_a_job_costs_all_steps_that_its_epsilon_allows_and_five_fit_into_a_total
     assert generous.allows(generous.max_steps)
     assert not generous.allows(generous.max_steps + 1)
     assert generous.job_divergence(4) > 4 * generous.divergences(120)[ORDERS.index(4)]
+
+
+def test_each_version_of_a_charter_pays_for_its_own_count():
+    budget = budget_of(terms_for(3.0, 60))
+    expected = integrated_epsilon(budget.noise, 0.25, 120, 20 / math.sqrt(3))
+    assert total_epsilon(budget, [(budget, 40)] * 3) == pytest.approx(expected, rel=1e-6)
+    assert total_epsilon(budget, [(budget, 40), (None, 0)]) == math.inf
 
 
 @pytest.mark.parametrize("given", [{}, {"rate": 0.25, "samples_min": 100}])

@@ -110,7 +110,9 @@ def predictions_after_training(sizes):
     task = task_for({"column": "y", "classes": ["no", "yes"]}, dict.fromkeys("abcdefgh", number))
     random, noise = np.random.RandomState(0), ExampleNoise(DEFAULT, suite("aes"), np.random.RandomState(1).bytes)
     test, vector = drawn(random, 4000), initial(task, 0)
-    trainers = [make_trainer(task, Data(drawn(random, rows), test), TRAINING, AveragingTerms(), 0, noise) for rows in sizes]
+    trainers = [
+        make_trainer(task, Data(drawn(random, rows), test), TRAINING, AveragingTerms(), 0, noise) for rows in sizes
+    ]
     for number in range(60):
         vector = np.mean([trainer.train(vector, number).vector for trainer in trainers], 0)
     assign(trainers[0].model, vector)
@@ -171,7 +173,9 @@ def test_a_member_has_the_guards_without_noise_and_never_with_it(rare, monkeypat
 
 
 def test_the_moments_of_a_target_do_not_show_its_highest_value():
-    task = task_for({"column": "y", "low": 0.0, "high": 100.0}, {"a": {"kind": "number", "low": 0.0, "high": 1.0}}, "session")
+    task = task_for(
+        {"column": "y", "low": 0.0, "high": 100.0}, {"a": {"kind": "number", "low": 0.0, "high": 1.0}}, "session"
+    )
     measured = []
     for highest in (70.0, 90.0):
         examples = Examples(torch.zeros(40, 1), torch.tensor([highest, *range(39)]))

@@ -55,7 +55,9 @@ class LocalSgd(Algorithm):
         """Make the local steps; request the mean of the models."""
         del space
         x = state["x"]
-        momentum = (state["momentum"] if self._keeps else torch.zeros_like(x)) if self.beta else None
+        momentum = None
+        if self.beta:
+            momentum = state["momentum"] if self._keeps else torch.zeros_like(x)
         steps = local.steps(x, momentum=momentum, beta=self.beta, nesterov=self.nesterov, out=x)
         after = {"x": steps.x}
         if self._keeps and steps.momentum is not None:

@@ -1,7 +1,7 @@
 """The local work of a `LoopTask`: calls its loop, and keeps its state."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -50,7 +50,9 @@ class LoopSteps:
         self._model.train()
         with blame(self._loop, "train", RoundFailed, f"round {number}: "), torch.enable_grad():
             told = type(self._loop).train(self._loop, self._model, number)  # an attribute `train` may be a loader
-            loss = None if told is None else float(told.detach() if isinstance(told, Tensor) else told)
+            if isinstance(told, Tensor):
+                told = told.detach()
+            loss = None if told is None else float(told)
         if loss is not None:
             verify_finite(number, "loss", loss)
         return math.nan if loss is None else loss, self._local_steps
@@ -99,7 +101,11 @@ class LoopSteps:
         """Yield the objects with a state, by name: attributes, and the items of attributes that are short lists."""
         shared = {id(tensor) for tensor in tensors_of(self._model).values()}
         for name, value in vars(self._loop).items():
-            items = value.items() if isinstance(value, dict) else enumerate(value) if type(value) in _LISTS else ()
+            items: Iterable[tuple[Any, Any]] = ()
+            if isinstance(value, dict):
+                items = value.items()
+            elif type(value) in _LISTS:
+                items = enumerate(value)
             inner = [(f"{name}[{key!r}]", item) for (key, item), _ in zip(items, range(_MAX_ITEMS), strict=False)]
             for place, item in [(name, value), *inner]:
                 if isinstance(item, nn.Module):

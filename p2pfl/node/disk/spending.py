@@ -1,7 +1,7 @@
 """How much a member has spent of the privacy budgets in its charter, according to its upload log."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from p2pfl.core.charter import Charter
@@ -62,22 +62,37 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
     if entry is None or charter.privacy is None:
         return None
     spent = read_spent(home.run_path / STATE_FOLDER, charter.hash(), PeerId(entry.peer_id))
-    found, versions = spendings_of(charter, spent), [(charter, spent), *earlier_spending(home, charter)]
-    if found.member is not None and (budget := charter.budget) is not None:
+    present = spendings_of(charter, spent)
+    versions = [(charter, spent), *earlier_spending(home, charter)]
+    if present.member is not None and (budget := charter.budget) is not None:
         # In zCDP, costs add up (Bun and Steinke 2016, arXiv 1605.02065).
         is_noisy = all(each.budget is not None for each, _ in versions)
         total = budget.spent(sum(each.rho for _, each in versions)) if is_noisy else math.inf
-        found = replace(found, member=replace(found.member, total=total))
-    if found.example is not None and (examples := charter.example_budget) is not None:
-        # Steps of one kind are composed exactly. The epsilons of several kinds add up, each with a part of delta.
-        steps: dict[ExampleBudget | None, int] = {}
-        for each, cost in versions:
-            kind = each.example_budget and replace(each.example_budget, epsilon=examples.epsilon, delta=examples.delta)
-            steps[kind] = steps.get(kind, 0) + cost.steps
-        delta = examples.delta / len(steps)
-        total = sum(math.inf if kind is None else replace(kind, delta=delta).spent(n) for kind, n in steps.items())
-        found = replace(found, example=replace(found.example, total=total))
-    return found
+        present = replace(present, member=replace(present.member, total=total))
+    if present.example is not None and (examples := charter.example_budget) is not None:
+        total = total_epsilon(examples, [(each.example_budget, cost.steps) for each, cost in versions])
+        present = replace(present, example=replace(present.example, total=total))
+    return present
+
+
+def total_epsilon(present: ExampleBudget, versions: Iterable[tuple[ExampleBudget | None, int]]) -> float:
+    """Return what versions of a charter, each with its budget and its steps, reveal of one example together.
+
+    Versions with equal noise are composed exactly. The epsilons of several kinds add up, each with a part of the
+    present delta. The result is infinite if a version has no noise.
+    """
+    steps_by_kind: dict[ExampleBudget, list[int]] = {}
+    for budget, steps in versions:
+        if budget is None:
+            return math.inf
+        steps_by_kind.setdefault(replace(budget, epsilon=present.epsilon, delta=present.delta), []).append(steps)
+    total = 0.0
+    for kind, of_versions in steps_by_kind.items():
+        # Each version draws a count, and k counts cost as much as one with 1 / sqrt(k) of the noise.
+        deviation = None if kind.count_deviation is None else kind.count_deviation / math.sqrt(len(of_versions))
+        together = replace(kind, delta=present.delta / len(steps_by_kind), count_deviation=deviation)
+        total += together.spent(sum(of_versions))
+    return total
 
 
 def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Spent]]:
