@@ -40,26 +40,29 @@ def run_folder(folder: Path, job: str | None) -> Path:
     return training_folder(folder, chosen_job(folder, job))
 
 
-@contextmanager
-def rows_to_score(data: Path | None, applicant: Sequence[str] | None) -> Iterator[Path]:
-    """Yield the file to score: `data`, or one that holds the row of `--applicant` as text.
+def applicant_cells(applicant: Sequence[str]) -> dict[str, list[str]]:
+    """Return the values of `--applicant` as a table of one row.
 
     Raises:
-        InvalidConfig: both or neither are given, or a value has no column.
+        InvalidConfig: a value has no column, or a column has two values.
     """
-    if (data is None) == (not applicant):
-        raise InvalidConfig("name either a file to score, or one row with --applicant COLUMN=VALUE for each column")
+    cells: dict[str, list[str]] = {}
+    for pair in applicant:
+        column, equals_sign, value = pair.partition("=")
+        if not equals_sign or column.strip() in cells:
+            raise InvalidConfig("--applicant takes COLUMN=VALUE, once for each column")
+        cells[column.strip()] = [value]
+    return cells
+
+
+@contextmanager
+def rows_to_score(data: Path | None, cells: dict[str, list[str]]) -> Iterator[Path]:
+    """Yield the file to score: `data`, or without it one that holds the `cells` of `--applicant` as text."""
     if data is not None:
         yield data
         return
     from p2pfl.node.disk.table_files import write_table
 
-    cells: dict[str, list[str]] = {}
-    for pair in applicant or ():
-        column, equals_sign, value = pair.partition("=")
-        if not equals_sign or column.strip() in cells:
-            raise InvalidConfig("--applicant takes COLUMN=VALUE, once for each column")
-        cells[column.strip()] = [value]
     # Through a file, so that a value means what it means in a table. Parquet, because it keeps each text as it is.
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "applicant.parquet")

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from p2pfl.commands.common import RunFolder, say, show
-from p2pfl.commands.job_models import ChosenJob, chosen_job, rows_to_score, run_folder, write_passport
+from p2pfl.commands.job_models import ChosenJob, applicant_cells, chosen_job, rows_to_score, run_folder, write_passport
 from p2pfl.commands.reading import ReadAnswers
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, printable
@@ -158,10 +158,13 @@ def predict(
     from p2pfl.models.predictions import PredictOptions
     from p2pfl.node.disk.table_files import as_csv, verify_output, write_table
 
-    with rows_to_score(data, applicant) as file:
-        if output is not None:
-            verify_output(output, file)
-        model = open_model(run, chosen_job(run, job), member)
+    if (data is None) == (not applicant):
+        raise InvalidConfig("name either a file to score, or one row with --applicant COLUMN=VALUE for each column")
+    cells = applicant_cells(applicant or ())
+    if output is not None:
+        verify_output(output, data)
+    model = open_model(run, chosen_job(run, job), member)
+    with rows_to_score(data, cells) as file:
         predictions = model.predict(file, PredictOptions(keep or (), cutoff, reasons, read or (), _tell))
     _show_notes(predictions.notes)
     if predictions.cutoff is not None:

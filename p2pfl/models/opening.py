@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.models.arrow_start import start_arrow_without_pandas
 from p2pfl.models.model import Model, TableModelAdapter
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ def open_model(run: Path, job: "JobHandle | None", member: str | None = None, *,
         return VerticalModel(job.finished())
     from p2pfl.models.study_model import StudyModel
 
+    start_arrow_without_pandas()
     return TableModelAdapter(StudyModel.load(run) if job is None else StudyModel.of_job(job.finished()))
 
 
