@@ -115,11 +115,14 @@ def baselines(run: Run, shares: Mapping[str, Data] | None, progress: Progress | 
     Raises:
         InvalidConfig: the file cannot be written.
     """
-    path, key = run.path / BASELINES_FILE, _key(run)
+    path = run.path / BASELINES_FILE
+    key = _key(run)
     kept = _load(path, key)
-    if kept is not None or shares is None:
+    if kept is not None:
+        return kept
+    if shares is None:
         where = "in their scripts" if isinstance(run.federation.task.task, Script) else "not on this machine"
-        return kept or Baselines({}, {}, missing=f"the peers' data is {where}")
+        return Baselines({}, {}, missing=f"the peers' data is {where}")
     fresh = _train(run, shares, progress or Silent())
     write_atomic(path, json.dumps({"key": key, **asdict(fresh)}).encode())
     return fresh
@@ -128,59 +131,68 @@ def baselines(run: Run, shares: Mapping[str, Data] | None, progress: Progress | 
 def _key(run: Run) -> str:
     """Return a digest of everything that the baselines depend on."""
     configs = [[peer.name, peer.home.config.seed, peer.home.config.data] for peer in run.peers]
-    text = json.dumps(
-        [run.charter.hash().hex(), MAX_POINTS, configs, *filter(None, [run.rounds_before])], sort_keys=True, default=str
-    )
+    parts = [run.charter.hash().hex(), MAX_POINTS, configs]
+    if run.rounds_before:  # Only then, so that the files of runs under a first charter keep their key.
+        parts.append(run.rounds_before)
+    text = json.dumps(parts, sort_keys=True, default=str)
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def _load(path: Path, key: str) -> Baselines | None:
+    """Return the saved baselines; None unless they are for this key."""
     try:
         values = json.loads(path.read_bytes())
         if values["key"] != key:
             return None
         shares = {
-            name: Share(share["examples"], share["classes"], _curve(share["curve"]))
+            name: Share(share["examples"], share["classes"], _stored_curve(share["curve"]))
             for name, share in values["shares"].items()
         }
-        central, noiseless = _curve(values["central"]), _curve(values["noiseless"])
+        central, noiseless = _stored_curve(values["central"]), _stored_curve(values["noiseless"])
         return Baselines(shares, central, values["classes"], noiseless=noiseless, simple=values.get("simple", {}))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None  # no file yet, or one of another version: train again
 
 
-def _curve(values: Mapping[str, dict[str, float]]) -> Curve:
+def _stored_curve(values: Mapping[str, dict[str, float]]) -> Curve:
     return {int(rounds): metrics for rounds, metrics in values.items()}
 
 
 def _train(run: Run, shares: Mapping[str, Data], progress: Progress) -> Baselines:
-    task, rounds = run.federation.task.task, run.all_rounds
+    task = run.federation.task.task
+    rounds = run.all_rounds
     tasks = {peer.name: task_of(run.federation, peer.home) for peer in run.peers}
     # Nobody can pool data that a loop keeps to itself, or whose members have different heads.
     can_pool = not isinstance(task, LoopTask) and all(each is task for each in tasks.values())
-    models = len(shares) + can_pool * ((len(shares) > 1) + (run.charter.privacy is not None))
+    trains_central = can_pool and len(shares) > 1
+    trains_noiseless = can_pool and run.charter.privacy is not None
+    models = len(shares) + int(trains_central) + int(trains_noiseless)
     progress.begin(models, models * rounds)
-    alone_curves = {}
+
+    alone_results = {}
     for peer in run.peers:
-        own, initial = shares[peer.name], flatten(initial_model(run, peer))
+        own = shares[peer.name]
+        initial = flatten(initial_model(run, peer))
         train = partial(alone, tasks[peer.name], own, initial, rounds, training_of(run, peer), progress.advance)
-        alone_curves[peer.name] = _attempt(train, measure(run, peer, own, initial))
+        curve = _curve_of(train, measure(run, peer, own, initial))
+        alone_results[peer.name] = Share(len(own.train), len(_classes(own)) or None, curve)
+
+    # Data is pooled only if all peers have one task, so they all have the `initial` model of the last.
     data = list(shares.values())
-    together: Curve = {}
-    if can_pool and len(data) > 1:
-        train = partial(central, task, data, initial, rounds, training_of(run, run.peers[0]), progress.advance)
-        together = _attempt(train, measure(run, run.peers[0], data[0], initial))
+    first = run.peers[0]
+    central_curve: Curve = {}
+    if trains_central:
+        train = partial(central, task, data, initial, rounds, training_of(run, first), progress.advance)
+        central_curve = _curve_of(train, measure(run, first, data[0], initial))
     noiseless: Curve = {}
-    if can_pool and run.charter.privacy is not None:
+    if trains_noiseless:
         trainings = [training_of(run, peer) for peer in run.peers]
         train = partial(averaged, task, data, initial, rounds, trainings, progress.advance)
-        noiseless = _attempt(train, measure(run, run.peers[0], data[0], initial))
-    counts = {name: _classes(share) for name, share in shares.items()}
-    table = {
-        name: Share(len(share.train), len(counts[name]) or None, alone_curves[name]) for name, share in shares.items()
-    }
+        noiseless = _curve_of(train, measure(run, first, data[0], initial))
+
+    all_classes = set().union(*map(_classes, data))
     simple = simple_metrics(task, data) if run.charter.task.source == "tabular" else {}
-    return Baselines(table, together, len(set().union(*counts.values())) or None, noiseless=noiseless, simple=simple)
+    return Baselines(alone_results, central_curve, len(all_classes) or None, noiseless=noiseless, simple=simple)
 
 
 def initial_model(run: Run, peer: PeerRun) -> nn.Module:
@@ -197,7 +209,7 @@ def training_of(run: Run, peer: PeerRun) -> Training:
     return Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.home.config.seed, terms.patience or 0)
 
 
-def _attempt(train: Callable[[], list[dict[str, float]]], before: dict[str, float]) -> Curve:
+def _curve_of(train: Callable[[], list[dict[str, float]]], before: dict[str, float]) -> Curve:
     """Return the curve of a training, beginning with the initial model; empty if the training diverges."""
     try:
         measured = [before, *train()]
@@ -224,6 +236,7 @@ def measure(run: Run, peer: PeerRun, data: Data, vector: Vector) -> dict[str, fl
     Raises:
         RoundFailed: the task fails.
     """
-    task, terms = copy_of(task_of(run.federation, peer.home)), run.charter.training
+    task = copy_of(task_of(run.federation, peer.home))
+    terms = run.charter.training
     trainer = Trainer(task, data, local_steps=terms.local_steps, batch_size=terms.batch_size, clip_norm=0.0, seed=0)
     return trainer.evaluate(vector)

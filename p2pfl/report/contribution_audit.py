@@ -1,4 +1,8 @@
-"""The folder with which a member shows an auditor that its value is true, and the auditor's check."""
+"""The folder with which a member shows an auditor that its value is true, and the auditor's check.
+
+A member's *value* is what its contribution to a training is worth. It follows from the member's own model and from the
+*basis*, a file that all members of the job share, and whose hash each signs in its last entry in the ledger.
+"""
 
 import json
 import shutil
@@ -36,7 +40,7 @@ def write_evidence(job: JobHandle, folder: Path) -> None:
     Raises:
         InvalidConfig: this member has no value, or the folder is not empty.
     """
-    job.contributions()
+    job.contributions()  # Raises if the job has none.
     own = job.finished().folder
     if read_record(own).value is None:
         raise InvalidConfig(f"job {job.id[:8]}: this member has no value, so there is nothing to check")
@@ -60,22 +64,31 @@ def check_evidence(folder: Path) -> CheckedValue:
     from p2pfl.node.jobs.training.contributions.estimate import value_of  # noqa: PLC0415 - loads torch
 
     path = folder / PASSPORT_FILE
-    found, file = audit(path), read_audit_file(read_bytes(path, "the passport"), str(path))
-    if file.passport is None or found.findings:
-        raise NotVerified(f"{path}: {found.findings[0] if found.findings else 'is no passport'}")
-    member, digest = file.sealed_by, sha256_of(folder / BASIS_FILE, "the basis")
-    ends = [(each.author, end) for each in file.entries if isinstance(end := each.body.content, End)]
-    own = [end for name, end in ends if name == member]
-    same = {name for name, end in ends if end.job == file.passport.id and end.digests.get("basis") == digest}
-    witnesses = tuple(sorted(same & found.approvals.keys() - {member}))
-    # Else the member could make up a basis that suits its model.
-    if len(own) != 1 or member not in same or 2 * (len(witnesses) + 1) <= len(found.approvals):
+    audited = audit(path)
+    file = read_audit_file(read_bytes(path, "the passport"), str(path))
+    if audited.findings:
+        raise NotVerified(f"{path}: {audited.findings[0]}")
+    if file.passport is None:
+        raise NotVerified(f"{path}: is no passport")
+    member = file.sealed_by
+
+    # Most of the job's members must have signed this basis. Else the member could make up one that suits its model.
+    digest = sha256_of(folder / BASIS_FILE, "the basis")
+    ends = [(entry.author, end) for entry in file.entries if isinstance(end := entry.body.content, End)]
+    own_ends = [end for author, end in ends if author == member]
+    signers = {author for author, end in ends if end.job == file.passport.id and end.digests.get("basis") == digest}
+    witnesses = tuple(sorted((signers & audited.approvals.keys()) - {member}))
+    is_majority = 2 * (len(witnesses) + 1) > len(audited.approvals)
+    if len(own_ends) != 1 or member not in signers or not is_majority:
         raise NotVerified(f"{folder / BASIS_FILE}: is not the one that {member} and most of the job's members signed")
+
     basis = json.loads(read_bytes(folder / BASIS_FILE, "the basis"))
     if basis["models"].get(member) != sha256_of(folder / MODEL_FILE, "the model"):
         raise NotVerified(f"{folder / MODEL_FILE}: is not the model that {member} named before the sum")
+
     table = validate(TableTerms, terms_in(file.passport.terms.encode())["task"]["table"], str(path))
-    value, claimed = value_of(Tabular(table), folder / MODEL_FILE, basis), own[0].figures.get("value", 0.0)
+    value = value_of(Tabular(table), folder / MODEL_FILE, basis)
+    claimed = own_ends[0].figures.get("value", 0.0)
     if abs(value - claimed) > TOLERANCE:
         raise NotVerified(f"{folder}: {member} has reported the value {claimed:.4f}, but its model has {value:.4f}")
-    return CheckedValue(member, value, witnesses, found.codes)
+    return CheckedValue(member, value, witnesses, audited.codes)

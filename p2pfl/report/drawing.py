@@ -15,10 +15,17 @@ from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties, findfont, get_font
 
-BLACK, ORANGE, SKY, BLUE, VERMILION, GREY = "#000000", "#E69F00", "#56B4E9", "#0072B2", "#D55E00", "#8C8C8C"
+BLACK = "#000000"
+ORANGE = "#E69F00"
+SKY = "#56B4E9"
+BLUE = "#0072B2"
+VERMILION = "#D55E00"
+GREY = "#8C8C8C"
 Places = np.ndarray[tuple[int, int], np.dtype[np.float64]]
 """Positions of nodes, float64 [nodes, 2]."""
-INCHES, DPI = (8.0, 5.0), 150
+INCHES = (8.0, 5.0)
+DPI = 150
+"""So a figure has 1200 by 750 pixels."""
 ROUNDS_DRAWN = 8
 """Small pictures that fit into one figure and can still be read."""
 MAX_NAMES = 64

@@ -16,6 +16,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 from p2pfl.core.ids import Round
+from p2pfl.core.text import counted
+from p2pfl.core.trace import RoundEnded
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.report.baselines import Baselines, Curve
@@ -39,27 +41,54 @@ from p2pfl.report.drawing import (
 )
 from p2pfl.report.run_folder import Run
 from p2pfl.report.summary import Summary
-from p2pfl.report.text import groups_text
+from p2pfl.report.text import degree_text, groups_text, span_text
 
-GROUP_COLORS, GROUP_STYLES = (BLUE, ORANGE, SKY, VERMILION, BLACK), ("-", "--", "-.", ":")
+GROUP_COLORS = (BLUE, ORANGE, SKY, VERMILION, BLACK)
+GROUP_STYLES = ("-", "--", "-.", ":")
+"""With five colors and four kinds of line, twenty groups look different."""
+MAX_UPRIGHT_NAMES = 20
+"""More names around a circle would overlap if they stood upright."""
 ENDED_WELL = ("done", "stopped")
 
 
 def accuracy_figure(run: Run, against: Baselines, summary: Summary) -> Figure:
     """Draw the metric per round: each peer, their mean, each peer alone, and all data in one place."""
     metric = summary.metric
-    figure, axes = new_figure(f"{_title(metric)} on held-out examples")
+    figure, axes = new_figure(f"{_capitalized(metric)} on held-out examples")
     curves = [peer.evaluations() for peer in run.peers]
     ended = [peer.together for peer in summary.peers if peer.outcome in ENDED_WELL]
-    _lines(axes, [share.curve for share in against.shares.values()], metric,
-           f"each peer alone{_range([peer.alone for peer in summary.peers], metric)}",
-           color=ORANGE, linestyle="--", linewidth=1.0, alpha=0.65, zorder=2)  # fmt: skip
-    _lines(axes, curves, metric, f"each peer in the federation{_range(ended, metric)}",
-           color=SKY, linewidth=1.0, alpha=0.8, zorder=3)  # fmt: skip
+    _draw_curves(
+        axes,
+        [share.curve for share in against.shares.values()],
+        metric,
+        f"each peer alone{_final_values([peer.alone for peer in summary.peers], metric)}",
+        color=ORANGE,
+        linestyle="--",
+        linewidth=1.0,
+        alpha=0.65,
+        zorder=2,
+    )
+    _draw_curves(
+        axes,
+        curves,
+        metric,
+        f"each peer in the federation{_final_values(ended, metric)}",
+        color=SKY,
+        linewidth=1.0,
+        alpha=0.8,
+        zorder=3,
+    )
     if len(curves) > 1:
-        _lines(axes, [mean_curve(curves, metric)], metric, "their mean", color=BLUE, linewidth=2.6, zorder=5)
-    _lines(axes, [against.central], metric, f"all data in one place{_range([summary.central], metric)}",
-           color=BLACK, linewidth=1.6, zorder=4)  # fmt: skip
+        _draw_curves(axes, [mean_curve(curves, metric)], metric, "their mean", color=BLUE, linewidth=2.6, zorder=5)
+    _draw_curves(
+        axes,
+        [against.central],
+        metric,
+        f"all data in one place{_final_values([summary.central], metric)}",
+        color=BLACK,
+        linewidth=1.6,
+        zorder=4,
+    )
     _mark_ends(axes, run, metric)
     _rounds_axis(axes, summary.rounds, max((max(curve) for curve in curves if curve), default=summary.rounds))
     axes.set_ylabel(metric, fontsize=12)
@@ -93,8 +122,14 @@ def consensus_figure(curve: Mapping[int, float], summary: Summary) -> Figure:
         axes.plot(list(points), list(points.values()), color=BLUE, linewidth=2.0, zorder=4, label="consensus distance")
     else:
         axes.text(0.5, 0.5, "needs copies of two models", transform=axes.transAxes, ha="center", fontsize=12)
-    axes.axhline(summary.tolerance, color=VERMILION, linestyle="--", linewidth=1.4, zorder=3,
-                 label=f"tolerance {summary.tolerance:g}")  # fmt: skip
+    axes.axhline(
+        summary.tolerance,
+        color=VERMILION,
+        linestyle="--",
+        linewidth=1.4,
+        zorder=3,
+        label=f"tolerance {summary.tolerance:g}",
+    )
     _rounds_axis(axes, summary.rounds, max(curve, default=summary.rounds))
     axes.set_ylabel("consensus distance, squared L2", fontsize=12)
     _legend(axes, "lower left")
@@ -117,21 +152,30 @@ def overlay_figure(run: Run, summary: Summary) -> Figure:
         draw_links(axes, places, graph.edges, GREY, line_width(graph))
     else:
         drawn = GroupPlan.for_peer(run.charter, run.charter.roster()[0]).groups(Round(0))
-        _draw_groups(axes, places, drawn)
+        for number, group in enumerate(drawn):
+            _draw_group(axes, places, combinations(group, 2), number)
     names = {member.peer_id: member.name for member in run.charter.members}
     ends = {peer.name: peer.outcome for peer in run.peers}
     labeled = set()
     for place, peer_id in zip(places, run.charter.roster(), strict=True):
         end = ends.get(names[peer_id])
-        color, marker, kind = _look(None if end is None else end.kind)
+        color, marker, kind = _marker_for(None if end is None else end.kind)
         label = None if kind in labeled else kind
         labeled.add(kind)
-        axes.scatter(place[0], place[1], s=dot_area(len(graph)), c=color, marker=marker, edgecolors="white", zorder=3,
-                     label=label)  # fmt: skip
+        axes.scatter(
+            place[0],
+            place[1],
+            s=dot_area(len(graph)),
+            c=color,
+            marker=marker,
+            edgecolors="white",
+            zorder=3,
+            label=label,
+        )
         failed = end is not None and end.kind not in ENDED_WELL
         if len(graph) <= MAX_NAMES or failed:
             note = f"\n{end.kind}, round {end.rounds}" if failed and end is not None else ""
-            _name(axes, place, names[peer_id] + note, len(graph), VERMILION if failed else BLACK)
+            _write_name(axes, place, names[peer_id] + note, len(graph), VERMILION if failed else BLACK)
     axes.set_xlim(-2.2, 2.2)
     axes.set_ylim(-1.35, 1.35)
     axes.text(0.5, -0.02, _caption(len(graph), summary), transform=axes.transAxes, ha="center", va="top", fontsize=12)
@@ -146,25 +190,28 @@ def exchanges(run: Run, round: int) -> set[tuple[int, int]]:
     other's update.
     """
     places = {name: place for place, name in enumerate(run.charter.names())}
-    in_groups = run.charter.averaging.topology == "groups"
-    found: set[tuple[int, int]] = set()
+    pairs: set[tuple[int, int]] = set()
     for peer in run.peers:
         for _, record in peer.rounds_ended():
             if record.round != round or not record.heard:
                 continue
-            together = {peer.name, *record.heard}
-            if run.charter.averaging.combine_groups:  # A mean has other groups, too.
-                together &= {*record.enrolled}
-            if in_groups:
-                pairs: Iterable[tuple[str, str]] = combinations(sorted(together), 2)
-            else:
-                center = record.leader if record.outcome else peer.name
-                pairs = ((center, other) for other in together - {center})
-            for one, other in pairs:
+            for one, other in _pairs_in(record, peer.name, run):
                 if one in places and other in places:
                     low, high = sorted((places[one], places[other]))
-                    found.add((low, high))
-    return found
+                    pairs.add((low, high))
+    return pairs
+
+
+def _pairs_in(record: RoundEnded, member: str, run: Run) -> Iterable[tuple[str, str]]:
+    """Return the pairs of names that exchanged something, according to one member's record of a round."""
+    together = {member, *record.heard}
+    if run.charter.averaging.combine_groups:  # A mean has other groups, too.
+        together &= set(record.enrolled)
+    if run.charter.averaging.topology == "groups":
+        return combinations(sorted(together), 2)
+    is_star = bool(record.outcome)  # Rounds between plain neighbors record no outcome.
+    center = record.leader if is_star else member
+    return [(center, other) for other in together - {center}]
 
 
 def exchanges_figure(run: Run) -> Figure:
@@ -188,8 +235,7 @@ def exchanges_figure(run: Run) -> Figure:
         graph.add_nodes_from(range(count))
         parts = [part for part in nx.connected_components(graph) if len(part) > 1]
         for index, part in enumerate(sorted(parts, key=min)):
-            color, style = GROUP_COLORS[index % len(GROUP_COLORS)], GROUP_STYLES[index % len(GROUP_STYLES)]
-            draw_links(axes, places, graph.subgraph(part).edges, color, 1.4, style)
+            _draw_group(axes, places, graph.subgraph(part).edges, index)
         alone = [graph.degree[node] == 0 for node in range(count)]
         colors = ["white" if each else BLACK for each in alone]
         axes.scatter(places[:, 0], places[:, 1], s=dot_area(count) / 6, c=colors, edgecolors=BLACK, zorder=3)
@@ -197,25 +243,24 @@ def exchanges_figure(run: Run) -> Figure:
     return figure
 
 
-def _draw_groups(axes: Axes, places: Places, drawn: Sequence[Sequence[int]]) -> None:
-    """Link the members of each group with each other."""
-    for number, group in enumerate(drawn):
-        color, style = GROUP_COLORS[number % len(GROUP_COLORS)], GROUP_STYLES[number % len(GROUP_STYLES)]
-        draw_links(axes, places, combinations(group, 2), color, 1.4, style)
+def _draw_group(axes: Axes, places: Places, links: Iterable[tuple[int, int]], number: int) -> None:
+    """Draw the links of a group, in the color and the kind of line that its number gives."""
+    color = GROUP_COLORS[number % len(GROUP_COLORS)]
+    style = GROUP_STYLES[number % len(GROUP_STYLES)]
+    draw_links(axes, places, links, color, 1.4, style)
 
 
 def _caption(peers: int, summary: Summary) -> str:
     if summary.groups is not None:
         return f"{peers} peers, {groups_text(summary.groups)}"
-    (low, high), hops = summary.overlay.degree, summary.overlay.diameter
-    degree = f"{low}" if low == high else f"{low} to {high}"
+    overlay = summary.overlay
     return (
-        f"{peers} peers, {degree} neighbors each, diameter {hops} "
-        f"hop{'s' if hops != 1 else ''}, spectral gap {summary.overlay.spectral_gap:.3f}"
+        f"{peers} peers, {degree_text(overlay)} neighbors each, diameter {counted(overlay.diameter, 'hop')}, "
+        f"spectral gap {overlay.spectral_gap:.3f}"
     )
 
 
-def _lines(axes: Axes, curves: Sequence[Curve], metric: str, label: str, **style: Any) -> None:
+def _draw_curves(axes: Axes, curves: Sequence[Curve], metric: str, label: str, **style: Any) -> None:
     """Draw curves alike, with one entry in the legend for all."""
     points = [
         {rounds: curve[rounds][metric] for rounds in sorted(curve) if metric in curve[rounds]} for curve in curves
@@ -231,9 +276,16 @@ def _mark_ends(axes: Axes, run: Run, metric: str) -> None:
         if peer.outcome.kind not in ENDED_WELL and curve:
             end = max(curve)
             axes.plot(end, curve[end], marker="X", markersize=10, color=VERMILION, markeredgecolor="white", zorder=6)
-            axes.annotate(f"{peer.name} {peer.outcome.kind}", (end, curve[end]), (8, -16), textcoords="offset points",
-                          color=VERMILION, fontsize=11, zorder=6,
-                          bbox={"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1})  # fmt: skip
+            axes.annotate(
+                f"{peer.name} {peer.outcome.kind}",
+                (end, curve[end]),
+                (8, -16),
+                textcoords="offset points",
+                color=VERMILION,
+                fontsize=11,
+                zorder=6,
+                bbox={"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1},
+            )
 
 
 def _rounds_axis(axes: Axes, rounds: int, end: int) -> None:
@@ -250,35 +302,38 @@ def _legend(axes: Axes, place: Literal["lower left", "upper left"]) -> None:
         axes.legend(loc=place, fontsize=11, framealpha=0.92, edgecolor="none")
 
 
-def _title(metric: str) -> str:
+def _capitalized(metric: str) -> str:
     return metric[:1].upper() + metric[1:]
 
 
-def _range(values: Sequence[float | None], metric: str) -> str:
+def _final_values(values: Sequence[float | None], metric: str) -> str:
     """Write the final values for a legend: 95.6%, or 41.2% to 88.0%."""
     known = [value for value in values if value is not None]
-    if not known:
-        return ""
-    ends = [f"{100 * v:.1f}%" if metric == "accuracy" else f"{v:.4g}" for v in (min(known), max(known))]
-    return f": {ends[0]}" if ends[0] == ends[1] else f": {ends[0]} to {ends[1]}"
+    return f": {span_text(known, metric)}" if known else ""
 
 
-def _look(kind: str | None) -> tuple[str, str, str]:
+def _marker_for(kind: str | None) -> tuple[str, str, str]:
     """Return the color, the marker and the legend's words for how a peer ended; None: its folder is not here."""
     if kind is None:
         return GREY, "o", "not in this folder"
     return (BLUE, "o", "finished") if kind in ENDED_WELL else (VERMILION, "X", "ended early")
 
 
-def _name(axes: Axes, place: "np.ndarray[tuple[int], np.dtype[np.float64]]", text: str, count: int, color: str) -> None:
+def _write_name(
+    axes: Axes, place: "np.ndarray[tuple[int], np.dtype[np.float64]]", text: str, count: int, color: str
+) -> None:
     """Write a name outside the circle: upright for a few peers, along the radius for many."""
     x, y = place * 1.13
-    side = "center" if abs(place[0]) < 0.1 else "left" if place[0] > 0 else "right"
-    if count <= 20:
-        height = "center" if abs(place[0]) >= 0.1 else "bottom" if y > 0 else "top"
-        axes.text(x, y, text, ha=side, va=height, fontsize=11, color=color)
+    if count <= MAX_UPRIGHT_NAMES:
+        if abs(place[0]) < 0.1:  # At the top or the bottom of the circle.
+            axes.text(x, y, text, ha="center", va="bottom" if y > 0 else "top", fontsize=11, color=color)
+        else:
+            axes.text(x, y, text, ha="left" if x > 0 else "right", va="center", fontsize=11, color=color)
         return
     angle = math.degrees(math.atan2(float(y), float(x)))
-    left = abs(angle) > 90.5
-    axes.text(x, y, text.partition("\n")[0], ha="right" if left else "left", va="center", fontsize=8, color=color,
-              rotation=angle + 180 if left else angle, rotation_mode="anchor")  # fmt: skip
+    side = "left"
+    if abs(angle) > 90.5:  # In the left half, it would stand on its head. The half degree keeps the top name as it is.
+        angle += 180
+        side = "right"
+    first_line = text.partition("\n")[0]
+    axes.text(x, y, first_line, ha=side, va="center", fontsize=8, color=color, rotation=angle, rotation_mode="anchor")

@@ -12,6 +12,8 @@ Watch = Callable[[int, int], None]
 
 WIDTH = 30
 """The number of characters of a bar in a notebook."""
+UPDATE_SECONDS = 0.2
+"""Between two updates of a bar in a notebook. Each is a message to the browser."""
 
 
 @contextmanager
@@ -69,7 +71,7 @@ def _in_notebook(what: str) -> Watch:
 
     def watch(done: int, total: int) -> None:
         nonlocal shown
-        if time.monotonic() - shown > 0.2 or done == total:  # Each update is a message to the browser.
+        if time.monotonic() - shown > UPDATE_SECONDS or done == total:
             shown = time.monotonic()
             line.update(text(done, total), raw=True)
 

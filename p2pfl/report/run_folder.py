@@ -44,6 +44,7 @@ from p2pfl.node.disk.versions import home_of_run, runs_before
 SETTINGS_FILE = "settings.toml"
 RUNS_FOLDER = "runs"
 CANDIDATES_SHOWN = 5
+"""The most runs that an error names in the place of a wrong folder."""
 
 
 @dataclass(frozen=True)
@@ -150,7 +151,7 @@ def open_run(path: Path) -> Run:
     """Read a run's folder, one member's, or the run folder in it of any version of its charter.
 
     Raises:
-        InvalidConfig: it is neither, or a file in it cannot be used.
+        InvalidConfig: `path` is none of these, or a file in it cannot be used.
     """
     if (path / PEERS_FOLDER).is_dir() and (path / CHARTER_FILE).is_file():
         folders = sorted((file.parent for file in (path / PEERS_FOLDER).glob(f"*/{CONFIG_FILE}")), key=_natural)
@@ -171,19 +172,25 @@ def open_run(path: Path) -> Run:
 
 
 def _members_run(home: Home) -> Run:
+    """Return one member's run, with what was trained under the earlier versions of its charter."""
     federation = open_federation(home.charter_path)
-    rounds, first_model = 0, None
-    for run, before in runs_before(home, federation.charter):
-        charter = None if before is None else load_charter(before.charter_path)
-        made = max(start_in(run / name).rounds for name in (MODEL_FILE, AVERAGE_FILE))
-        rounds += max(0, made if charter is None else min(made, charter.rounds))
-        if first_model is None and before is not None and charter is not None:
-            first_model = before.charter_path.parent / charter.model.file
-    rounds = max(rounds, 0 if rounds else start_in(home.run_path / START_FILE).rounds)  # a member that came later
-    return Run(home.run_path, federation, {}, (_read_peer(home, federation),), rounds, first_model)
+    rounds_before = 0
+    first_model = None
+    for folder, earlier_home in runs_before(home, federation.charter):
+        rounds = max(start_in(folder / name).rounds for name in (MODEL_FILE, AVERAGE_FILE))
+        if earlier_home is not None:  # The charter of that run is still here.
+            charter = load_charter(earlier_home.charter_path)
+            rounds = min(rounds, charter.rounds)  # Further rounds only settled, and trained nothing.
+            if first_model is None:
+                first_model = earlier_home.charter_path.parent / charter.model.file
+        rounds_before += max(0, rounds)
+    if not rounds_before:  # A member that came later has no earlier runs, but its start model tells.
+        rounds_before = max(0, start_in(home.run_path / START_FILE).rounds)
+    return Run(home.run_path, federation, {}, (_read_peer(home, federation),), rounds_before, first_model)
 
 
 def _no_run(path: Path) -> str:
+    """Return the error for a path that is no run, with the runs nearby."""
     if is_simulated_run(path):
         return f"{path}: is a simulated run, which saves no models; p2pfl report shows it"
     if any(is_simulated_run(each) for each in path.glob("*")) and not _runs_in(path):
@@ -191,11 +198,12 @@ def _no_run(path: Path) -> str:
         return f"{path}: contains simulated runs; {todo}"
     what = f"a run contains {CHARTER_FILE} and {PEERS_FOLDER}/, and a member's folder {CONFIG_FILE}"
     places = (path, path / RUNS_FOLDER, path.parent, Path(RUNS_FOLDER))
-    found = list(dict.fromkeys(str(run) for place in places for run in _runs_in(place)))
+    nearby = list(dict.fromkeys(str(run) for place in places for run in _runs_in(place)))
     # The names of runs begin with their time, so the last ones are the latest.
-    names = ", ".join(found[-CANDIDATES_SHOWN:])
+    names = ", ".join(nearby[-CANDIDATES_SHOWN:])
     state = "is not a run" if path.exists() else "no such folder"
-    return f"{path}: {state}; {what}; " + (f"found {names}" if found else "p2pfl demo creates one")
+    advice = f"found {names}" if nearby else "p2pfl demo creates one"
+    return f"{path}: {state}; {what}; {advice}"
 
 
 def _runs_in(place: Path) -> list[Path]:
@@ -264,7 +272,9 @@ def outcome_of(entries: tuple[Entry, ...]) -> Outcome:
     end = next(ends, None)
     if not isinstance(end, PeerFinished):
         return Outcome("killed", rounds)
-    return Outcome(end.outcome, end.round if end.reason == FETCHED else rounds, end.agreed, end.reason)
+    if end.reason == FETCHED:  # It got its model from another member, so its own rounds do not tell.
+        rounds = end.round
+    return Outcome(end.outcome, rounds, end.agreed, end.reason)
 
 
 def task_of(federation: Federation, home: Home) -> Task:

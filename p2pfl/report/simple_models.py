@@ -3,7 +3,6 @@
 import warnings
 from collections.abc import Callable, Sequence
 
-import numpy as np
 import torch
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.linear_model import LogisticRegression, Ridge
@@ -24,7 +23,8 @@ ABSENT = -30.0
 
 def simple_metrics(task: Task, shares: Sequence[Data]) -> dict[str, dict[str, float]]:
     """Return the task's metrics of both models on the first member's held-out examples."""
-    test, classes = shares[0].test, len(task.classes)
+    test = shares[0].test
+    classes = len(task.classes)
     models = {"linear": linear_model(shares, classes), "constant": constant_model(shares, classes)}
     return {name: task.metrics(model(test.inputs), test.targets) for name, model in models.items()}
 
@@ -48,25 +48,31 @@ def linear_model(shares: Sequence[Data], classes: int) -> Model:
     rows, targets = ((train.inputs - mean) / deviation).double().numpy(), train.targets.numpy()
     logistic = LogisticRegression(max_iter=200, warm_start=True)
 
-    def fit(penalty: float) -> Model:
-        if not classes:
-            ridge = Ridge(alpha=penalty).fit(rows, targets)
-            weights, bias = torch.tensor(ridge.coef_).float(), float(ridge.intercept_)
-            return lambda inputs: (inputs - mean) / deviation @ weights + bias
+    def fit_ridge(penalty: float) -> Model:
+        ridge = Ridge(alpha=penalty).fit(rows, targets)
+        weights, bias = torch.tensor(ridge.coef_).float(), float(ridge.intercept_)
+        return lambda inputs: (inputs - mean) / deviation @ weights + bias
+
+    def fit_logistic(penalty: float) -> Model:
         with warnings.catch_warnings(action="ignore", category=ConvergenceWarning):  # if classes can be separated
             logistic.set_params(C=1 / penalty).fit(rows, targets)
-        matrix, biases = torch.zeros(classes, len(mean)), torch.full((classes,), ABSENT)
+        # scikit-learn knows only the classes that occur, and of two, only the second has weights.
+        weights = torch.zeros(classes, len(mean))
+        biases = torch.full((classes,), ABSENT)
         biases[logistic.classes_] = 0.0
-        fitted = logistic.classes_[-len(logistic.coef_) :]  # of two classes, only the second has weights
-        matrix[fitted], biases[fitted] = (
-            torch.from_numpy(np.float32(x)) for x in (logistic.coef_, logistic.intercept_)
-        )
-        return lambda inputs: (inputs - mean) / deviation @ matrix.T + biases
+        with_weights = logistic.classes_[-len(logistic.coef_) :]
+        weights[with_weights] = torch.tensor(logistic.coef_).float()
+        biases[with_weights] = torch.tensor(logistic.intercept_).float()
+        return lambda inputs: (inputs - mean) / deviation @ weights.T + biases
 
+    fit = fit_logistic if classes else fit_ridge
     loss = functional.cross_entropy if classes else functional.mse_loss
     return min(map(fit, PENALTIES), key=lambda model: float(loss(model(held_out.inputs), held_out.targets)))
 
 
 def _pooled(parts: Sequence[Examples]) -> Examples:
+    """Return all examples, or evenly spaced ones if they have more than `MAX_CELLS` inputs."""
     step = 1 + sum(part.inputs.numel() for part in parts) // MAX_CELLS
-    return Examples(*(torch.cat([getattr(part, name)[::step] for part in parts]) for name in ("inputs", "targets")))
+    inputs = torch.cat([part.inputs[::step] for part in parts])
+    targets = torch.cat([part.targets[::step] for part in parts])
+    return Examples(inputs, targets)

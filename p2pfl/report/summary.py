@@ -58,6 +58,7 @@ class PeerSummary:
     lower_is_better: InitVar[bool] = False
 
     def __post_init__(self, lower_is_better: bool) -> None:
+        # Kept beside the fields, because each field is a key of summary.json.
         object.__setattr__(self, "_sign", -1.0 if lower_is_better else 1.0)
 
     @property
@@ -189,18 +190,21 @@ class Summary:
     constant: float | None = None
 
 
-def summarize(run: Run, against: Baselines, shares: Mapping[str, Data] | None) -> Summary:
+def summarize(run: Run, baselines: Baselines, shares: Mapping[str, Data] | None) -> Summary:
     """Compute a run's numbers.
 
     Args:
         run: the run.
-        against: its baselines.
+        baselines: its baselines.
         shares: each peer's data, to measure the models; None: use the peers' last evaluations.
     """
     charter = run.charter
-    metric = metric_of(run, against)
+    metric = metric_of(run, baselines)
     models = final_models(run.peers)
-    together = [_together(run, peer, shares) for peer in run.peers]
+    together = [_metrics_together(run, peer, shares) for peer in run.peers]
+    lower_is_better = less_is_better(metric, run.federation.task.task.lower_is_better)
+    # Members with heads of their own have models of different sizes.
+    can_compare_models = len(models) > 1 and len({len(model) for model in models}) == 1
     return Summary(
         federation=charter.name,
         charter=charter.hash().hex(),
@@ -210,31 +214,31 @@ def summarize(run: Run, against: Baselines, shares: Mapping[str, Data] | None) -
         overlay=overlay_summary(run),
         groups=groups_summary(run) if run.charter.averaging.topology == "groups" else None,
         peers=tuple(
-            _peer(peer, against, metrics, metric, less_is_better(metric, run.federation.task.task.lower_is_better))
+            _peer_summary(peer, baselines, metrics, metric, lower_is_better)
             for peer, metrics in zip(run.peers, together, strict=True)
         ),
-        central=last(against.central, metric),
-        consensus=distance(models) if len(models) > 1 and len(set(map(len, models))) == 1 else None,
+        central=last_value(baselines.central, metric),
+        consensus=distance(models) if can_compare_models else None,
         consensus_peers=len(models),
         tolerance=charter.averaging.tolerance,
         seconds_per_round=seconds_per_round(run.peers),
         bytes_sent=sum(peer.traffic()[1] for peer in run.peers),
         bytes_per_value=bytes_per_value(run),
-        classes=against.classes,
+        classes=baselines.classes,
         masked=run.charter.averaging.masks == "on",
         records=records(run),
-        missing=against.missing,
-        further=_further(against, together, metric),
-        privacy=privacy_summary(run, against, metric),
-        linear=finite(against.simple.get("linear", {}).get(metric)),
-        constant=finite(against.simple.get("constant", {}).get(metric)),
+        missing=baselines.missing,
+        further=_further(baselines, together, metric),
+        privacy=privacy_summary(run, baselines, metric),
+        linear=finite(baselines.simple.get("linear", {}).get(metric)),
+        constant=finite(baselines.simple.get("constant", {}).get(metric)),
     )
 
 
-def metric_of(run: Run, against: Baselines) -> str:
+def metric_of(run: Run, baselines: Baselines) -> str:
     """Return the name of the main metric: accuracy, if there is one."""
-    curves = [*(peer.evaluations() for peer in run.peers), against.central]
-    curves += [share.curve for share in against.shares.values()]
+    curves = [*(peer.evaluations() for peer in run.peers), baselines.central]
+    curves += [share.curve for share in baselines.shares.values()]
     for curve in curves:
         for metrics in curve.values():
             if (main := main_metric(metrics)) is not None:
@@ -242,7 +246,7 @@ def metric_of(run: Run, against: Baselines) -> str:
     return "accuracy"
 
 
-def last(curve: Curve, metric: str) -> float | None:
+def last_value(curve: Curve, metric: str) -> float | None:
     """Return the last value of a metric on a curve."""
     return finite(curve[max(curve)].get(metric)) if curve else None
 
@@ -264,19 +268,19 @@ def groups_summary(run: Run) -> GroupsSummary:
     """Describe the charter's groups, and how their rounds ended."""
     charter = run.charter
     plan = GroupPlan.for_peer(charter, charter.roster()[0])
-    peers, size, count = len(charter.members), plan.group_size, len(plan.groups(Round(0)))
-    contraction = (count - 1) / max(1, peers - 1)
-    return GroupsSummary(size, count, contraction, records(run), _absences(run.peers))
+    count = len(plan.groups(Round(0)))
+    contraction = (count - 1) / max(1, len(charter.members) - 1)
+    return GroupsSummary(plan.group_size, count, contraction, records(run), _absences(run.peers))
 
 
-def privacy_summary(run: Run, against: Baselines, metric: str) -> PrivacySummary | None:
+def privacy_summary(run: Run, baselines: Baselines, metric: str) -> PrivacySummary | None:
     """Return what the run's noise cost. Every upload counts, even if its round failed."""
     budget = run.charter.budget
     if budget is None:
         return None
     uploads = max((_uploads(peer, run.charter.rounds) for peer in run.peers), default=0)
     epsilon = budget.spent(uploads * budget.rho)
-    noiseless = last(against.noiseless, metric)
+    noiseless = last_value(baselines.noiseless, metric)
     return PrivacySummary(budget.noise, epsilon, budget.delta, uploads, budget.max_rounds, noiseless)
 
 
@@ -300,14 +304,16 @@ def _absences(peers: Sequence[PeerRun]) -> dict[str, dict[str, int]]:
             # A peer without an average in that round does not know who was absent.
             if record.outcome and record.heard:
                 for name, why in record.absent.items():
-                    reported.setdefault((name, record.round), Counter())[why.partition(";")[0]] += 1
+                    reason = why.partition(";")[0]  # Details follow the semicolon.
+                    reported.setdefault((name, record.round), Counter())[reason] += 1
     absences: dict[str, Counter[str]] = {}
     for (name, _), reasons in sorted(reported.items()):
-        absences.setdefault(name, Counter())[min(reasons, key=lambda why: (-reasons[why], why))] += 1
+        commonest = max(sorted(reasons), key=reasons.__getitem__)  # Of equals, the first in the alphabet.
+        absences.setdefault(name, Counter())[commonest] += 1
     return {name: dict(reasons.most_common()) for name, reasons in absences.items()}
 
 
-def _together(run: Run, peer: PeerRun, shares: Mapping[str, Data] | None) -> Mapping[str, float]:
+def _metrics_together(run: Run, peer: PeerRun, shares: Mapping[str, Data] | None) -> Mapping[str, float]:
     """Return the metrics of a peer's model from the run; empty if there are none."""
     if shares is not None and peer.model is not None:
         return measure(run, peer, shares[peer.name], peer.model)
@@ -315,28 +321,30 @@ def _together(run: Run, peer: PeerRun, shares: Mapping[str, Data] | None) -> Map
     return curve[max(curve)] if curve else {}
 
 
-def _further(against: Baselines, together: Sequence[Mapping[str, float]], metric: str) -> dict[str, FurtherMetric]:
+def _further(baselines: Baselines, together: Sequence[Mapping[str, float]], metric: str) -> dict[str, FurtherMetric]:
+    """Return all metrics but the main one and the loss. `together` has those of each peer's model from the run."""
     names = dict.fromkeys(name for metrics in together for name in metrics if name not in (metric, "loss"))
-    alone = [share.curve for share in against.shares.values()]
+    alone = [share.curve for share in baselines.shares.values()]
 
     def known(values: Iterable[float | None]) -> tuple[float, ...]:
         return tuple(value for value in values if value is not None)
 
     return {
         name: FurtherMetric(
-            known(last(curve, name) for curve in alone),
+            known(last_value(curve, name) for curve in alone),
             known(finite(metrics.get(name)) for metrics in together),
-            last(against.central, name),
+            last_value(baselines.central, name),
         )
         for name in names
     }
 
 
-def _peer(
-    peer: PeerRun, against: Baselines, together: Mapping[str, float], metric: str, less: bool
-) -> PeerSummary:  # fmt: skip
-    started = peer.started
-    share = against.shares.get(peer.name, Share(started.examples, None, {}) if started is not None else None)
+def _peer_summary(
+    peer: PeerRun, baselines: Baselines, together: Mapping[str, float], metric: str, lower_is_better: bool
+) -> PeerSummary:
+    share = baselines.shares.get(peer.name)
+    if share is None and peer.started is not None:  # Without the peer's data, its trace still tells how much it had.
+        share = Share(peer.started.examples, None, {})
     bytes_in, bytes_out = peer.traffic()
     return PeerSummary(
         name=peer.name,
@@ -346,12 +354,12 @@ def _peer(
         reason=peer.outcome.reason,
         examples=share.examples if share is not None else None,
         classes=share.classes if share is not None else None,
-        alone=last(share.curve, metric) if share is not None else None,
+        alone=last_value(share.curve, metric) if share is not None else None,
         together=finite(together.get(metric)),
         bytes_in=bytes_in,
         bytes_out=bytes_out,
         first_round=peer.first_round,
-        lower_is_better=less,
+        lower_is_better=lower_is_better,
     )
 
 
@@ -359,12 +367,11 @@ def seconds_per_round(peers: Sequence[PeerRun]) -> float | None:
     """Return the median time from a training round's start to the next round's, over all peers, in seconds."""
     times = []
     for peer in peers:
-        starts = {event.round: (at - event.seconds, event.settling) for at, event in peer.rounds_ended()}
-        times += [
-            starts[later][0] - starts[earlier][0]
-            for earlier, later in pairwise(sorted(starts))
-            if later == earlier + 1 and not starts[earlier][1]
-        ]
+        starts = {event.round: at - event.seconds for at, event in peer.rounds_ended()}
+        is_settling = {event.round: event.settling for _, event in peer.rounds_ended()}
+        for earlier, later in pairwise(sorted(starts)):
+            if later == earlier + 1 and not is_settling[earlier]:
+                times.append(starts[later] - starts[earlier])
     return statistics.median(times) if times else None
 
 
@@ -376,7 +383,7 @@ def bytes_per_value(run: Run) -> float | None:
     if run.charter.averaging.masks == "on" and run.charter.averaging.topology != "groups":
         return None
     in_groups = run.charter.averaging.topology == "groups"
-    records = [event for peer in run.peers for _, event in peer.rounds_ended()]
-    updates = sum(bool(event.heard) if in_groups else len(event.heard) for event in records)
+    heard = [event.heard for peer in run.peers for _, event in peer.rounds_ended() if event.heard]
+    updates = len(heard) if in_groups else sum(map(len, heard))
     received = sum(peer.traffic()[0] for peer in run.peers)
     return received / (updates * run.charter.model.parameters) if updates else None

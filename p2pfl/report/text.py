@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl.core.text import printable, size_text
-from p2pfl.report.summary import GroupsSummary, PeerSummary, PrivacySummary, Summary
+from p2pfl.core.text import counted, printable, size_text
+from p2pfl.report.summary import GroupsSummary, OverlaySummary, PeerSummary, PrivacySummary, Summary
 
 NAMED = 3
 """The most peers that a line names; of more it gives the number."""
@@ -18,35 +18,40 @@ _STYLES = {"done": "green", "stopped": "yellow"}
 
 def final_table(summary: Summary) -> Table:
     """Return a table with a row for each peer. It has at most 80 columns if all peers finished."""
-    classes = any(peer.classes is not None for peer in summary.peers)
-    outcomes = not all(peer.outcome == "done" and peer.agreed for peer in summary.peers)
+    titles = ["peer", "examples", "classes", "alone", "together", "gain", "outcome", "rounds", "in", "out"]
+    if all(peer.classes is None for peer in summary.peers):
+        titles.remove("classes")
+    if _all_agree(summary):
+        titles.remove("outcome")
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
-    table.add_column("peer", no_wrap=True)
-    for title in ("examples", *(["classes"] if classes else []), "alone", "together", "gain"):
-        table.add_column(title, justify="right", no_wrap=True)
-    if outcomes:
-        table.add_column("outcome")
-    for title in ("rounds", "in", "out"):
-        table.add_column(title, justify="right", no_wrap=True)
+    for title in titles:
+        is_text = title in ("peer", "outcome")
+        table.add_column(title, justify="left" if is_text else "right", no_wrap=title != "outcome")
     for peer in summary.peers:
-        table.add_row(*_cells(peer, summary, classes, outcomes))
+        cells = _cells(peer, summary)
+        table.add_row(*(cells[title] for title in titles))
     return table
 
 
-def _cells(peer: PeerSummary, summary: Summary, classes: bool, outcomes: bool) -> list[Text]:
+def _all_agree(summary: Summary) -> bool:
+    return all(peer.outcome == "done" and peer.agreed for peer in summary.peers)
+
+
+def _cells(peer: PeerSummary, summary: Summary) -> dict[str, Text]:
+    """Return a peer's cells by the title of their column."""
     metric = summary.metric
-    return [
-        Text(peer.name),
-        Text(_or_dash(peer.examples)),
-        *([Text(f"{peer.classes}/{summary.classes}")] if classes else []),
-        Text(value_text(peer.alone, metric)),
-        Text(value_text(peer.together, metric)),
-        Text(gain_text(peer.gain, metric), _gain_style(peer.gain)),
-        *([Text(outcome_text(peer), _STYLES.get(peer.outcome, "bold red"))] if outcomes else []),
-        Text(str(peer.rounds)),
-        Text(size_text(peer.bytes_in)),
-        Text(size_text(peer.bytes_out)),
-    ]
+    return {
+        "peer": Text(peer.name),
+        "examples": Text("-" if peer.examples is None else str(peer.examples)),
+        "classes": Text(f"{peer.classes}/{summary.classes}"),
+        "alone": Text(value_text(peer.alone, metric)),
+        "together": Text(value_text(peer.together, metric)),
+        "gain": Text(gain_text(peer.gain, metric), _gain_style(peer.gain)),
+        "outcome": Text(outcome_text(peer), _STYLES.get(peer.outcome, "bold red")),
+        "rounds": Text(str(peer.rounds)),
+        "in": Text(size_text(peer.bytes_in)),
+        "out": Text(size_text(peer.bytes_out)),
+    }
 
 
 def outcome_text(peer: PeerSummary) -> str:
@@ -70,7 +75,8 @@ def value_text(value: float | None, metric: str) -> str:
     return f"{100 * value:.1f}%" if metric == "accuracy" else f"{value:.4g}"
 
 
-def _span_text(values: Sequence[float], metric: str) -> str:
+def span_text(values: Sequence[float], metric: str) -> str:
+    """Write the range of a metric's values: 95.6%, or 41.2% to 88.0%."""
     low, high = value_text(min(values), metric), value_text(max(values), metric)
     return low if low == high else f"{low} to {high}"
 
@@ -83,11 +89,15 @@ def gain_text(value: float | None, metric: str) -> str:
 
 
 def _gain_style(value: float | None) -> str:
-    return "" if value is None else "green" if value > 0 else "red" if value < 0 else ""
+    if value is None or value == 0:
+        return ""
+    return "green" if value > 0 else "red"
 
 
-def _or_dash(value: int | None) -> str:
-    return "-" if value is None else str(value)
+def degree_text(overlay: OverlaySummary) -> str:
+    """Write how many neighbors the peers have: 2, or 2 to 4."""
+    low, high = overlay.degree
+    return str(low) if low == high else f"{low} to {high}"
 
 
 def final_lines(summary: Summary) -> list[str]:
@@ -96,13 +106,14 @@ def final_lines(summary: Summary) -> list[str]:
 
 
 def _facts(summary: Summary) -> Iterator[tuple[str, str]]:
+    """Yield the title and the text of each line below the table."""
     for peer in summary.peers:
         if peer.reason and peer.outcome != "failed":
             yield "warning", f"{peer.name}: {printable(peer.reason)}"
     yield from _reference_facts(summary)
     if summary.privacy is not None:
         yield from _privacy_facts(summary.privacy, summary.metric)
-    if all(peer.outcome == "done" and peer.agreed for peer in summary.peers):
+    if _all_agree(summary):
         yield "outcome", "all peers finished, and their models agree"
     if summary.consensus is not None:
         within = "within" if summary.consensus <= summary.tolerance else "above"
@@ -113,10 +124,10 @@ def _facts(summary: Summary) -> Iterator[tuple[str, str]]:
         )
     yield from _cost_facts(summary)
     if summary.groups is None:
-        overlay, (low, high) = summary.overlay, summary.overlay.degree
+        overlay = summary.overlay
         yield (
             "topology",
-            f"{overlay.topology}, degree {low if low == high else f'{low} to {high}'}, diameter {overlay.diameter}, "
+            f"{overlay.topology}, degree {degree_text(overlay)}, diameter {overlay.diameter}, "
             f"spectral gap {overlay.spectral_gap:.3f}",
         )
         if summary.masked:
@@ -134,17 +145,18 @@ def _reference_facts(summary: Summary) -> Iterator[tuple[str, str]]:
         yield "reference", f"none: {summary.missing}"
     yield from _simple_facts(summary)
     for name, further in summary.further.items():
-        found = {
+        by_model = {
             "together": further.together,
             "alone": further.alone,
             "with all data in one place": () if further.central is None else (further.central,),
         }
-        yield name, ", ".join(f"{_span_text(values, name)} {where}" for where, values in found.items() if values)
+        yield name, ", ".join(f"{span_text(values, name)} {where}" for where, values in by_model.items() if values)
 
 
 def _simple_facts(summary: Summary) -> Iterator[tuple[str, str]]:
     """Yield what simple models of a table reach, and say so if the common model is no better."""
-    linear, constant, metric = summary.linear, summary.constant, summary.metric
+    linear, constant = summary.linear, summary.constant
+    metric = summary.metric
     if linear is None or constant is None:
         return
     rows = "all data in one place" if len(summary.peers) > 1 else "this member's data"
@@ -152,6 +164,7 @@ def _simple_facts(summary: Summary) -> Iterator[tuple[str, str]]:
     yield "linear model", f"{value_text(linear, metric)} {metric} with {rows}"
     yield "no model", f"{value_text(constant, metric)} {metric} by always answering {answer}"
     common = max((peer.together for peer in summary.peers if peer.together is not None), default=None)
+    # On held-out rows, the training rows' mean can have an R^2 below 0. A model must beat 0 all the same.
     if common is not None and common <= max(constant, 0.0) + MIN_GAIN:
         yield "warning", f"the common model is no better than always answering {answer}; do not use it"
     elif common is not None and common <= linear:
@@ -199,9 +212,9 @@ def _group_facts(groups: GroupsSummary) -> Iterator[tuple[str, str]]:
     )
     yield "rounds by outcome", _records(groups.outcomes)
     for name, reasons in groups.absences.items():
-        whys = ", ".join(f"{printable(why)} {count}" for why, count in reasons.items())
+        by_reason = ", ".join(f"{printable(why)} {count}" for why, count in reasons.items())
         rounds = sum(reasons.values())
-        yield "absent", f"{printable(name)} from {rounds} round{'s' if rounds > 1 else ''}: {whys}"
+        yield "absent", f"{printable(name)} from {counted(rounds, 'round')}: {by_reason}"
 
 
 def _records(outcomes: Mapping[str, int]) -> str:
@@ -215,8 +228,6 @@ def time_text(seconds: float) -> str:
 
 def groups_text(groups: GroupsSummary) -> str:
     """Say in words what groups there are."""
-    return (
-        f"{groups.count} groups of about {groups.size}, newly drawn in each round"
-        if groups.count > 1
-        else "one group of all"
-    )
+    if groups.count <= 1:
+        return "one group of all"
+    return f"{groups.count} groups of about {groups.size}, newly drawn in each round"

@@ -4,7 +4,6 @@ The curves come from the traces that peers write. So they can be sent while peer
 fault of a logger reaches a peer. Whatever has a `CurveLogger` can be added to `LOGGERS`.
 """
 
-import itertools
 import math
 import os
 import re
@@ -20,6 +19,11 @@ from p2pfl.core.trace import Entry, Evaluated, RoundEnded
 from p2pfl.node.disk.home import CONFIG_FILE, open_home
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
+
+_REPLACEMENTS = {"@": "_at_", "_": ""}
+"""For characters that a tracker forbids in a name. Any other becomes an underscore."""
+_MAX_NAME = 240
+"""MLflow allows 250 characters, and a number may be added."""
 
 
 class CurveLogger(ABC):
@@ -60,21 +64,27 @@ class _Names(dict[str, str]):
         self._forbidden = re.compile(forbidden)
 
     def __missing__(self, name: str) -> str:
-        plain = self._forbidden.sub(lambda found: {"@": "_at_", "_": ""}.get(found[0], "_"), name)
-        # MLflow takes names for paths, of at most 250 characters.
-        plain = "/".join(part.lstrip(".") for part in plain.split("/") if part.lstrip("."))[:240] or "metric"
+        """Choose the tracker's name for a curve when it is first asked for."""
+        plain = self._forbidden.sub(lambda match: _REPLACEMENTS.get(match[0], "_"), name)
+        # MLflow takes names for paths, so no part may be empty or begin with a dot.
+        parts = [part.lstrip(".") for part in plain.split("/")]
+        plain = "/".join(part for part in parts if part)[:_MAX_NAME] or "metric"
         taken = set(self.values())
-        self[name] = next(
-            free for n in itertools.count(1) if (free := plain if n == 1 else f"{plain}_{n}") not in taken
-        )
-        return self[name]
+        chosen = plain
+        number = 1
+        while chosen in taken:
+            number += 1
+            chosen = f"{plain}_{number}"
+        self[name] = chosen
+        return chosen
 
 
 class TensorBoardLogger(CurveLogger):
     """Writes event files. Show them with `tensorboard --logdir FOLDER`."""
 
     def __init__(self, folder: Path, member: str) -> None:
-        self._writer, self._names = event_writer()(str(folder / member)), _Names(r"[^\w\-./]")
+        self._writer = event_writer()(str(folder / member))
+        self._names = _Names(r"[^\w\-./]")
 
     def log(self, values: Mapping[str, float], rounds: int, at: float) -> None:
         """See `CurveLogger.log`."""
@@ -97,12 +107,13 @@ class MlflowLogger(CurveLogger):
             from mlflow.tracking import MlflowClient  # noqa: PLC0415 - an extra
         except ImportError as error:
             raise _missing("mlflow") from error
-        self._metric, self._names = Metric, _Names(r"[^\w\- ./]")
+        self._metric = Metric
+        self._names = _Names(r"[^\w\- ./]")
         folder.mkdir(parents=True, exist_ok=True)
         self._client = MlflowClient(f"sqlite:///{(folder / 'mlflow.db').absolute()}")
-        found = self._client.get_experiment_by_name("p2pfl")
+        existing = self._client.get_experiment_by_name("p2pfl")
         place = (folder / "artifacts").absolute().as_uri()
-        experiment = self._client.create_experiment("p2pfl", place) if found is None else found.experiment_id
+        experiment = self._client.create_experiment("p2pfl", place) if existing is None else existing.experiment_id
         self._run = self._client.create_run(experiment, run_name=member).info.run_id
 
     def log(self, values: Mapping[str, float], rounds: int, at: float) -> None:
@@ -158,7 +169,7 @@ def event_writer() -> Any:
     """Return tensorboardX's `SummaryWriter`.
 
     Raises:
-        InvalidConfig: it is not installed.
+        InvalidConfig: tensorboardX is not installed.
     """
     try:
         from tensorboardX import SummaryWriter  # noqa: PLC0415 - an extra

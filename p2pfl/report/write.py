@@ -17,9 +17,12 @@ from p2pfl.report.run_folder import open_run
 from p2pfl.report.summary import Summary, summarize
 from p2pfl.report.text import UNMASKED_RUN, final_lines, final_table
 
-SUMMARY_FILE, TEXT_FILE = "summary.json", "report.txt"
-ACCURACY_FILE, CONSENSUS_FILE = "accuracy.png", "consensus.png"
-OVERLAY_FILE, EXCHANGES_FILE = "overlay.png", "exchanges.png"
+SUMMARY_FILE = "summary.json"
+TEXT_FILE = "report.txt"
+ACCURACY_FILE = "accuracy.png"
+CONSENSUS_FILE = "consensus.png"
+OVERLAY_FILE = "overlay.png"
+EXCHANGES_FILE = "exchanges.png"
 TEXT_WIDTH = 120
 
 
@@ -58,12 +61,12 @@ def report(run: Path, progress: Progress | None = None) -> Report:
     """
     opened = open_run(run)
     shares = read_shares(opened)
-    against = baselines(opened, shares, progress)
-    summary = summarize(opened, against, shares)
+    compared_with = baselines(opened, shares, progress)
+    summary = summarize(opened, compared_with, shares)
     result = Report(opened.path, summary, ())
     contents = {
         SUMMARY_FILE: summary_json(summary),
-        ACCURACY_FILE: png(accuracy_figure(opened, against, summary)),
+        ACCURACY_FILE: png(accuracy_figure(opened, compared_with, summary)),
     }
     if len(opened.peers) > 1:  # these compare peers, and a member has only its own
         contents[CONSENSUS_FILE] = png(consensus_figure(consensus_curve(opened.peers), summary))
