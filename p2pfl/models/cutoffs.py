@@ -9,7 +9,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.metrics import roc_curve
 from p2pfl.models.probabilities import Flags, Scores
-from p2pfl.models.table_model import TableModel
+from p2pfl.models.table_model import NoOwnRows, TableModel
 
 
 @dataclass(frozen=True)
@@ -40,8 +40,8 @@ def choose_cutoff(wanted: str, model: TableModel) -> Cutoff:
     def held_out() -> ScoredRows:
         try:
             rows = model.labelled_rows(None)
-        except InvalidConfig as error:
-            raise InvalidConfig(f"--cutoff {wanted}: needs a member's own rows; give a number ({error})") from error
+        except NoOwnRows:
+            raise InvalidConfig(f"--cutoff {wanted}: needs a member's own rows; give a number, or use --job") from None
         return ScoredRows(model.predict(rows.inputs)[:, 1], rows.targets == 1, rows.source)
 
     return cutoff_for(wanted, len(model.classes), held_out)

@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.models.table_model import Array, Inputs, LabelledRows
+from p2pfl.models.table_model import Array, Inputs, LabelledRows, NoOwnRows
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.studies.files import rows_of
 from p2pfl.studies.fitted import Additive, Fitted, load_fitted
@@ -122,7 +122,7 @@ class StudyModel:
             table = read_table(file, columns, self.options, every_row=True)
             return self._usable_rows(table, f"rows of {file}")
         if self.job is None:
-            raise InvalidConfig("a study's folder has no rows; name a table with the target, or use --job")
+            raise NoOwnRows("a study's folder has no rows; name a table with the target, or use --job")
         from p2pfl.node.jobs.study import table_path  # noqa: PLC0415 - a model from a file needs no jobs
 
         table = read_table(table_path(self.job.dataset), self.job.charter.columns, self.options, every_row=True)

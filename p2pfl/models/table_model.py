@@ -7,11 +7,16 @@ from typing import Any, Protocol
 
 from numpy.typing import NDArray
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.table import Table
 
 Array = NDArray[Any]
+
+
+class NoOwnRows(InvalidConfig):
+    """The model was opened from a file, so it belongs to no member, and has no held-out rows."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +108,8 @@ class TableModel(Protocol):
         """Return the usable rows of a file that has the target; without a file, the owner's held-out rows.
 
         Raises:
-            InvalidConfig: they cannot be read, or none is usable.
+            NoOwnRows: there is neither a file nor an owner.
+            InvalidConfig: the rows cannot be read, or none is usable.
         """
 
     def trained_alone(self) -> "TableModel | None":

@@ -1,4 +1,4 @@
-"""Commands that train nothing start without torch, and a peer needs no library for plots."""
+"""Commands that train nothing start without torch, studies work without it, and a peer needs no library for plots."""
 
 import re
 import subprocess
@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from p2pfl import cli
@@ -21,7 +22,14 @@ WITHOUT_TORCH = (
     f"charter check {CHARTER}",
     "status ant",
 )
-HEAVY = ("torch", "libp2p", "trio", "sklearn", "pandas", "matplotlib")
+STUDIES = (
+    "study regression --rehearse a.csv b.csv c.csv y~x --family logistic --output model",
+    "study describe --rehearse a.csv b.csv c.csv",
+)
+SCORING = ("predict model a.csv --reasons 1 --cutoff 0.3", "predict model --applicant x=1")
+OTHER_USES = ("evaluate model a.csv", "importance model a.csv", "export model copy.json", "export model copy.onnx")
+WITH_TORCH = ("charter new other", "evaluate ant", "alone ant", "report ant", "export ant model.safetensors")
+HEAVY = ("torch", "libp2p", "trio", "sklearn", "pandas", "matplotlib", "networkx")
 REPORTS = ("matplotlib", "PIL", "pandas")
 """Top-level modules of the extra `report`, which the programs below do not find."""
 
@@ -49,6 +57,13 @@ sys.meta_path[sys.meta_path.index(PathFinder)] = Without
 from p2pfl.cli import main
 main(sys.argv[1:])
 """
+EACH_COMMAND = """
+for command in sys.argv[1:]:
+    try:
+        main(command.split())
+    except SystemExit as end:
+        print(f"ended with {end.code}", file=sys.stderr)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +78,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             run("charter", "join", CHARTER, "--config", name)
         for name in MEMBERS:
             run("charter", "sign", CHARTER, "--config", name)
+        random = np.random.default_rng(0)
+        for name in "abc":
+            rows = [f"{x:.3f},{int(x + random.normal() > 0)}" for x in random.normal(size=100)]
+            Path(f"{name}.csv").write_text("\n".join(["x,y", *rows]))
+        run(*STUDIES[0].split())
     yield path
 
 
@@ -79,7 +99,33 @@ def python(program: str, *arguments: str, folder: Path) -> subprocess.CompletedP
 
 @pytest.mark.slow
 def test_commands_that_train_nothing_do_not_load_torch(folder: Path) -> None:
-    ended = python(LOADED, " ".join(HEAVY), *WITHOUT_TORCH, folder=folder)
+    ended = python(LOADED, " ".join(HEAVY), *WITHOUT_TORCH, *SCORING, *OTHER_USES, folder=folder)
+    assert ended.returncode == 0, ended.stderr
+
+
+@pytest.mark.long
+@pytest.mark.slow
+def test_without_torch_studies_work_and_trainings_say_what_is_missing(folder: Path) -> None:
+    program = BLOCKED.format(modules=("torch",)).replace("main(sys.argv[1:])", EACH_COMMAND)
+    working = [each.replace("--output model", "--output again") for each in (*STUDIES, *SCORING, *OTHER_USES)]
+    errors = python(program, *working, folder=folder).stderr
+    assert errors.count("ended with 0") == len(working), errors
+    refusal = "error: this needs torch, which is not installed: pip install torch\nended with 2\n"
+    assert python(program, *WITH_TORCH, folder=folder).stderr == refusal * len(WITH_TORCH)
+
+
+@pytest.mark.long
+@pytest.mark.slow
+def test_arrow_still_takes_data_frames_after_it_has_started_without_pandas(folder: Path) -> None:
+    program = (
+        "from p2pfl.models.arrow_start import start_arrow_without_pandas\n"
+        "start_arrow_without_pandas()\n"
+        "import pandas, pyarrow\n"
+        "frame = pandas.DataFrame({'x': [1.0, None], 'name': ['a', None]})\n"
+        "table = pyarrow.Table.from_pandas(frame)\n"
+        "assert table['x'].null_count == 1 and table.to_pandas().equals(frame)\n"
+    )
+    ended = python(program, folder=folder)
     assert ended.returncode == 0, ended.stderr
 
 

@@ -121,5 +121,6 @@ def test_predict_takes_the_option_that_a_refused_number_names(run):
 def test_what_a_study_cannot_do_is_said(run, p2pfl):  # noqa: F811
     run("trees", "export", "copy.json")
     assert "name a table with the target" in p2pfl.fault("evaluate", "model")
+    assert "give a number, or use --job" in p2pfl.fault("predict", "model", "new.csv", "--cutoff", "balanced")
     assert ".onnx" in p2pfl.fault("export", "model", "model.safetensors")
     assert "--member applies only to a training" in p2pfl.fault("predict", "model", "new.csv", "--member", "a")

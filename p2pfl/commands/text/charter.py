@@ -21,10 +21,8 @@ from p2pfl.gossip.group.feasibility import told_by_lengths
 from p2pfl.gossip.group.group_median import enough, tolerated
 from p2pfl.gossip.group.grouping import cohort_size, combines_groups, group_count, group_sizes, is_one_sum
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.overlay.topology import diameter, overlay_of
 from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
-from p2pfl.gossip.theory.consensus import metropolis_hastings, spectral_gap
 from p2pfl.learning.training_terms import algorithm_of, vectors_of
 from p2pfl.node.monitoring.status import what_others_see
 
@@ -158,6 +156,10 @@ def _facts(charter: Charter) -> str:
         return ""
     if charter.averaging.topology == "groups":
         return _group_facts(charter)
+    # Only here, because they load networkx.
+    from p2pfl.gossip.overlay.topology import diameter, overlay_of
+    from p2pfl.gossip.theory.consensus import metropolis_hastings, spectral_gap
+
     try:
         graph = overlay_of(charter)
     except InvalidConfig as error:
@@ -205,6 +207,8 @@ def describe_sums(charter: Charter) -> Iterator[str]:
         smallest, largest = (members, members) if is_one_sum(charter) else group_sizes(members, charter.averaging)
         kind = "group"
     else:
+        from p2pfl.gossip.overlay.topology import overlay_of  # Groups need no networkx.
+
         try:
             graph = overlay_of(charter)
         except InvalidConfig:

@@ -11,7 +11,6 @@ from p2pfl.core.privacy import Budget, epsilon_of, noise_for
 from p2pfl.core.text import counted
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.grouping import group_sizes
-from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.node.disk.spending import Spending, Spendings
 
 NO_NOISE = "no [privacy] in the charter: sums have no noise, and other members can rebuild some rows from them"
@@ -94,6 +93,8 @@ def _sizes(charter: Charter) -> tuple[int, int] | None:
     if charter.averaging.topology == "groups":
         return group_sizes(len(charter.members), charter.averaging)
     try:
+        from p2pfl.gossip.overlay.topology import overlay_of  # Groups need no networkx.
+
         degrees = [degree for _, degree in overlay_of(charter).degree]
     except InvalidConfig:
         return None

@@ -1,8 +1,7 @@
 """Whether the members of a charter can average as it says. Each function returns a line for each reason why not."""
 
 import math
-
-import networkx as nx
+from typing import TYPE_CHECKING
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
@@ -15,8 +14,10 @@ from p2pfl.crypto.masking.ring import Ring
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.group_median import MAX_GROUPS, MIN_GROUPS, tolerated
 from p2pfl.gossip.group.grouping import combines_groups, group_count, group_sizes, is_one_sum, max_star_colluders
-from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders
+
+if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
+    import networkx as nx
 
 MIN_MEASURED = 5
 """The fewest members that can find out who lies about the length of its update. One is suspended, and a liar must not
@@ -27,7 +28,7 @@ MAX_TOLD = 0.25
 """The largest accepted `told_by_lengths`. A guess: from the sum of eight updates alone, the cosine is 0.35."""
 
 
-def averaging_faults(members: int, averaging: AveragingTerms, graph: nx.Graph | None = None) -> list[str]:
+def averaging_faults(members: int, averaging: AveragingTerms, graph: "nx.Graph | None" = None) -> list[str]:
     """Return why so many members cannot average under masks, or with the defense that the charter asks for.
 
     Args:
@@ -126,7 +127,7 @@ def _median_faults(members: int, averaging: AveragingTerms) -> list[str]:
     return []
 
 
-def _star_faults(averaging: AveragingTerms, graph: nx.Graph) -> list[str]:
+def _star_faults(averaging: AveragingTerms, graph: "nx.Graph") -> list[str]:
     tolerated = max_star_colluders(graph)
     sizes = [1 + degree for _, degree in graph.degree]
     if max(sizes) > MAX_GROUP:
@@ -148,7 +149,7 @@ def _star_faults(averaging: AveragingTerms, graph: nx.Graph) -> list[str]:
     return []
 
 
-def privacy_faults(charter: Charter, graph: nx.Graph | None = None) -> list[str]:
+def privacy_faults(charter: Charter, graph: "nx.Graph | None" = None) -> list[str]:
     """Return why the members cannot add the noise that the charter asks for, or cannot stop in one round.
 
     Args:
@@ -201,6 +202,8 @@ def topology_faults(charter: Charter) -> list[str]:
     if members > (most := MAX_IN_GROUPS if charter.averaging.combine_groups else MAX_MEMBERS):
         return [f"{members} members, and a training can have at most {most}; divide them into several federations"]
     if charter.averaging.topology != "groups" and members > 1:
+        from p2pfl.gossip.overlay.topology import overlay_of  # noqa: PLC0415 - groups need no networkx
+
         try:
             graph = overlay_of(charter)
         except InvalidConfig as error:

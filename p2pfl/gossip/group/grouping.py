@@ -7,14 +7,16 @@ part, because peers can differ about that.
 import hashlib
 from collections.abc import Sequence
 from itertools import accumulate
-
-import networkx as nx
+from typing import TYPE_CHECKING
 
 from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.charter import Charter
 from p2pfl.core.ids import Round
 from p2pfl.core.terms import LARGE, AveragingTerms
 from p2pfl.gossip.round.rules import min_masked, tolerates
+
+if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
+    import networkx as nx
 
 
 def groups(beacon: bytes, round: Round, members: Sequence[int], size: int) -> tuple[tuple[int, ...], ...]:
@@ -73,7 +75,7 @@ def _cut(order: Sequence[int], count: int) -> list[Sequence[int]]:
     return [order[end - width : end] for end, width in zip(ends, sizes, strict=True)]
 
 
-def stars(beacon: bytes, round: Round, graph: nx.Graph, colluders: int) -> tuple[tuple[int, tuple[int, ...]], ...]:
+def stars(beacon: bytes, round: Round, graph: "nx.Graph", colluders: int) -> tuple[tuple[int, tuple[int, ...]], ...]:
     """Return the stars of a round: centers with all their neighbors. No peer is in two stars, and so in two sums.
 
     Peers are sorted by SHA-256(beacon, round, place). In that order, each peer that is at least three hops from all
@@ -98,7 +100,7 @@ def stars(beacon: bytes, round: Round, graph: nx.Graph, colluders: int) -> tuple
     return tuple(drawn)
 
 
-def max_star_colluders(graph: nx.Graph) -> int | None:
+def max_star_colluders(graph: "nx.Graph") -> int | None:
     """Return how many colluders all stars of an overlay can tolerate; None if some peers can never be in a star.
 
     Each peer must be a possible center or have one as a neighbor. Otherwise its updates would never be in any sum.

@@ -3,8 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-
-import networkx as nx
+from typing import TYPE_CHECKING
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.guards import Guards, guards_of
@@ -28,9 +27,11 @@ from p2pfl.gossip.group.grouping import (
 )
 from p2pfl.gossip.group.part import ModelPart
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.round.rules import Terms, max_colluders
 from p2pfl.gossip.round.secure_sum import MaskTerms
+
+if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
+    import networkx as nx
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,7 @@ class GroupPlan:
     deadlines: Deadlines
     all_member_rounds: int = 0
     cohorts: tuple[tuple[int, ...], ...] = ()
-    graph: nx.Graph | None = None
+    graph: "nx.Graph | None" = None
     min_weight: int = WEIGHT_ONE
     charter_rounds: int = 0
     fixed: int = 0
@@ -115,7 +116,11 @@ class GroupPlan:
         names = {PeerId(member.peer_id): member.name for member in charter.members}
         averaging = charter.averaging
         size = min(averaging.group_size, len(roster))
-        graph = None if averaging.topology == "groups" else overlay_of(charter)
+        graph = None
+        if averaging.topology != "groups":
+            from p2pfl.gossip.overlay.topology import overlay_of  # noqa: PLC0415 - groups need no networkx
+
+            graph = overlay_of(charter)
         colluders = min(averaging.colluders, max_colluders(size) if graph is None else max_star_colluders(graph) or 0)
         beacon = beacon_of(charter)
         together = cohorts(beacon, range(len(roster)), cohort_size(averaging)) if averaging.regroup == "never" else ()
