@@ -136,7 +136,7 @@ def charter_new(
     if drafted is not None:
         for line in drafted.review:
             say(f"- {line}")
-        if any("reading." in line for line in drafted.review):
+        if any(note.setting for note in drafted.review):
             say(READ_HINT)
         say("these columns have wide ranges, and no values of fewer than 10 rows. Read them in that file, and check")
         say("that they reveal nothing confidential. After a change, run p2pfl charter model")

@@ -184,7 +184,7 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
         found = replace(found, members={name: "reachable" if name in linked else "away" for name in found.members})
     if failed := _failed_check(folder):
         step = f"job {failed} has failed its check here: p2pfl jobs {quoted(folder)} {failed} says why"
-        found = replace(found, next=step if found.next.startswith("nothing to do") else f"{found.next}; also, {step}")
+        found = replace(found, next=step if found.is_idle else f"{found.next}; also, {step}")
     if as_json:
         emit(found.to_json())
         return

@@ -6,6 +6,12 @@ Every message is one line that says what is wrong, where, and what to do. Messag
 from p2pfl.core.ids import PeerId
 
 
+def problem_and_advice(line: str) -> tuple[str, str]:
+    """Return the two parts of a message or a fault. All are written as `PROBLEM; ADVICE`, and only here taken apart."""
+    problem, _, advice = line.partition("; ")
+    return problem, advice
+
+
 class P2pflError(Exception):
     """The base class of all exceptions of this package. `exit_code` is the exit code of the command line.
 
@@ -24,7 +30,7 @@ class P2pflError(Exception):
             self.problem, self.advice = str(args[0]), advice
             self.args = (f"{self.problem}; {advice}",)
         else:
-            self.problem, _, self.advice = str(args[0] if args else "").partition("; ")
+            self.problem, self.advice = problem_and_advice(str(args[0]) if args else "")
 
     def rename(self, old: str, new: str) -> None:
         """Put another name in place of one that means nothing to the reader, such as a temporary file's."""

@@ -296,7 +296,8 @@ def _read(task: Task, settings: Mapping[str, object]) -> Data:
     try:
         return read_data(task, settings)
     except InvalidConfig as error:
-        raise InvalidConfig(str(error).replace("[data]", "[data.settings]")) from error
+        error.rename("[data]", "[data.settings]")
+        raise
 
 
 def _options(terms: Averaging, peers: int) -> dict[str, object]:

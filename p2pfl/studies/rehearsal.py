@@ -105,6 +105,7 @@ def rehearse(
         try:
             study, schema, notes = draft(study, paths, options)
             read = {name: read_rows(path, schema, options) for name, path in zip(names, paths, strict=True)}
+            rare_notes = {}
             for name, terms in schema.items():
                 if (
                     terms.values
@@ -113,7 +114,7 @@ def rehearse(
                 ):
                     every = study.changed(min_rows=1)
                     rare = [v for path in paths for v in unlisted(every, {name: terms}, path, options).get(name, ())]
-                    notes.append(_rare_note(name, sorted(set(rare)), study.min_rows))
+                    rare_notes[name] = _rare_note(name, sorted(set(rare)), study.min_rows)
         except InvalidConfig as error:
             error.rename(f"{folder}{os.sep}", "")
             raise
@@ -121,10 +122,12 @@ def rehearse(
     try:
         answer = rehearse_rows(study, {name: rows for name, (rows, _) in read.items()}, tell)
     except InvalidConfig as error:
-        causes = [note for note in notes if f"{note.partition(OTHER)[0]}{OTHER}]" in str(error)]
+        causes = [
+            note for name, note in rare_notes.items() if f"{name}[{OTHER}]" in error.problem
+        ]  # a term that it names
         raise type(error)(". ".join([str(error), *causes])) from error
     unlike = lacking_outcomes(study, {name: rows for name, (rows, _) in read.items()})
-    return replace(answer, notes=[*answer.notes, *unlike, *notes, *told])
+    return replace(answer, notes=[*answer.notes, *unlike, *notes, *rare_notes.values(), *told])
 
 
 def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:

@@ -76,10 +76,13 @@ def _codes(texts: tuple[str, ...], terms: ColumnTerms) -> tuple[list[int], dict[
     other = len(values) if terms.other else UNKNOWN_CODE
     # Where the charter refuses missing values but has a place for others, a mark such as "-" is one of those.
     empty = ALL_MISSING - MARKS if terms.other and terms.missing == "refuse" else ALL_MISSING
-    return [
-        MISSING_CODE if text in codes else places.get(same.get(text, text), MISSING_CODE if text in empty else other)
-        for text in texts
-    ], same
+
+    def place_of(text: str) -> int:
+        if text in codes:
+            return MISSING_CODE
+        return places.get(same.get(text, text), MISSING_CODE if text in empty else other)
+
+    return [place_of(text) for text in texts], same
 
 
 def code_patterns(terms: ColumnTerms) -> dict[int, str]:

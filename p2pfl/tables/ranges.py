@@ -28,7 +28,9 @@ def number_faults(
     faults: list[Fault] = []
     if (doubt := column.doubt) is not None:
         reason = f"{what}: {doubt.problem}; {doubt.advice}"
-        faults.append(Fault(f"{what}: {columns.problem_of(doubt)}", doubt.advice, doubt.cells, reason, doubt.setting))
+        is_of_file = doubt.is_of_unit and (doubt.cells | np.isnan(values) | (values == 0)).all()
+        rows = None if is_of_file else doubt.cells
+        faults.append(Fault(f"{what}: {columns.problem_of(doubt)}", doubt.advice, rows, reason, doubt.setting))
         values = np.where(doubt.cells, low, values)  # so that they have no other fault
 
     def fault(rows: NDArray[np.bool_], problem: str, advice: str) -> Fault:

@@ -29,7 +29,6 @@ from p2pfl.tables.numerals import ANSWERS, is_number
 from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions, setting
 from p2pfl.tables.special_codes import code_warning
 
-OUTSIDE_DRAFT = "outside the drafted range"
 MIN_COUNT = 10
 """What fewer rows hold could identify somebody. The limit is a guess, as customary in statistics."""
 MANY_VALUES, MAX_PROPOSED = 50, 300
@@ -268,7 +267,9 @@ def _number(
     if outside:
         what = "a number is" if outside == 1 else f"{outside} numbers are"
         notes.append(
-            Note("outside_draft", f"{what} far from the others, and {OUTSIDE_DRAFT}: {low:.15g} to {high:.15g}")
+            Note(
+                "outside_draft", f"{what} far from the others, and outside the drafted range: {low:.15g} to {high:.15g}"
+            )
         )
     summary = ColumnSummary(
         kind="number",

@@ -28,6 +28,7 @@ class Doubt:
         advice: how to decide.
         setting: the key of `reading` that the advice names, if any.
         is_of_column: whether no single row is at fault.
+        is_of_unit: whether the readings differ in their unit. If all rows have such a cell, the file is refused.
     """
 
     cells: NDArray[np.bool_]
@@ -35,6 +36,7 @@ class Doubt:
     advice: str
     setting: str | None = None
     is_of_column: bool = False
+    is_of_unit: bool = False
 
 
 def notation_by_range(span: Span | None) -> str:
@@ -54,16 +56,16 @@ def doubt_about_percent(name: str, signed: NDArray[np.bool_], span: Span) -> Dou
 
 def percent_doubt(name: str, cells: NDArray[np.bool_]) -> Doubt:
     """Return the doubt whether these cells count percent or fractions."""
-    advice = f"say which with --read columns.{key_of(name)}.notation=percent or fraction"
-    return Doubt(cells, "a number in percent, and the model may count 12% as 12 or as 0.12", advice)
+    advice = f"say which: {_answer(name, 'percent or fraction')}"
+    return Doubt(cells, "a number in percent, and the model may count 12% as 12 or as 0.12", advice, is_of_unit=True)
 
 
 def doubt_about_dates(name: str, is_date: NDArray[np.bool_], span: Span) -> Doubt | None:
     """Return a doubt about dates in a column without a notation, unless its range is one of years."""
     if may_hold_years(span):
         return None
-    advice = f"write it as in training, or if the model counts years, add --read columns.{key_of(name)}.notation=date"
-    return Doubt(is_date, "a date, and the model has learned from plain numbers", advice)
+    advice = f"write it as in training, or if the model counts years, say so: {_answer(name, 'date')}"
+    return Doubt(is_date, "a date, and the model has learned from plain numbers", advice, is_of_unit=True)
 
 
 def doubt_about_fractions(name: str, values: NDArray[np.float64], span: Span) -> Doubt | None:
@@ -76,8 +78,14 @@ def doubt_about_fractions(name: str, values: NDArray[np.float64], span: Span) ->
     is_present = ~np.isnan(values) & (values != 0)
     # If most are too large, the others count percent, too.
     cells = is_present if 2 * is_large.sum() > is_present.sum() else is_large
-    advice = f"add the percent sign, or if it is a fraction, add --read columns.{key_of(name)}.notation=plain"
-    return Doubt(cells, "a large number without a percent sign, and the model has learned 12% as 0.12", advice)
+    advice = f"add the percent sign, or if it is a fraction, say so: {_answer(name, 'plain')}"
+    return Doubt(
+        cells, "a large number without a percent sign, and the model has learned 12% as 0.12", advice, is_of_unit=True
+    )
+
+
+def _answer(name: str, notation: str) -> str:
+    return f"predict --read columns.{key_of(name)}.notation={notation}, or the same under reading in peer.toml"
 
 
 def other_unit(values: NDArray[np.float64], span: Span) -> str:

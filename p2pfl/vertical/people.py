@@ -225,7 +225,7 @@ def _drafted_columns(
     # A label holder may bring only its target, but a partner without columns has nothing to add.
     if inputs > MAX_COLUMNS or (target is None and not inputs):
         raise InvalidConfig(f"{path}: has {inputs:,} usable columns beside the id; a model needs 1 to {MAX_COLUMNS:,}")
-    return columns, [line for line in review if ": left out" in line and folded(line.partition(": ")[0]) not in ids]
+    return columns, [note for note in review if note.kind == "column_left_out" and folded(note.column or "") not in ids]
 
 
 def _widened(terms: ColumnTerms, *, is_target: bool) -> ColumnTerms:

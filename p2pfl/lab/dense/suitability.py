@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.lab.dense.evaluation import Evaluator
 from p2pfl.lab.dense.kernels import kernel_for
-from p2pfl.lab.dense.kernels.vmap import verify_pure
+from p2pfl.lab.dense.kernels.vmap import NeedsSimnet, verify_pure
 from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.loading.task_errors import reason_of
 from p2pfl.learning.loading.task_loader import copy_of, is_built_in
@@ -77,9 +77,9 @@ def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
     try:
         if not _gradients_agree(task, few):
             yield "its gradient depends on more than its layers and its loss"
-    except Exception as error:  # the trainer above has shown that the task itself works
-        if isinstance(error, P2pflError) and "simnet" in str(error):
-            raise
+    except NeedsSimnet:
+        raise
+    except Exception as error:  # noqa: BLE001 - the trainer above has shown that the task itself works
         cause = reason_of(error.__cause__ or error).split(". ")[0]
         yield f"torch cannot compute it for many peers at once ({cause})"
 

@@ -188,8 +188,10 @@ def _plain(text: str) -> str:
 
 def _seeds_of(runs: Sequence[Results], *, bands: bool) -> str:
     counts = {len(run.scenario.seeds) for run in runs}
-    words = seeds_words(counts.pop()) if len(counts) == 1 else "median and quartiles over seeds"
-    return words if bands else words.replace("median and quartiles", "median, and quartiles at the end,")
+    if counts == {1}:
+        return seeds_words(1)
+    shown = "median and quartiles" if bands else "median, and quartiles at the end,"
+    return f"{shown} over {counts.pop()} seeds" if len(counts) == 1 else f"{shown} over seeds"
 
 
 def png(figure: Figure) -> bytes:

@@ -6,7 +6,7 @@ from itertools import count
 from typing import Any
 
 from p2pfl.core.charter import AnyCharter, BaseCharter, Charter
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.settings import validate
 from p2pfl.core.terms import can_stop
 from p2pfl.crypto.charter import continues, draft_id, kept_keys
@@ -175,10 +175,12 @@ def verify_enough(draft: BaseCharter) -> None:
     if isinstance(draft, Charter) and draft.averaging.topology == "groups":  # a graph is known when all have joined
         from p2pfl.gossip.group.feasibility import averaging_faults  # noqa: PLC0415 - a standing peer needs no networkx
 
-        for fault in averaging_faults(len(draft.invited or ()), draft.averaging):
-            if len(draft.invited or ()) == 2 and draft.averaging.masks == "on":
-                raise InvalidConfig(
-                    f"{fault.partition('; ')[0]}; invite a third member, or add --set averaging.masks=off: each of the "
-                    "two then sees the other's updates"
-                )
+        invited = len(draft.invited or ())
+        fault = next(iter(averaging_faults(invited, draft.averaging)), None)
+        if fault is not None and invited == 2 and draft.averaging.masks == "on":
+            advice = (
+                "invite a third member, or add --set averaging.masks=off: each of the two then sees the other's updates"
+            )
+            raise InvalidConfig(problem_and_advice(fault)[0], advice=advice)
+        if fault is not None:
             raise InvalidConfig(fault)

@@ -149,11 +149,15 @@ class DraftServer:
         desk = self._desk_for(sender)
         if self._desks is None:
             return "there is no draft here"
+        copy = f"the copy of {sender}"
         try:
-            self._desks.take(parse_any_charter(text, f"the copy of {sender}"), sender)
+            self._desks.take(parse_any_charter(text, copy), sender)
         except InvalidConfig as error:
-            reason = str(error).replace(f"the copy of {sender}", "ours")
-            return reason if desk is None else reason.replace(f"{desk.path}", "their copy")
+            # The sender reads this, and must not learn our paths.
+            error.rename(copy, "ours")
+            if desk is not None:
+                error.rename(str(desk.path), "their copy")
+            return str(error)
         return ""
 
 

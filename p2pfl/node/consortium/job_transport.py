@@ -288,6 +288,7 @@ async def ask(home: Home, charter: BaseCharter, member: str) -> AsyncIterator[Du
     try:
         stream = await JobTransport(home, charter).open(PeerId(other.peer_id), ASK)
     except Unreachable as error:
-        raise Unreachable(str(error).replace(other.peer_id, member)) from error
+        error.rename(other.peer_id, member)
+        raise
     with stream.socket:
         yield stream

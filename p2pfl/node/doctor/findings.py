@@ -54,9 +54,8 @@ class Finding:
 
 
 def failed(check: str, error: P2pflError, member: str = "") -> Finding:
-    """Return the finding for an error. Our error messages say after a semicolon what to do."""
-    what, _, todo = str(error).partition("; ")
-    return Finding(check, Level.FAIL, what, todo, member)
+    """Return the finding for an error."""
+    return Finding(check, Level.FAIL, error.problem, error.advice, member)
 
 
 def _can_import(name: str) -> bool:

@@ -18,7 +18,7 @@ import torch
 import trio
 
 from p2pfl.core.charter import BaseCharter, Charter
-from p2pfl.core.errors import InvalidConfig, P2pflError
+from p2pfl.core.errors import InvalidConfig, P2pflError, problem_and_advice
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.text import quoted, size_text
 from p2pfl.crypto.charter import charter_faults, member_faults
@@ -141,7 +141,7 @@ def charter_findings(home: Home, charter: BaseCharter, identity: Identity | None
             return
     faults = terms_faults(path, charter)
     for fault in faults:
-        what, _, todo = fault.partition("; ")
+        what, todo = problem_and_advice(fault)
         yield Finding("charter", Level.FAIL, what, todo)
     if not faults:
         what = f"{shown}: {charter.name} version {charter.version}, {charter.hash().hex()[:16]}; its files match"
@@ -156,7 +156,7 @@ def _signature_findings(home: Home, charter: BaseCharter) -> Iterator[Finding]:
     if charter_faults(charter) and (todo := invited_step(home.charter_path, home.path)):
         level = Level.WARN if charter.awaited() or name in charter.signatures else Level.FAIL
         yield Finding(
-            "signatures", level, ", ".join(fault.partition("; ")[0] for fault in charter_faults(charter)), todo
+            "signatures", level, ", ".join(problem_and_advice(fault)[0] for fault in charter_faults(charter)), todo
         )
         return
     if len(charter.members) < 2:
@@ -169,7 +169,7 @@ def _signature_findings(home: Home, charter: BaseCharter) -> Iterator[Finding]:
         todo += f" --config {quoted(home.path)}"
         yield Finding("signatures", Level.FAIL, f"{name} has not signed", todo)
     for each in sorted(set(faults) & set(charter.signatures)):
-        what, _, todo = faults[each].partition("; ")
+        what, todo = problem_and_advice(faults[each])
         yield Finding("signatures", Level.FAIL, what, todo)
     if unsigned:
         what = f"{', '.join(unsigned)} {'have' if len(unsigned) > 1 else 'has'} not signed"
@@ -324,11 +324,10 @@ def _table_findings(home: Home, table: TableTerms) -> Iterator[Finding]:
         if isinstance(file, str):
             with reading_of(home.data):
                 found = check_table(Path(file), table, with_inputs=False)
-            for fault in found.faults:
-                what, _, todo = fault.partition("; ")
-                yield Finding("data", Level.FAIL, what, todo)
+            for fault in found.problems:
+                yield Finding("data", Level.FAIL, fault.problem, fault.advice)
             for warning in () if found.faults else (line for each in found.profiles for line in each.warnings):
-                what, _, todo = warning.partition("; ")
+                what, todo = problem_and_advice(warning)
                 yield Finding("data", Level.WARN, f"{Path(file).name}: {what}", todo)
         elif key == "path":
             todo = 'write path = "TABLE.csv" under [data]'

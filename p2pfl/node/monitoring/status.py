@@ -28,6 +28,9 @@ from p2pfl.node.disk.store import is_held
 from p2pfl.node.disk.tracefile import TRACE_FILE, trace_begins
 from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress, read_progress
 
+RUNNING = "nothing to do: the peer runs"
+STARTING = "nothing to do: the peer is starting, or changing to the next charter"
+
 
 @dataclass(frozen=True)
 class CharterStatus:
@@ -117,6 +120,11 @@ class Status:
     changes: tuple[Change, ...] = ()
     next: str = ""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether `next` asks nothing of the operator."""
+        return self.next in {RUNNING, STARTING}
+
     def to_json(self) -> dict[str, Any]:
         """Return the status as values that JSON can hold."""
         values = asdict(replace(self, peer=None, changes=()))
@@ -189,7 +197,7 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
     absent = None if training is None else training.deadlines.absent
     step = next_step(found, absent) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
     if not running and has_peer(home):
-        step = "nothing to do: the peer is starting, or changing to the next charter"
+        step = STARTING
     return replace(found, next=step)
 
 
@@ -293,7 +301,7 @@ def invitation_again(member: str) -> str:
 def _while_running(peer: Progress | None, absent: float | None) -> str:
     """Return what a running peer waits for, and how to end it; or that there is nothing to do."""
     if peer is None or not peer.waiting:
-        return "nothing to do: the peer runs"
+        return RUNNING
     # Some may have come since then, and others gone.
     away = {name for name in (*peer.waiting, *peer.members) if peer.members.get(name, "away") == "away"}
     missing = ", ".join(sorted(away) or peer.waiting)

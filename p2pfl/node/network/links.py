@@ -302,10 +302,12 @@ class LinkReader:
         link.incoming[kind] = reading
         link.retry_now()
         reason = "sent an announced payload too slowly"
+        is_closed_cleanly = False
         with reading:
             try:
                 await self._read(link, kind, lane, reading)
                 reason = "closed by the neighbor"
+                is_closed_cleanly = True
             except RemoteError as error:
                 self._events.fault(link.peer, error)
                 reason = error.reason
@@ -319,7 +321,7 @@ class LinkReader:
         if kind is LaneKind.CONTROL:
             link.greeted = False
         # If one lane is closed cleanly, the last messages on the other may still be on their way.
-        if reason != "closed by the neighbor" or not link.incoming:
+        if not is_closed_cleanly or not link.incoming:
             link.take_down(reason)
 
     async def _read(self, link: Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> None:

@@ -17,6 +17,10 @@ UNMAPPED = "Batching rule not implemented"
 """How torch's error begins for a layer that `vmap` does not support, such as `nn.LSTM`."""
 
 
+class NeedsSimnet(InvalidConfig):
+    """A model has something that the engine "dense" does not support. The message says what."""
+
+
 class VmapKernel(Kernel):
     """`vmap(grad(functional_call))` of the task's model and loss, in training mode.
 
@@ -73,7 +77,7 @@ def verify_pure(task: Task, model: nn.Module) -> None:
     """
     for name, module in model.named_modules():
         if isinstance(module, nn.modules.batchnorm._NormBase) and module.track_running_stats:
-            raise InvalidConfig(
+            raise NeedsSimnet(
                 f'{type(task).__name__}.model: {name} tracks running statistics, which the engine "dense" does not '
                 'support; use nn.GroupNorm, or the engine "simnet"'
             )
@@ -107,7 +111,7 @@ def verify_mapped(task: Task, pool: Examples) -> None:
             vmap(lambda held: functional_call(model, held, (inputs,)), randomness="different")(tensors)
     except RuntimeError as error:
         if UNMAPPED in str(error):
-            raise InvalidConfig(
+            raise NeedsSimnet(
                 f"{type(task).__name__}.model: torch cannot compute one of its layers for many peers at once, as the "
                 'engine "dense" does; use the engine "simnet"'
             ) from error

@@ -40,8 +40,8 @@ from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import Job, Request, Values
 from p2pfl.tables.draft import BATCH, draft_table, with_scales
+from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import options_of
-from p2pfl.tables.summary import OUTSIDE_DRAFT
 from p2pfl.tables.table import read_table
 
 SECTIONS = ("training", "averaging", "privacy", "deadlines")
@@ -250,14 +250,14 @@ def _table(request: Request, given: _JobFile, *, has_noise: bool) -> TableTerms 
         unscaled = values
         values = with_scales(unscaled, _path_of(request), options_of(request.dataset.data))
         if values != unscaled:
-            review = (*review, SCALES_ARE_SEEN)
+            review = (*review, Note("review", SCALES_ARE_SEEN))
     table = validate(TableTerms, values, "the job: task.table")
     # For these, the check of the proposer's data tells what is outside the range that holds.
     before, after = _ranges(drafted), _ranges(values)
-    changed = tuple(f"{name}: " for name in before if before[name] != after.get(name))
-    for line in review:
-        if not (line.startswith(changed) and OUTSIDE_DRAFT in line):
-            request.tell(f"- {line}")
+    changed = {name for name in before if before[name] != after.get(name)}
+    for note in review:
+        if not (note.kind == "outside_draft" and note.column in changed):
+            request.tell(f"- {note}")
     if given.target is not None:
         request.tell("the columns' ranges and values come from your table; all whom you invite will see them")
     return table
@@ -272,7 +272,7 @@ def _path_of(request: Request) -> Path:
 
 def _drafted_table(
     request: Request, target: str, wanted: tuple[str, ...] | None
-) -> tuple[dict[str, Any], tuple[str, ...]]:
+) -> tuple[dict[str, Any], tuple[Note, ...]]:
     """Return the target and the wanted columns as the proposer's table has them, and the lines to review."""
     path = _path_of(request)
     drafted = draft_table(path, target, options_of(request.dataset.data))
@@ -284,7 +284,7 @@ def _drafted_table(
         )
     unused = set() if wanted is None else usable.keys() - set(wanted)
     values["columns"] = {name: _tolerant(terms) for name, terms in usable.items() if name not in unused}
-    return values, tuple(line for line in drafted.review if line.partition(":")[0] not in unused)
+    return values, tuple(note for note in drafted.review if note.column not in unused)
 
 
 def _ranges(table: Values) -> dict[str, tuple[float | None, float | None]]:

@@ -104,7 +104,8 @@ class VerticalResult:
             try:
                 return self._predict(path, options.model_copy(update={"decimal": "."}), tell)
             except InvalidConfig as error:
-                raise InvalidConfig(str(error).replace(str(path), "the given rows")) from None
+                error.rename(str(path), "the given rows")
+                raise
 
     def predict_one(self, applicant: Mapping[str, Any]) -> Score:
         """Score one person; see `predict`.
