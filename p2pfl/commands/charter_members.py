@@ -76,7 +76,7 @@ def charter_sign(
     as_json: AsJson = False,
 ) -> None:
     """Check the charter's task file and initial model, and sign the charter as this member."""
-    from p2pfl.commands.text.verdict import charter_verdict_lines
+    from p2pfl.commands.text.verdict import charter_verdict_json, charter_verdict_lines
     from p2pfl.crypto.charter import charter_faults
     from p2pfl.node.charter.signing import sign_draft
     from p2pfl.node.disk.charter_file import load_any_charter
@@ -106,6 +106,7 @@ def charter_sign(
                 "faults": faults,
                 "remembered": moved,
                 "differences": changed,
+                **charter_verdict_json(draft),
                 "next": following,
             }
         )

@@ -8,6 +8,7 @@ Version 3 of the task `tabular` imports from here, so this module keeps its path
 """
 
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -110,15 +111,14 @@ def translate_table(
     return TranslatedTable(np.ascontiguousarray(inputs), targets, tuple(notes), tuple(profiles), unread)
 
 
-def absent_columns(path: Path, terms: TableTerms, options: ReadOptions | None = None) -> tuple[str, ...]:
-    """Return the columns of the terms, with the target, that a file does not have exactly once.
+def absent_columns(path: Path, wanted: Collection[str], options: ReadOptions | None = None) -> tuple[str, ...]:
+    """Return the wanted columns that a file does not have exactly once.
 
     With kept answers in `options`, no row is looked at. So a policy may tell the result to a proposer.
 
     Raises:
         InvalidConfig: the file cannot be opened.
     """
-    wanted = [*terms.columns, terms.target.column]
     names = header_names(path, _answers_about(path, options or current_options()))
     counts = Counter(matched_names(names, wanted))
     return tuple(name for name in wanted if counts[name] != 1)

@@ -297,6 +297,6 @@ def test_the_header_is_read_anew_and_alone(tmp_path):
     path.write_text("\n".join(";".join(reversed(line.split(";"))) for line in (HEADER.upper(), *LINES)))
     assert rows_of(path, options) == before
     path.write_bytes(b"amount;flag;flag;since;town;y\n" + b"\n".join(MISLEADING))
-    assert absent_columns(path, TERMS, options) == ("flag", "rate")
+    assert absent_columns(path, [*TERMS.columns, TERMS.target.column], options) == ("flag", "rate")
     with pytest.raises(InvalidConfig, match="'flag' occurs twice"):
         translate_table(path, TERMS, options)

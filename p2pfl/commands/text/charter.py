@@ -123,7 +123,9 @@ def _describe_algorithm(charter: Charter) -> Iterator[str]:
 
 
 def _option_text(value: object) -> str:
-    return f"{value:g}" if isinstance(value, float) else ", ".join(value) if isinstance(value, tuple) else str(value)
+    if isinstance(value, float):
+        return f"{value:g}"
+    return ", ".join(value) if isinstance(value, tuple) else str(value)
 
 
 def _reading(terms: ColumnTerms | TargetTerms) -> str:
@@ -166,7 +168,7 @@ def _facts(charter: Charter) -> str:
         return f": {error}"
     degrees = sorted(degree for _, degree in graph.degree)
     low, high = degrees[0], degrees[-1]
-    neighbors = f"{low} to {high} neighbors" if low != high else f"{low} neighbor{'s' if low > 1 else ''} each"
+    neighbors = f"{low} to {high} neighbors" if low != high else f"{counted(low, 'neighbor')} each"
     gap = spectral_gap(metropolis_hastings(graph))
     sent = max(degrees) * 4 * charter.model.parameters * _vectors(charter)
     return (

@@ -25,7 +25,11 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
         now: seconds since 1970.
     """
     peer, charter = status.peer, status.charter
-    stands = "running" if status.running else "finished" if status.finished else "not running"
+    stands = "not running"
+    if status.running:
+        stands = "running"
+    elif status.finished:
+        stands = "finished"
     yield f"member    {status.member} in {status.folder}: {stands}"
     yield from _describe_charters(status)
     for standing in dict.fromkeys(sorted(status.members.values())):

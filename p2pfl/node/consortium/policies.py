@@ -188,18 +188,17 @@ def _unseen_failure(file: LedgerFile, policy: Policy) -> str:
     return ""
 
 
-def _absent_columns(home: Home, dataset: str, columns: Collection[str]) -> list[str]:
+def _absent_columns(home: Home, dataset: str, columns: Collection[str]) -> tuple[str, ...]:
     """Return the columns that the header of a data set's table lacks."""
     from p2pfl.node.disk.kept_answers import with_kept_answers  # noqa: PLC0415 - a standing peer reads no tables
-    from p2pfl.tables.columns import read_columns  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+    from p2pfl.tables.translate import absent_columns  # noqa: PLC0415
 
     if not columns:
-        return []
+        return ()
     path = home.dataset(dataset).table_path()
     options = options_of(with_kept_answers(home.path, home.dataset(dataset).data))
-    names = read_columns(path, list(columns), options).names
-    return [name for name in columns if name not in names]
+    return absent_columns(path, columns, options)
 
 
 def _has_columns(home: Home, columns: Collection[str]) -> bool:

@@ -144,8 +144,9 @@ class StudyKind(kind.Kind[StudyCharter]):
             rules = f"It shows small cells: {study.detail()}"
         elif study.min_rows == 1:
             rules = "min_rows is 1, so no small cell is hidden"
-        is_open = job.min_members < study.colluders + 2
-        opened = f"With {job.min_members} members, the others can work out this member's own sums. " * is_open
+        opened = ""
+        if job.min_members < study.colluders + 2:
+            opened = f"With {job.min_members} members, the others can work out this member's own sums. "
         defaults = {
             name: field.get_default(call_default_factory=True) for name, field in type(study).model_fields.items()
         }

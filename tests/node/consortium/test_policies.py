@@ -106,6 +106,37 @@ def test_two_tables_with_the_same_columns_get_the_same_answer(banks, kind, chang
     assert answer(banks, jobs[1]) == usual
 
 
+def test_a_policy_approves_any_ranges_categories_and_classes(banks):
+    set_policy(banks)
+    assert answer(banks, training(banks, income=1.0, regions=["west"], classes=["a", "b"]))
+
+
+@pytest.mark.parametrize("tail", [b'1,"open quote\n', b"\xff\xfe\x00,1\n", b"1,2,3,4,5,6,7,8,9\n"])
+def test_no_line_below_the_header_changes_an_answer(banks, tail):
+    set_policy(banks)
+    usual = answer(banks, proposed(banks, DESCRIBE))
+    with (banks.folders["bank-b"] / "loans.csv").open("ab") as table:
+        table.write(tail)
+    assert answer(banks, proposed(banks, DESCRIBE)) == usual
+
+
+def test_a_person_is_warned_of_what_is_clipped_and_the_approval_shows_none_of_it(banks, p2pfl):
+    edit_table(banks, lambda table: table.assign(income=table.income * 100))
+    job = training(banks)
+    assert "warning: 'income': outside 0 to 100000" in p2pfl("approve", banks.folders["bank-b"], job.id)
+    assert banks["bank-b"].file.find(job.id).first(Approve, "bank-b").conditions == {}
+
+
+def test_commands_and_their_json_give_the_verdict(banks, p2pfl):
+    job, folder = proposed(banks, target="default", averaging={"audit": "off"}), banks.folders["bank-b"]
+    for command in ("jobs", "approve"):
+        printed = p2pfl(command, folder, job.id)
+        assert "verdict   bounded by noise. Whatever the other members do" in printed
+        assert "WEAKER    sums are not checked" in printed
+    judgment = json.loads(p2pfl("jobs", folder, job.id, "--json"))["judgment"]
+    assert [each["setting"] for each in judgment["weaker"]] == ["averaging.audit"]
+
+
 def test_no_policy_approves_a_vertical_job(banks):
     set_policy(banks, min_members=2)
     job = proposed(banks, {"kind": "vertical", "action": "count"}, options={"id": ["age", "income", "debt"]})

@@ -10,6 +10,7 @@ from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.training.summary import SCRIPT
 
 SHOWN_FAULTS = 3
+WIDER_RANGE = "correct them, or have the job proposed again with a wider range"
 HELD_OUT = 5
 """Without a `test_path`, one row in so many is held out."""
 
@@ -115,7 +116,6 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
 def _checked_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
     """Read a table as versions 1 and 2 of `tabular` do, which refuse cells."""
     from p2pfl.tables.check import check_table  # noqa: PLC0415 - loads Arrow
-    from p2pfl.tables.ranges import WIDEN  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     dataset, rows = job.dataset, []
@@ -124,8 +124,10 @@ def _checked_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
         checked = check_table(path, table, options_of(dataset.data), with_inputs=False)
         if checked.faults:
             # Several at once, since each may cost a new proposal. Nobody can edit the terms of a job.
-            shown = ". Also: ".join(map(str, checked.faults[:SHOWN_FAULTS]))
-            shown = shown.replace(WIDEN, "have the job proposed again with a wider range")
+            shown = ". Also: ".join(
+                f"{fault.problem}; {WIDER_RANGE}" if fault.needs_wider_range else fault.line
+                for fault in checked.problems[:SHOWN_FAULTS]
+            )
             more = f" (and {len(checked.faults) - SHOWN_FAULTS} more)" if len(checked.faults) > SHOWN_FAULTS else ""
             raise InvalidConfig(f"the data set {dataset.name} does not fit the job: {shown}{more}")
         rows.append(checked.rows)
