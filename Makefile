@@ -109,6 +109,7 @@ bench: venv
 	$(BIN)/python benchmarks/tables.py
 	$(BIN)/python benchmarks/studies.py
 	$(BIN)/python benchmarks/contributions.py
+	$(BIN)/python benchmarks/leaks.py
 	$(BIN)/python benchmarks/vertical.py match cores paillier tree
 
 clean:
