@@ -95,7 +95,8 @@ class Policy(Settings):
         min_members: the fewest members with which a job may run.
         per_day: the most jobs that this policy approves, or fails to check, in 24 hours. It also limits how often a
             proposer can have the groups drawn again.
-        tasks: the SHA-256 of each task file that may run, also without noise. Built-in tasks need none.
+        tasks: the SHA-256 of each task file that may run, also without noise. Built-in tasks need none. If
+            the initial model carries files for `Task.pretrained`, their hash must be listed too; `p2pfl jobs` names it.
         expressions: the filters, groupings, cuts and offsets that a study may use, word for word.
         training_epsilon: the total of all trainings that policies approve on the data set, at delta 1e-5. Five default
             trainings fit into 8. If its policies differ, the lowest counts.

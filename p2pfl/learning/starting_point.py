@@ -8,6 +8,7 @@ Importing this module does not load torch.
 """
 
 import base64
+import hashlib
 import json
 import tempfile
 import zlib
@@ -94,6 +95,16 @@ def _is_carried(name: str) -> bool:
     is_plain = name == Path(name).name and name.isprintable() and not name.startswith(".")
     is_known = any(word in name for word in ("config", "token", "vocab", "merges", "piece", "template", "normalizer"))
     return is_plain and is_known and name.endswith(SUFFIXES)
+
+
+def carried_digest(model: Path) -> str | None:
+    """Return the SHA-256 over the files that a model's file carries, as they are packed; None if it carries none."""
+    if not model.is_file():
+        return None
+    status = model.stat()
+    carried = _carried(model.absolute(), (status.st_mtime_ns, status.st_size, status.st_ino))
+    files = {key: value for key, value in carried.items() if key.startswith(FILE)}
+    return hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest() if files else None
 
 
 def write_files(carried: Mapping[str, str], folder: Path) -> int:

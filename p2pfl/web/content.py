@@ -23,9 +23,9 @@ from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
-from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.kind import Job, OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
+from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.node.jobs.training.job import RUN_FOLDER
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.plots import Plot, Series
@@ -162,7 +162,7 @@ def outcome_of(job: JobHandle) -> Outcome:
     own, exported = job.finished(), []
     if own.kind == "training":
         outcome, model = progress_of(job.consortium, job.id), own.folder / RUN_FOLDER / MODEL_FILE
-        outcome.warnings += read_warnings(own.folder / RUN_FOLDER)
+        outcome.warnings += result_warnings(own.folder / RUN_FOLDER)
         if any(label == METRICS["auc"] for _, label in outcome.figures):
             outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
         outcome.notes.append(

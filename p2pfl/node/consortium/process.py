@@ -21,7 +21,7 @@ import trio
 
 from p2pfl.core.errors import InvalidConfig, LocalError, P2pflError
 from p2pfl.core.extras import missing_extra
-from p2pfl.core.ledger import Approve
+from p2pfl.core.ledger import Approve, End
 from p2pfl.core.text import printable
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyring import Signer
@@ -33,7 +33,7 @@ from p2pfl.node.consortium.policies import apply_policies
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.store import exclusive
-from p2pfl.node.jobs.kind import JobFailed, OwnJob, Runtime, kind_named
+from p2pfl.node.jobs.kind import JobFailed, OwnJob, Result, Runtime, kind_named
 from p2pfl.node.network.transport import DuplexStream, StreamHandler
 
 FAILED, FINAL = 1, 3
@@ -48,6 +48,8 @@ class Work(StrEnum):
     """What a process is for."""
 
     RUN = "run"
+    FETCHED = "fetched"
+    """Ends a job with the result that the standing peer has fetched."""
     ANSWER = "answer"
     APPROVE = "approve"
     TRAIN = "train"
@@ -114,6 +116,9 @@ def main(work: Work, config: Path, job: str) -> int:
                     folder.note_problem("")
                     _verify_rows(file, own)
                     folder.keep_result(kind.run(own, runtime))
+                elif work is Work.FETCHED:
+                    result = _fetched_result(file, own)
+                    folder.keep_result(kind.fetched(own, result, signer) or result)
                 else:
                     trio.run(_answer, transport, kind.answerer(own, runtime))
     except Exception as error:  # noqa: BLE001 - the operator gets one line, and the ledger only that the job failed
@@ -152,6 +157,14 @@ def adopt() -> Signer:
     return Signer(
         Identity(bytes.fromhex(seed)), None if sm2 is None else Sm2SigningKey.from_private(bytes.fromhex(sm2))
     )
+
+
+def _fetched_result(file: LedgerFile, job: OwnJob[Any]) -> Result:
+    """Return the result in the job's folder, with the rounds that the ledger names for it."""
+    kind = kind_named(job.kind)
+    digest = kind.digest_of(job.folder / str(kind.shared_result))
+    ends = file.find(job.id).firsts(End).values()
+    return Result(digest, next(end.rounds for end in ends if end.result == digest))
 
 
 def _train(home: Home, signer: Signer) -> None:

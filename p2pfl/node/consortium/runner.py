@@ -74,7 +74,7 @@ class Runner:
                 self._folder.note_problem("it did not begin within 14 days of this member's approval")
                 return self._end("late")
             elif self._members.linked & self._others:  # else it would use up its starts while the others are away
-                code = await self._run_process()
+                code = await self._run_process(Work.RUN)
                 deaths += code is not None and code != 0
                 if code == FINAL or (deaths > RESTARTS and self._agreed is None):
                     return self._end("failed" if code in (FAILED, FINAL) else "crashed")
@@ -118,19 +118,21 @@ class Runner:
     async def _fetch(self, end: End, holders: tuple[str, ...]) -> None:
         self._folder.progress(f"fetching the result from {' or '.join(holders)}")
         result = Result(str(end.result), end.rounds)
-        if await self._members.fetch_result(self._job, result.digest, holders):
-            self._folder.keep_result(self._kind.fetched(self._job, result) or result)
-        else:
+        if not await self._members.fetch_result(self._job, result.digest, holders):
             await trio.sleep(2)
+            return
+        code = await self._run_process(Work.FETCHED)
+        if code is not None and self._folder.result is None:  # what has kept it from the job may also end that process
+            self._folder.keep_result(self._kind.fetched(self._job, result, reads_data=False) or result)
 
-    async def _run_process(self) -> int | None:
+    async def _run_process(self, work: Work) -> int | None:
         """Run the job's process once; return its exit code, or None if it was asked to stop."""
         stop, home = trio.Event(), self._job.home
 
         async def watch() -> None:
             alone_since = float("inf")
             while not (self.stopping or self._has_left or trio.current_time() - alone_since > GRACE):
-                if self._agreed is not None or self._is_deserted:
+                if work is Work.RUN and (self._agreed is not None or self._is_deserted):
                     alone_since = min(alone_since, trio.current_time())
                 await trio.sleep(LOOK)
             stop.set()
@@ -138,7 +140,7 @@ class Runner:
         self._folder.begin()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
-            code = await run_process(Work.RUN, home, self._job.id, self._signer, stop, home.config.stop_seconds)
+            code = await run_process(work, home, self._job.id, self._signer, stop, home.config.stop_seconds)
             nursery.cancel_scope.cancel()
         if stop.is_set():
             self._folder.note_problem("")

@@ -7,7 +7,7 @@
 | the approver's command | `check` |
 | a policy, in a process of its own | `check_terms`, `divergences` |
 | the standing peer, under the ledger's lock, before it signs | `verify_members` |
-| the job's process | `verify_rows` if a policy has approved; `run`; after the end, `answerer` |
+| the job's process | `verify_rows` if a policy has approved; `run` or `fetched`; after the end, `answerer` |
 | commands and notebooks, after the end | `result`, `report` |
 
 The standing peer imports the kind's file, and must stay small. So import torch, pandas, scipy and Arrow only inside the
@@ -361,8 +361,14 @@ class Kind(ABC, Generic[AnyCharter]):
         """Return how many members may lie together. A shared result is fetched only if more of them name it."""
         return 1
 
-    def fetched(self, job: OwnJob[AnyCharter], result: Result) -> Result | None:
-        """Complete the job's folder after the standing peer has fetched `shared_result`; may add to the result."""
+    def fetched(
+        self, job: OwnJob[AnyCharter], result: Result, signer: Signer | None = None, *, reads_data: bool = True
+    ) -> Result | None:
+        """Complete the job's folder after the standing peer has fetched `shared_result`; may add to the result.
+
+        A process of the job calls this, with the member's keys. If that fails, the standing peer calls it again without
+        `reads_data`, and then it must load neither data nor torch.
+        """
 
     def digest_of(self, path: Path) -> str:
         """Return `Result.digest` of a file that another member sent as `shared_result`."""

@@ -208,7 +208,7 @@ class StudyKind(kind.Kind[StudyCharter]):
             if name in (*needs.outcomes, needs.target):
                 raise InvalidConfig(f"the proposal lacks these values of the outcome {name}: {', '.join(values)}")
         prepared, _ = _prepared(job, study, job.charter.columns)
-        warnings = _row_warnings(job, study, prepared)
+        warnings = [*missing_records(job), *_row_warnings(job, study, prepared)]
         # Once more, now that these rows are written down. So two studies that start together cannot both pass.
         warnings += _nearness(near_jobs(job, sketch_of(prepared.rows, study.by), study.min_rows))
         if warnings:
@@ -247,7 +247,7 @@ class StudyKind(kind.Kind[StudyCharter]):
         """See `Kind`."""
         return read_bytes(path, "the name of an answer").decode("ascii", "replace")
 
-    def fetched(self, job: OwnJob[StudyCharter], result: Result) -> None:
+    def fetched(self, job: OwnJob[StudyCharter], result: Result, *_: object, **__: object) -> None:
         """See `Kind`."""
         if (job.folder / ENDINGS_FOLDER / result.digest).exists():
             save_answer(_agreed(job), job.folder / ANSWER_FOLDER, plots=False)

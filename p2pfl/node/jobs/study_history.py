@@ -93,11 +93,11 @@ def missing_records(job: OwnJob[Any]) -> list[str]:
 
 
 def near_jobs(job: OwnJob[StudyCharter], sketch: Sketch, min_rows: int) -> dict[str, int]:
-    """Return the studies whose rows differ from these by few, with that number; 1 if the record of one is lost.
+    """Return the studies whose rows differ from these by few, with that number; see also `missing_records`.
 
     Those count that have started or still may, and no proposal that has ended before its start.
     """
-    distances = dict.fromkeys((each.id for each in _lost_studies(job)), 1)
+    distances = {}
     signed = {each.id for each in job.earlier() if each.is_own}
     for path in sorted(job.home.path.glob(f"{JOBS_FOLDER}/*/{SKETCH_FILE}")):
         other, record = path.parent.name, _record(path.parent)

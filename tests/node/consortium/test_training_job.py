@@ -1,6 +1,8 @@
 """A training as a kind of job, without running it: its draft, its six lines, and the check before an approval."""
 
 import hashlib
+import os
+import shutil
 
 import pytest
 
@@ -27,7 +29,8 @@ def test_a_table_needs_no_file_and_leaves_room_for_other_members_rows(banks):
     assert "under masks" in summary.sends
     assert summary.noise.startswith("none")
     assert job.terms().charter.training.batch_size == 50
-    assert "bank-b" in job.approve().approved
+    with pytest.warns(UserWarning, match="in row 201"):
+        assert "bank-b" in job.approve().approved
     (banks.folders["bank-c"] / "loans.csv").write_text("age,default\n30,yes\n")
     with pytest.raises(InvalidConfig, match=r"does not fit the job.*income"):
         banks["bank-c"].job(job.id).approve()
@@ -67,6 +70,26 @@ def test_an_own_task_runs_only_once_it_is_approved_and_brings_no_other_file(bank
     with pytest.raises(InvalidConfig, match="not those that its terms name: helper"):
         job.approve()
     assert not marker.exists()
+
+
+def test_a_policy_must_list_the_configuration_that_an_initial_model_carries(banks, tmp_path):
+    (tmp_path / "own.py").write_text(TASK.format(inputs=3))
+    (tmp_path / "job.toml").write_text('task = "own.py:Größe"\n', "utf-8")
+    plain = propose(banks, tmp_path / "job.toml").terms()
+    (tmp_path / "start").mkdir()
+    shutil.copy(plain.files / plain.charter.model.file, tmp_path / "start" / "model.safetensors")
+
+    def hashes_to_list(configuration):
+        (tmp_path / "start" / "config.json").write_text(configuration)
+        job = propose(banks, tmp_path / "job.toml", start=str(tmp_path / "start"))
+        hashes = KIND.scope(job.terms()).tasks
+        assert all(each in job.summary().code for each in hashes)
+        return hashes
+
+    task, configuration = hashes_to_list('{"model_type": "bert"}')
+    assert (task,) == KIND.scope(plain).tasks
+    os.utime(tmp_path / "start", (0, 0))
+    assert hashes_to_list('{"auto_map": {"AutoModel": "other--code.Model"}}')[1] != configuration
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from safetensors.numpy import save
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.machine import Vector
 from p2pfl.core.text import printable
+from p2pfl.crypto.keyring import Signer
 from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.loop_task import LoopTask
 from p2pfl.learning.own_judgment import Losses, losses_of_mean, losses_of_rows
@@ -25,6 +26,7 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import BEST_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in
 from p2pfl.node.disk.store import replace_durably
+from p2pfl.node.jobs.training.ending import NOT_JUDGED, mark_unjudged
 from p2pfl.node.jobs.training.setup import Peer
 
 SPACING = 1.1
@@ -42,7 +44,6 @@ WORSE_THAN_ALONE = (
     "on this member's held-out data, the model is clearly worse than one trained on its own data alone; a member may "
     "have cheated, or the members' data differ widely: compare them with p2pfl alone and p2pfl evaluate"
 )
-NOT_JUDGED = "this member's held-out data has not checked the model: {reason}"
 
 
 class Chosen(NamedTuple):
@@ -113,7 +114,8 @@ class OwnBest:
         self._judge_again()
         chosen, losses = Chosen(last, None, ()), self._losses(last, loss)
         if losses is not None and self._rejects(losses):
-            warning = REPLACED.format(rounds=self._rounds, of=" of an earlier version" if self._is_carried else "")
+            origin = " of an earlier version or job" if self._is_carried else ""
+            warning = REPLACED.format(rounds=self._rounds, of=origin)
             chosen = Chosen(self._stored(), 0 if self._is_carried else self._rounds, (warning,))
             losses = self._best
         alone = self._alone() if is_done and losses is not None else None
@@ -165,17 +167,21 @@ class OwnBest:
             return None
 
 
-def judge_fetched(home: Home) -> str:
-    """Judge a fetched model as a peer judges its last average, and write the verdict into it; return the warning."""
+def judge_fetched(home: Home, signer: Signer | None = None) -> str:
+    """Judge a fetched model as a peer judges its last average, and write the verdict into it; return the warning.
+
+    A failure is a warning too: the member has the others' result, whatever has become of its data.
+    """
     path = home.run_path / MODEL_FILE
     try:
-        peer = Peer.prepare(home, trains=False)
+        peer = Peer.prepare(home, signer=signer, trains=False)
         load_model(path, peer.trainer.model)
         fetched = flatten(peer.trainer.model)
         chosen = OwnBest(peer).choose(fetched, peer.trainer.evaluate(fetched).get("loss"), is_done=True)
     except P2pflError as error:
-        return NOT_JUDGED.format(reason=error)
-    if warning := "; ".join(chosen.warnings):
+        return mark_unjudged(home, str(error))
+    warning = "; ".join(chosen.warnings)
+    if warning:
         about = {"warning": warning} | ({} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)})
         assign(peer.trainer.model, chosen.model)
         save_model(path, peer.trainer.model, metadata_in(path) | about)

@@ -18,20 +18,21 @@ from p2pfl.core.example_privacy import ORDERS
 from p2pfl.core.ledger import RESERVED_FILE, TERMS_FILE
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.text import quoted
-from p2pfl.core.trace import Event, Note, PeerFinished, PeerStarted, RoundEnded, Waiting
+from p2pfl.core.trace import Event, PeerStarted, RoundEnded, Waiting
 from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
+from p2pfl.crypto.keyring import Signer
 from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.disk.charter_file import render_charter
 from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
 from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
 from p2pfl.node.disk.run_owner import has_finished
-from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import KEY_MODE, sha256_of, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
-from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
-from p2pfl.node.disk.warnings_file import read_warnings
+from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
+from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.data_check import data_report, table_of
 from p2pfl.node.jobs.training.summary import SCRIPT, summarize
@@ -78,7 +79,9 @@ class Training(Kind[Charter]):
         if charter.task.source == SCRIPT:
             return replace(scope, needs_person="somebody has to run a script for it")
         if charter.task.source not in BUILT_IN:
-            return replace(scope, tasks=(charter.task.sha256,))
+            # The configuration in the initial model decides what the task builds from `Task.pretrained`.
+            configuration = carried_digest(job.files / charter.model.file)
+            return replace(scope, tasks=tuple(filter(None, (charter.task.sha256, configuration))))
         return scope if table is None else replace(scope, columns=(*table.columns, table.target.column))
 
     def divergences(self, charter: Charter, orders: Sequence[int]) -> Mapping[int, float]:
@@ -135,6 +138,7 @@ class Training(Kind[Charter]):
         """Check the terms, and read this member's data."""
         of_terms, report = self.check_terms(job), data_report(job)
         warnings = (*report.warnings, *_full_batches(job.charter, report.examples), *of_terms.warnings)
+        warnings += _doubted_start(job)
         return Checked(report.notes, warnings)
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
@@ -165,6 +169,7 @@ class Training(Kind[Charter]):
                 from p2pfl.node.jobs.training.contributions.estimate import estimate  # noqa: PLC0415 - loads torch
 
                 estimate(job, home, runtime, charter.contributions.min_rows)
+            _carry_best(job, home)
             run_charter(Peer.prepare(home, runtime.transport, runtime.signer), watch)
         progress = read_progress(home.run_path / STATUS_FILE)
         if not has_finished(home.run_path, charter):
@@ -179,16 +184,20 @@ class Training(Kind[Charter]):
         """Return the hash of a file's tensors: each member's file has its own metadata."""
         return tensors_digest(path)
 
-    def fetched(self, job: OwnJob[Charter], result: Result) -> Result:
-        """Write the model, and end the trace, so that the commands for a run's model work."""
+    def fetched(
+        self, job: OwnJob[Charter], result: Result, signer: Signer | None = None, *, reads_data: bool = True
+    ) -> Result:
+        """End with the fetched average as with any last one: judge it, keep the best model, and warn."""
         home = home_of(job)
-        model = home.run_path / MODEL_FILE  # from a stop, it has this member's personal tensors
-        base = model if model.exists() else job.files / job.charter.model.file
-        write_over(base, home.run_path / AVERAGE_FILE, model, metadata_in(base))
-        trace = TraceWriter(home.run_path / TRACE_FILE, lambda: (0, 0))
-        trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
-        trace.write(PeerFinished("done", result.rounds, agreed=True))
-        trace.close()
+        _carry_best(job, home)
+        ending.take_fetched(home, job.files / job.charter.model.file)
+        if reads_data:
+            from p2pfl.node.jobs.training.best_average import judge_fetched  # noqa: PLC0415 - loads torch
+
+            judge_fetched(home, signer)
+        else:
+            ending.mark_unjudged(home, "the process for that has failed; compare models with p2pfl evaluate")
+        ending.end_trace_of_fetched(home, result.rounds)
         return contributions.published(job, home.run_path / TRACE_FILE, result)
 
     def result(self, job: OwnJob[Charter]) -> Any:
@@ -209,7 +218,7 @@ class Training(Kind[Charter]):
         metrics = progress.metrics if progress is not None and progress.outcome == "done" else {}
         figures = "  ".join(f"{name} {value:.4g}" for name, value in metrics.items() if value is not None)
         measured = [f"on this member's held-out data: {figures}"] if figures else []
-        measured += [f"WARNING: {warning}" for warning in read_warnings(run)]
+        measured += [f"WARNING: {warning}" for warning in ending.result_warnings(run)]
         if job.charter.contributions is not None:
             measured.append(f"each member's share: p2pfl contributions {quoted(job.home.path)} {job.id[:8]}")
         return [*measured, f"next: p2pfl evaluate {quoted(job.home.path)} --job {job.id[:8]}"]
@@ -283,6 +292,24 @@ def _small_weights(charter: Charter) -> tuple[str, ...]:
         f"other members' weights may be as small as {averaging.alpha_min:g}, so a masked sum may nearly equal this "
         "member's update; a higher averaging.alpha_min prevents that",
     )
+
+
+def _continued_run(job: OwnJob[Charter]) -> Path | None:
+    """Return this member's run folder of the job that this one continues; None if there is no such job."""
+    return next((each.folder / RUN_FOLDER for each in job.earlier() if each.id == job.continues), None)
+
+
+def _carry_best(job: OwnJob[Charter], home: Home) -> None:
+    if job.continues is not None and (earlier_run := _continued_run(job)) is not None:
+        ending.carry_best(earlier_run, home.run_path)
+
+
+def _doubted_start(job: OwnJob[Charter]) -> tuple[str, ...]:
+    """Repeat what this member was told about the model with which the job begins. That depends on its rows."""
+    if job.continues is None or (earlier_run := _continued_run(job)) is None:
+        return ()
+    warning = ending.model_warning(earlier_run)
+    return (f"it begins with the last average of job {job.continues[:8]}, where {warning}",) if warning else ()
 
 
 def _unknown_start(job: OwnJob[Charter]) -> tuple[str, ...]:

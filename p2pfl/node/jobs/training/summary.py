@@ -4,6 +4,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.contribution import min_survivors
 from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.jobs.kind import Job, Summary
 from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training
 
@@ -97,4 +98,6 @@ def _code(job: Job[Charter]) -> str:
         return f"only p2pfl's own, with the built-in task {task.source}{start}"
     path = job.files / task.source.rpartition(":")[0]
     warning = f"{job.proposer}'s file runs with your rights and your key"
+    if configuration := carried_digest(job.files / job.charter.model.file):
+        start += f"; the initial model brings files that configure it (SHA-256 {configuration})"
     return f"{warning}; read it first: {path} (SHA-256 {task.sha256}){start}"

@@ -1,0 +1,113 @@
+"""The model with which a member ends a training job, if it has fetched the result, or the job continues another."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import trio
+
+from p2pfl.core.ledger import End
+from p2pfl.gossip.consortium.rules import standing
+from p2pfl.learning.vector import assign, flatten, load_model, save_model
+from p2pfl.node.consortium import decisions, process, runner
+from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
+from p2pfl.node.jobs.kind import Result
+from p2pfl.node.jobs.training.best_average import OwnBest
+from p2pfl.node.jobs.training.job import KIND, home_of
+from p2pfl.node.jobs.training.setup import Peer
+
+AWAY, OTHERS = "bank-b", ("bank-a", "bank-c")
+
+
+def in_force(banks, **values):
+    job = banks["bank-a"].propose(**values)
+    banks.carry()
+    for name in (AWAY, "bank-c"):
+        banks[name].job(job.id).approve()
+    banks.carry()
+    for name in ("bank-a", AWAY, *OTHERS):
+        banks.step(name, job)
+    return banks[AWAY].job(job.id).in_force()
+
+
+@pytest.fixture
+def spoiled(banks):
+    """A job whose last average is a good one turned round. One member saw the good one, and then was away."""
+    job = in_force(banks, target="default", epsilon="none", training={"rounds": 30})
+    peer = Peer.prepare(home_of(job))
+    model, task, train = peer.trainer.model, peer.federation.task.task, peer.data.train
+    task.measure(model, train)
+    optimizer = task.optimizer(model.parameters())
+    for _ in range(60):
+        optimizer.zero_grad()
+        task.loss(model(train.inputs), train.targets).backward()
+        optimizer.step()
+    good, run = flatten(model), peer.home.run_path
+    run.mkdir(exist_ok=True)
+    OwnBest(peer).see(29, good, None)
+    assign(model, good)
+    with torch.no_grad():
+        model.layers[2].weight.neg_()
+    save_model(run / AVERAGE_FILE, model, {"rounds": "30"})
+    end = End(job=job.id, outcome="done", result=KIND.digest_of(run / AVERAGE_FILE), rounds=30)
+    for name in OTHERS:
+        decisions.end(banks[name].file, banks[name].signer, banks[name].file.find(job.id), end)
+    banks.carry()
+
+    def auc(path):
+        load_model(path, model)
+        return peer.trainer.evaluate(flatten(model))["auc"]
+
+    return SimpleNamespace(job=job, run=run, end=end, auc=auc)
+
+
+def fetch(banks, spoiled, monkeypatch, *, dies=False):
+    """Let the standing peer of the member that was away end the job. Its process runs in this one."""
+    bank = banks[AWAY]
+
+    async def run_process(work, home, job, *_):
+        return -9 if dies else process.main(work, home.path / home.file, job)
+
+    async def fetch_result(*_):
+        return True
+
+    monkeypatch.setattr(runner, "run_process", run_process)
+    monkeypatch.setattr(process, "adopt", lambda: bank.signer)
+    entries = bank.file.find(spoiled.job.id)
+    participants = standing(bank.file.ledger, entries, AWAY).lineup
+    others = SimpleNamespace(linked=set(), fetch_result=fetch_result)
+    end = trio.run(runner.Runner(spoiled.job, entries, participants, bank.signer, others, print).run)
+    assert end == spoiled.end
+    decisions.end(bank.file, bank.signer, entries, end)
+    banks.carry()
+
+
+def test_a_fetched_average_is_judged_and_so_is_a_job_that_continues_it(banks, spoiled, monkeypatch):
+    fetch(banks, spoiled, monkeypatch)
+    assert spoiled.auc(spoiled.run / AVERAGE_FILE) < 0.4
+    assert spoiled.auc(spoiled.run / MODEL_FILE) > 0.6
+    assert any(line.startswith("WARNING") and "clearly rejects" in line for line in KIND.describe(spoiled.job))
+
+    seen = []
+    following = banks[AWAY].propose(continues=spoiled.job.id, confirm=lambda _, checked: seen.extend(checked.warnings))
+    assert any(spoiled.job.id[:8] in warning and "clearly rejects" in warning for warning in seen)
+
+    banks.carry()
+    for name in OTHERS:
+        banks[name].job(following.id).approve(confirm=lambda *_: None)
+    banks.carry()
+    for name in (AWAY, AWAY, *OTHERS):
+        banks.step(name, following)
+    job = following.in_force()
+    run = home_of(job).run_path
+    run.mkdir(exist_ok=True)
+    (run / AVERAGE_FILE).write_bytes((spoiled.run / AVERAGE_FILE).read_bytes())
+    KIND.fetched(job, Result(spoiled.end.result, 30))
+    assert (run / BEST_FILE).exists()
+    assert spoiled.auc(run / MODEL_FILE) > 0.6
+
+
+def test_a_member_that_cannot_judge_still_gets_the_result_and_is_told(banks, spoiled, monkeypatch):
+    fetch(banks, spoiled, monkeypatch, dies=True)
+    assert spoiled.auc(spoiled.run / MODEL_FILE) < 0.4
+    assert any("has not checked the model" in line for line in KIND.describe(spoiled.job))
