@@ -81,8 +81,11 @@ def _loses_too_many(fault: Fault, others: Sequence[Fault], peers: int) -> bool:
 
 def _lost_peer(fault: Fault) -> int | None:
     """Return the peer that lies or is lost for good because of a fault; None if there is none."""
-    lost = isinstance(fault, Lie | Stop) or (isinstance(fault, Crash) and fault.restart_after is None)
-    return fault.peer if lost and isinstance(fault, Lie | Stop | Crash) else None
+    if isinstance(fault, Lie | Stop):
+        return fault.peer
+    if isinstance(fault, Crash) and fault.restart_after is None:
+        return fault.peer
+    return None
 
 
 Drawer = Callable[[random.Random, int, float, float], Fault]

@@ -57,8 +57,8 @@ def cut(vector: Vector, chunks: int, chunk: int, weight: int, metrics: Metrics) 
         vector: float32 [parameters].
         chunks: how many chunks there are.
         chunk: the chunk's number.
-        weight: of the member, in units of 1 / WEIGHT_ONE.
-        metrics: of the member's local steps.
+        weight: the member's weight, in units of 1 / WEIGHT_ONE.
+        metrics: the loss and the number of the member's local steps.
     """
     start, end = bounds(len(vector), chunks, chunk)
     has_metrics = metrics.loss is not None

@@ -263,7 +263,9 @@ class Session:
             Malformed: it has another wrong length, or the sender may not send it.
         """
         refusal = "it belongs to another session" if self._holdings is None else self._holdings.refusal(sender, chunk)
-        return None if refusal and self._forward is not None and self._forward.awaits(sender, chunk) else refusal
+        if refusal and self._forward is not None and self._forward.awaits(sender, chunk):
+            return None  # an upload that this peer is to forward
+        return refusal
 
     def accepted(self, sender: int, chunk: Chunk, now: float) -> None:
         """Note that an accepted chunk is coming in."""
@@ -408,6 +410,7 @@ class Session:
         context.heard_at = self.heard_at
         context.traffic.advance(now)
         seen = (expected, lagging, self.linked, self.may_skip, self.is_deserted, self.training_ends)
+        # Nothing has come in, nothing outside has changed, and no deadline is due: no stage could do anything.
         if self.outcome is not None or (seen == self._seen and (due is None or now < due)):
             return []
         before = (enroll.attempt, self._followed)
@@ -421,7 +424,8 @@ class Session:
             self.outcome = self._conclusion()
             if self.outcome is not None and self._adopt is not None:
                 effects += self._adopt.sign()
-                self.outcome = self.outcome if self._adopt.may_end() else None
+                if not self._adopt.may_end():
+                    self.outcome = None
         else:
             effects += self._pull.advance(self.attempt, self.id, None, began=False)
             self.outcome = Outcome.FULL if self._shared.is_released else None
@@ -436,6 +440,7 @@ class Session:
 
     @property
     def _followed(self) -> bytes:
+        """The id of the session that this peer only follows; empty if there is none."""
         return b"" if self._enroll.enrolled is None or self._enroll.is_member else self._enroll.enrolled.id
 
     def _follow(self) -> None:
@@ -499,7 +504,8 @@ class Session:
     def _open(self) -> Holdings | None:
         """Make the stages anew if this peer has joined, left, or begun to follow a session."""
         enrolled = self._enroll.enrolled
-        if (None if self._holdings is None else self._holdings.enrolled) is not enrolled:
+        before = None if self._holdings is None else self._holdings.enrolled
+        if enrolled is not before:
             self._holdings = self._forward = self._agree = self._unmask = self._headers = None
             self._reduce = self._check = self._recount = self._adopt = self._lengths = None
             if enrolled is not None:
@@ -585,6 +591,7 @@ class Session:
     # How it ends
 
     def _conclusion(self) -> Outcome | None:
+        """Return how the round has ended; None while a stage may still bring more of the average."""
         deadlines = self._context.deadlines
         holdings = self._holdings
         reduce = self._reduce
@@ -616,9 +623,10 @@ class Session:
     def give_up(self) -> None:
         """End the round as it is, because the others are in a later one."""
         if self.outcome is None:
-            unaveraged = Outcome.VOID if self.spent else Outcome.SKIP
-            is_released = self._reduce is not None and self._shared is None and self._reduce.is_released
-            self.outcome = self._with_average(self._reduce) if is_released and self._reduce else unaveraged
+            if self._reduce is not None and self._shared is None and self._reduce.is_released:
+                self.outcome = self._with_average(self._reduce)
+            else:
+                self.outcome = Outcome.VOID if self.spent else Outcome.SKIP
 
     def pull(self) -> None:
         """Ask for what the others hold at the next `advance`, even if this peer has no part in the round yet."""
@@ -865,8 +873,9 @@ class Session:
     @property
     def audit(self) -> str:
         """How the check of the results ended, see `Check.summary`; empty if there was none."""
-        is_checked = self._context.is_checked and self.survivors is not None and self._check is not None
-        return self._check.summary if is_checked and self._check is not None else ""
+        if self._check is None or not self._context.is_checked or self.survivors is None:
+            return ""
+        return self._check.summary
 
     @property
     def is_unmeasured(self) -> bool:

@@ -28,9 +28,14 @@ from p2pfl.gossip.study.attempt import ID_BYTES, Attempt, Ended, Masked
 
 MAX_STARTS = 4
 """How often a member may start a study. One that cheats gets an answer for other inputs with each start."""
-TICK, QUIET, LONGEST_PAUSE, LINGER = 1.0, 5.0, 30.0, 10.0
-"""Seconds: between signs of life; after which a member counts as silent; at most between two requests for a part; and
-for which a member that has the answer stays for those that do not."""
+TICK = 1.0
+"""Seconds between signs of life."""
+QUIET = 5.0
+"""Seconds after which a member counts as silent."""
+LONGEST_PAUSE = 30.0
+"""The most seconds between two requests for a part."""
+LINGER = 10.0
+"""Seconds for which a member that has the answer stays for those that do not."""
 EARLY_BYTES = 32 << 20
 """The bytes, of all other members together, that are taken of a sum whose size this member does not know yet."""
 
@@ -43,7 +48,7 @@ class Topic(IntEnum):
     UPLOAD = 1
     """The payload is masked words. The body is the attempt's id, and then the chain."""
     RESULT = 2
-    """The same for the sum of one piece."""
+    """The payload is the sum of one piece. The body is as in an upload."""
     WANT = 3
     """Asks for the sender's part again. The body is its topic."""
     END = 4
@@ -60,7 +65,7 @@ class Party:
 
     Attributes:
         charter: the hash of the study's charter.
-        names: of all members, in the order of the roster.
+        names: the names of all members, in the order of the roster.
         min_rows: see `StudyMember`.
         start: how often this member has started the study before. That must be on its disk.
         table_bytes: the size of its table, so that the driver computes large ones in a thread.
@@ -81,7 +86,7 @@ class StudyMachine:
 
     Args:
         party: who takes part.
-        suite: the charter's.
+        suite: the charter's cipher suite.
         study: begins the study anew. Its result is this member's answer.
         entropy: returns so many secret random bytes.
         earlier: the answers that earlier starts have written. Other members may have agreed on one of them.
@@ -114,15 +119,19 @@ class StudyMachine:
         )
         self._pair = key_pair(suite.agreement, entropy(32))
         self._keys = {me: (party.start, self._pair.public)}
+        """By member, the number of its start and its public key."""
         self._secrets: dict[PeerId, bytes] = {}
         self._attempt: Attempt | None = None
         self._id = b""
         self._tag = b""
+        """The attempt's id and the chain so far. Members that have seen the same sums have the same tag."""
         self._step = 0
+        """The number of the sum that is under way."""
         self._awaited: Topic | None = Topic.KEY
         """None while this member computes or writes."""
         self._pieces: list[Array] = []
         self._inbox: dict[tuple[PeerId, int, int], tuple[bytes, m.Block]] = {}
+        """By sender, number of the sum and topic: the tag and the payload of a part that has come."""
         self._postponed: set[PeerId] = set()
         """Whose part of the next sum was refused, because it came early and was large."""
         self._sent: dict[tuple[PeerId, int, int], m.SendBulk] = {}
@@ -145,9 +154,7 @@ class StudyMachine:
                 return self._answer_offer(peer, message)
             case m.BulkReceived(peer, JobMessage() as message, payload) if self._is_wanted(message):
                 self._heard[peer] = now
-                key = (peer, message.round, message.topic)
-                if message.body[:ID_BYTES] == self._id or self._inbox.get(key, (b"?",))[0][:ID_BYTES] != self._id:
-                    self._inbox[key] = message.body, payload
+                self._keep_part(peer, message, payload)
                 return self._add_up(now)
             case m.Received(peer, JobMessage() as message):
                 self._heard[peer] = now
@@ -161,7 +168,8 @@ class StudyMachine:
                 self._asked_after = 0.0
                 return [self._sign_of_life(peer)]
             case m.Started() | m.TimerFired():
-                self._moved_at = now if isinstance(input, m.Started) else self._moved_at
+                if isinstance(input, m.Started):
+                    self._moved_at = now
                 return [m.SetTimer("tick", Seconds(now + TICK)), *self._tick(now)]
             case m.WorkFailed(error):
                 return self._fail(error)
@@ -255,6 +263,14 @@ class StudyMachine:
         is_added = message.round == self._step and self._awaited is Topic.RESULT
         return message.topic == Topic.UPLOAD and message.round in (self._step, self._step + 1) and not is_added
 
+    def _keep_part(self, peer: PeerId, message: JobMessage, payload: m.Block) -> None:
+        """Put a part into the inbox, unless it is of another attempt and would replace one of this attempt."""
+        key = (peer, message.round, message.topic)
+        held = self._inbox.get(key)
+        holds_current = held is not None and held[0][:ID_BYTES] == self._id
+        if message.body[:ID_BYTES] == self._id or not holds_current:
+            self._inbox[key] = message.body, payload
+
     def _is_under_way(self, message: JobMessage) -> bool:
         """Return whether a part is of the sum for which this member has sent its own, so that it knows the size."""
         is_present = message.body[:ID_BYTES] == self._id and message.round == self._step
@@ -303,7 +319,8 @@ class StudyMachine:
         if self._awaited is None:
             return []
         if self._awaited in (Topic.KEY, Topic.END):
-            return [peer for peer in self._others if peer not in (self._ends if self._attempt else self._keys)]
+            have_answered = self._ends if self._attempt else self._keys
+            return [peer for peer in self._others if peer not in have_answered]
         held = {peer: self._inbox.get((peer, self._step, self._awaited)) for peer in self._others}
         return [peer for peer, part in held.items() if part is None or part[0][:ID_BYTES] != self._id]
 
@@ -328,6 +345,7 @@ class StudyMachine:
                 self._wait_for(Topic.RESULT, now)
                 return [*(self._send(peer, Topic.RESULT, total) for peer in self._others), *self._add_up(now)]
         self._step += 1
+        # A slower member may still ask for the last sum. Parts of sum 0 may belong to the next attempt.
         self._sent = {key: each for key, each in self._sent.items() if key[1] >= self._step - 1}
         self._inbox = {key: each for key, each in self._inbox.items() if key[1] >= self._step or key[1] == 0}
         return self._compute(total, now)

@@ -173,7 +173,8 @@ def parse(
     graph.add_edges_from(
         (places[str(one)], places[str(other)], _weight(kept)) for one, other, kept in read.edges(data=True)
     )
-    apart = min((nx.strongly_connected_components if read.is_directed() else nx.connected_components)(graph), key=len)
+    components = nx.strongly_connected_components if read.is_directed() else nx.connected_components
+    apart = min(components(graph), key=len)
     if len(apart) < len(names):
         back = " and back" if read.is_directed() else ""
         raise InvalidConfig(f"not connected: no path leads from {names[min(apart)]} to all others{back}; add a link")
@@ -196,8 +197,10 @@ def _edges(text: str) -> nx.Graph:
             raise InvalidConfig(f"line {number}: {words[0]!r} is not a link; write two names")
         if len(words) > 3:
             raise InvalidConfig(f"line {number}: {len(words)} words; write two names and, if links have one, a weight")
-        if words:
-            graph.add_edge(words[0], words[1], **({"weight": words[2]} if len(words) == 3 else {}))
+        if len(words) == 3:
+            graph.add_edge(words[0], words[1], weight=words[2])
+        elif words:
+            graph.add_edge(words[0], words[1])
     return graph
 
 

@@ -46,8 +46,10 @@ from p2pfl.core.wire import JobMessage, Message
 from p2pfl.gossip.vertical.script import Progress, Read, Script, Step, Work, Write
 from p2pfl.gossip.vertical.stream import Incoming, Outgoing
 
+# The topics of messages
 STATUS = 0
 DATA = 1
+# The states of a script
 RUNNING = 0
 DONE = 1
 FAILED = 2
@@ -68,7 +70,15 @@ MAX_WORK = 16
 
 @dataclass
 class _Other:
-    """What we know of another member."""
+    """What this member knows of another one.
+
+    Attributes:
+        incarnations: all that it has shown, the present one last.
+        written: how many bytes it has written for this member.
+        heard: when its last status came.
+        moved: when the stream to it last made progress.
+        told: the last status that it was sent; empty if the next one is due in any case.
+    """
 
     name: str
     incarnations: list[bytes] = field(default_factory=list)
@@ -251,7 +261,8 @@ class ScriptMachine:
                     if error := next((each for each in self._results.values() if isinstance(each, P2pflError)), None):
                         raise error
                     if text:
-                        self._progress(text, done + len(self._results), total or len(tasks) * (len(tasks) > 1))
+                        steps = len(tasks) if len(tasks) > 1 else 0  # A single task has no progress to count.
+                        self._progress(text, done + len(self._results), total or steps)
                     if len(self._results) < len(tasks):
                         return self._work(self._step)
                     self._resume([self._results[index] for index in range(len(tasks))])
@@ -271,7 +282,8 @@ class ScriptMachine:
 
     def _work(self, step: Work) -> list[Effect]:
         places = range(self._begun, min(len(step.tasks), self._begun + MAX_WORK - self._working))
-        self._begun, self._working = places.stop, self._working + len(places)
+        self._begun = places.stop
+        self._working += len(places)
         return [Compute(WorkKey("work", chunk=at), partial(_caught, step.tasks[at]), 1 << 30) for at in places]
 
     def _verify_others(self) -> None:

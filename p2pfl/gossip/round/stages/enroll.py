@@ -78,7 +78,7 @@ class Enroll:
         context.deadlines.set(Wait.LATE, context.terms.patience)
 
     @property
-    def _few(self) -> int:
+    def _most_liars(self) -> int:
         """How many members may all be liars; of more than these, one is honest."""
         return max(1, self.context.terms.colluders)
 
@@ -156,9 +156,10 @@ class Enroll:
             return []
         adverts = context.statements.signed(Advert, self.attempt)
         doubted: set[int] = set()
-        for enrollment in context.statements.of(Enrollment, self.attempt).values() if self.enrolled is None else ():
-            named = zip(enrollment.members, enrollment.adverts, strict=False)
-            doubted |= {who for who, each in named if who in adverts and adverts[who].digest() != each}
+        if self.enrolled is None:
+            for enrollment in context.statements.of(Enrollment, self.attempt).values():
+                named = zip(enrollment.members, enrollment.adverts, strict=False)
+                doubted |= {who for who, each in named if who in adverts and adverts[who].digest() != each}
         new = [adverts[who] for who in sorted(doubted) if (self.attempt, who) not in self._shown]
         self._shown |= {(self.attempt, each.signer) for each in new}
         return context.pass_on([*grounds, *new], context.terms.group)
@@ -235,7 +236,7 @@ class Enroll:
         """Give up the attempt if the others find no session: some of them may think that they are suspended, too."""
         deadlines = self.context.deadlines
         proposed = self.context.statements.of(Enrollment, self.attempt).values()
-        is_joined = any(len(self._joined(each)) > self._few for each in proposed)
+        is_joined = any(len(self._joined(each)) > self._most_liars for each in proposed)
         return self._try_again() if deadlines.is_due(Wait.ENROLLMENT) and not is_joined else []
 
     # Attempts
@@ -298,8 +299,10 @@ class Enroll:
                     return context.state(Ready(context.terms.round, enrolled.id, deals))
             uploaders = statements.signed(Commitments, enrolled.id).keys() & enrolled.members
             later = {who for each, _ in self.given_up if each.attempt > enrolled.attempt for who in each.members}
-            are_enough = len(uploaders) >= self._few + (self.is_member or uploaders <= later)
-            if are_enough and self._find_began(enrolled) is not None:
+            needed = self._most_liars
+            if self.is_member or uploaders <= later:  # Then the uploads may all be a lure by liars.
+                needed += 1
+            if len(uploaders) >= needed and self._find_began(enrolled) is not None:
                 self.follow(enrolled)
                 self.is_member = True
                 self.secrets = secrets
@@ -532,7 +535,7 @@ class Enroll:
         suspended = self._suspended()
         taken = set(members) - suspended
         behind = there.difference(taken, suspended, context.suspects, self._outvoted, self._silent)
-        return len(behind) > self._few and len(taken) < threshold(len(taken | behind))
+        return len(behind) > self._most_liars and len(taken) < threshold(len(taken | behind))
 
     @property
     def _are_enough(self) -> bool:
@@ -554,7 +557,9 @@ class Enroll:
         if context.suspended.for_standstill is None:
             return unfit
         # Members that are about to advert count, or a liar could propose a session with itself before they do.
-        here = {*context.statements.signed(Advert, self.attempt), *(() if self._is_closed else self._expected)}
+        here = set(context.statements.signed(Advert, self.attempt))
+        if not self._is_closed:
+            here |= self._expected
         suspended = unfit | {context.suspended.for_standstill}
         return (
             suspended
@@ -576,6 +581,7 @@ class Enroll:
         if context.terms.max_update:
             odd = _with_another_base({who: each.base for who, each in adverts.items()})
         here = adverts.keys() - context.suspects
+        # Leave out both kinds if the sum can spare them, else one kind.
         choices = odd | for_mismatch, odd, for_mismatch
         return next((suspended for suspended in choices if context.terms.may_begin(here - suspended)), frozenset())
 
@@ -653,7 +659,7 @@ class Enroll:
         if not is_trusted or not terms.may_begin(enrollment.members):
             return False
         is_own = leader == terms.me
-        is_backed = len(self._backers(enrollment)) > self._few
+        is_backed = len(self._backers(enrollment)) > self._most_liars
         # A member that made an attempt fail could lure another one away, which would then seem to have done the same.
         has_failed = leader in self._silent if self._is_strict else self._is_left_out(leader)
         # Leading out of turn: rival sessions would split the members, so that none begins.
@@ -676,7 +682,9 @@ class Enroll:
         is_leaf = terms.center not in (None, terms.me)  # it does not see the other leaves
         if is_own or is_leaf or is_backed:
             return True
-        return (self._misses_nobody if self._is_strict else self._misses_few)(leader, enrollment, since)
+        if self._is_strict:
+            return self._misses_nobody(leader, enrollment, since)
+        return self._misses_few(leader, enrollment, since)
 
     def _misses_nobody(self, leader: int, enrollment: Enrollment, since: float) -> bool:
         """Return whether this peer, as the leader, would have left out the members that an enrollment lacks."""
@@ -686,7 +694,10 @@ class Enroll:
         if self._leaves_many_behind(enrollment.members):
             return False
         adverts = context.statements.signed(Advert, self.attempt).keys()
-        here = self._to_propose({*adverts, *enrollment.members, *(() if self._is_closed else self._expected)})
+        came = {*adverts, *enrollment.members}
+        if not self._is_closed:
+            came |= self._expected
+        here = self._to_propose(came)
         missed = here.difference(enrollment.members)
         if missed:
             # A liar that shows up late could split the members. So who came too late is given up once a member has.
@@ -695,7 +706,7 @@ class Enroll:
             return is_joined and self._gathered_at is not None and missed.isdisjoint(in_time)
         # With c > 1 the others need not follow the first one that joins. If a liar has shown them its advert, the first
         # attempt may fail for that. In later ones, there is time to get it from them.
-        is_open = self.attempt > 0 and self._few > 1 and bool(self._unheard)
+        is_open = self.attempt > 0 and self._most_liars > 1 and bool(self._unheard)
         return not is_open or deadlines.now >= max(since, self._gathered_at or since) + deadlines.stage / 2
 
     def _misses_few(self, leader: int, enrollment: Enrollment, since: float) -> bool:
@@ -728,7 +739,7 @@ class Enroll:
         backers = self._backers(enrollment)
         if terms.me not in backers or len(enrollment.members) == len(terms.group):
             return False
-        return len(backers) <= self._few + 1 and len(backers) < len(enrollment.members)
+        return len(backers) <= self._most_liars + 1 and len(backers) < len(enrollment.members)
 
     def _has_turn(self, leader: int, enrollment: Enrollment) -> bool:
         """Return whether a member may lead by now: it is the first, or those before it have had a stage each.
@@ -776,22 +787,22 @@ class Enroll:
             return  # The suspect explains the failure: some had joined a session with it before they knew.
         joined = {leader: self._joined(enrollment) for leader, enrollment in proposed.items()}
         first = max(joined, key=lambda leader: (len(joined[leader]), leader), default=None)
-        if first is None or len(joined[first]) <= self._few:
+        if first is None or len(joined[first]) <= self._most_liars:
             return
         members = set(proposed[first].members)
         blameless = self._blameless(proposed[first])
         for leader, enrollment in proposed.items():
             has_yielded = self._is_strict and leader in joined[first] | blameless
-            if len(joined[leader]) <= self._few and not members <= set(enrollment.members) and not has_yielded:
+            if len(joined[leader]) <= self._most_liars and not members <= set(enrollment.members) and not has_yielded:
                 self._outvoted.add(leader)
         session = self.context.enrolled(proposed[first]).id
         # Without a member's deal nobody gets ready, whatever else it signs.
         dealers = members if self.context.masks is None else set(self.context.statements.signed(Deal, session))
         # A late deal excuses the others: they may have given up before it came.
         overdue = self._overdue.get(session, set())
-        unready = overdue if 0 < len(overdue) <= self._few else self._unready(session, members)
+        unready = overdue if 0 < len(overdue) <= self._most_liars else self._unready(session, members)
         causes = members.difference(*joined.values()), members - dealers, unready
-        silent = {who for each in causes if len(each) <= self._few for who in each} - blameless
+        silent = {who for each in causes if len(each) <= self._most_liars for who in each} - blameless
         self._silent |= silent
         # A dishonest leader can lure a member into another session, or tell it late of this one.
         ready = self.context.statements.of(Ready, session)
@@ -805,19 +816,22 @@ class Enroll:
             return set()
         proposed = self.context.statements.of(Enrollment, self.attempt)
         blameless: set[int] = set()
-        may_excuse = self.attempt == 0 or self._few == 1  # Two liars could excuse each other in every attempt.
+        may_excuse = self.attempt == 0 or self._most_liars == 1  # Two liars could excuse each other in every attempt.
         for leader, enrollment in proposed.items():
             if enrollment != first and may_excuse:
                 blameless |= self._joined(enrollment) - {leader}
-            elif enrollment == first and len(first.members) <= min(self._few + 2, len(self.context.terms.group) - 1):
+            elif enrollment == first and len(first.members) <= min(
+                self._most_liars + 2, len(self.context.terms.group) - 1
+            ):
                 blameless.add(leader)  # It had to wait for all others; see `_may_be_refused`.
         return blameless
 
     def _unready(self, session: bytes, members: set[int]) -> set[int]:
         """Return who did not get ready for a session with the same deals as most others; nobody if no others did."""
         ready = self.context.statements.of(Ready, session)
-        (deals, count), *_ = [*Counter(each.deals for each in ready.values()).most_common(1), (b"", 0)]
-        if not self.context.terms.guards.proves_lies or count <= self._few:
+        by_deals = Counter(each.deals for each in ready.values())
+        deals, count = by_deals.most_common(1)[0] if by_deals else (b"", 0)
+        if not self.context.terms.guards.proves_lies or count <= self._most_liars:
             return set()
         return {who for who in members if who not in ready or ready[who].deals != deals}
 
