@@ -83,13 +83,13 @@ class JobStatus:
 
     Attributes:
         state: how far it is.
-        lineup: the start that counts for this member; None before there is one.
+        participants: the start that counts for this member; None before there is one.
         approved: who has approved, and has not gone back on it.
         waits_for: who has to answer, to start, to sign or to finish.
     """
 
     state: State
-    lineup: Participants | None
+    participants: Participants | None
     approved: tuple[str, ...]
     waits_for: tuple[str, ...]
 
@@ -101,7 +101,7 @@ def proposal_of(job: JobEntries) -> Propose:
     return job.proposal
 
 
-def lineups(ledger: Ledger, job: JobEntries) -> list[Participants]:
+def valid_starts(ledger: Ledger, job: JobEntries) -> list[Participants]:
     """Return the valid starts of a job. Only a proposer that lies, or whose backup was restored, writes two."""
     proposal = proposal_of(job)
     valid = []
@@ -145,19 +145,19 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     gone = refused | ends.keys()
     approvers = set(job.firsts(Approve))
     approved = tuple(name for name in proposal.invited if name in approvers and name not in gone)
-    starts = [each for each in lineups(ledger, job) if own_sign is None or each.start == own_sign.start]
-    lineup = max(starts, key=lambda each: (me in each.members, each.is_in_force), default=None)
+    starts = [each for each in valid_starts(ledger, job) if own_sign is None or each.start == own_sign.start]
+    participants = max(starts, key=lambda each: (me in each.members, each.is_in_force), default=None)
     waits_for: Iterable[str]
-    if lineup is not None and lineup.is_in_force:
-        state = _outcome(lineup, ends, me)
-        waits_for = lineup.members.keys() - ends.keys()
+    if participants is not None and participants.is_in_force:
+        state = _outcome(participants, ends, me)
+        waits_for = participants.members.keys() - ends.keys()
     elif job.first(Withdraw, job.proposer) is not None:
         state = State.WITHDRAWN
         waits_for = ()
-    elif lineup is not None:
-        out = gone & lineup.members.keys()
+    elif participants is not None:
+        out = gone & participants.members.keys()
         state = _dead_state(out, refused) if out else State.SIGNING
-        waits_for = lineup.members.keys() - lineup.signs.keys()
+        waits_for = participants.members.keys() - participants.signs.keys()
     else:
         out = gone & {*proposal.invited}
         is_dead = job.proposer in out or len(proposal.invited) - len(out) < proposal.min_members
@@ -170,7 +170,7 @@ def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
         state = State.REFUSED
     if state.is_open and has_other_key(ledger, job.version, me):
         state = State.LAPSED
-    return JobStatus(state, lineup, approved, tuple(sorted(waits_for)) if state.is_open else ())
+    return JobStatus(state, participants, approved, tuple(sorted(waits_for)) if state.is_open else ())
 
 
 def _dead_state(out: set[str], refused: set[str]) -> State:
@@ -203,14 +203,14 @@ def has_other_key(ledger: Ledger, version: str, me: str) -> bool:
     )
 
 
-def _outcome(lineup: Participants, ends: Mapping[str, End], me: str) -> State:
+def _outcome(participants: Participants, ends: Mapping[str, End], me: str) -> State:
     """Return the state of a job in force. A member outside it goes by the majority, because one may never come back."""
-    if me in lineup.members:
+    if me in participants.members:
         if me not in ends:
             return State.RUNNING
         return {"done": State.DONE, "lapsed": State.LAPSED}.get(ends[me].outcome, State.FAILED)
-    outcomes = [end.outcome for name, end in ends.items() if name in lineup.members]
-    if 2 * len(outcomes) <= len(lineup.members):
+    outcomes = [end.outcome for name, end in ends.items() if name in participants.members]
+    if 2 * len(outcomes) <= len(participants.members):
         return State.RUNNING
     return State.DONE if "done" in outcomes else State.FAILED
 
@@ -230,18 +230,18 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
     seen = standing(ledger, job, me)
     has_signed = job.first(Sign, me) is not None
     is_old = is_stale(job, me, now)
-    lineup = seen.lineup if seen.lineup is not None and me in seen.lineup.members else None
-    if lineup is not None and lineup.is_in_force:
+    participants = seen.participants if seen.participants is not None and me in seen.participants.members else None
+    if participants is not None and participants.is_in_force:
         if seen.state is State.REFUSED:
             return Duty.LEAVE
         return Duty.GIVE_UP if is_old and not has_begun else Duty.RUN
-    if not seen.state.is_open or (lineup is None and seen.lineup is not None):
+    if not seen.state.is_open or (participants is None and seen.participants is not None):
         # Others that have signed wait for this member, unless it tells them that it never will. And an approval that
         # the start has left out must end, or a second start could run a job that the member takes to be over.
-        return Duty.LAPSE if has_signed or seen.lineup is not None else None
+        return Duty.LAPSE if has_signed or seen.participants is not None else None
     if is_old:
         return Duty.LAPSE
-    if lineup is not None:
+    if participants is not None:
         return None if has_signed else Duty.SIGN
     have_all_answered = me == job.proposer and seen.waits_for == (me,)
     return Duty.START if have_all_answered and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
@@ -274,7 +274,9 @@ def open_jobs(ledger: Ledger, me: str) -> list[str]:
     for job in ledger.proposals():
         if job.first(End, me) is None and job.first(Approve, me) is not None:
             seen = standing(ledger, job, me)
-            if seen.state.is_open and (job.proposer != me if seen.lineup is None else me in seen.lineup.members):
+            if seen.state.is_open and (
+                job.proposer != me if seen.participants is None else me in seen.participants.members
+            ):
                 ids.append(job.id)
     return ids
 
@@ -353,9 +355,11 @@ def verify_budget(spent: Iterable[Mapping[str, float]], cost: Mapping[str, float
         )
 
 
-def agreed_result(job: JobEntries, lineup: Participants, me: str, colluders: int) -> tuple[End, tuple[str, ...]] | None:
+def agreed_result(
+    job: JobEntries, participants: Participants, me: str, colluders: int
+) -> tuple[End, tuple[str, ...]] | None:
     """Return the result that more than `colluders` other members name, or all of them, and who names it."""
-    others = lineup.members.keys() - {me}
+    others = participants.members.keys() - {me}
     named: dict[str, dict[str, End]] = {}
     for name, end in job.firsts(End).items():
         if name in others and end.outcome == "done" and end.result is not None:

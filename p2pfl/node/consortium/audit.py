@@ -34,7 +34,7 @@ from p2pfl.crypto.charter import charter_faults, comparison_code, is_code
 from p2pfl.crypto.keyring import Signer, verify_statement
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
-from p2pfl.gossip.consortium.rules import Participants, lineups, proof_of, proposal_of, standing
+from p2pfl.gossip.consortium.rules import Participants, proof_of, proposal_of, standing, valid_starts
 from p2pfl.node.consortium.decisions import finished_job
 from p2pfl.node.consortium.job_folder import job_charter, terms_in
 from p2pfl.node.consortium.ledger_file import LedgerFile, read_version
@@ -105,7 +105,7 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
 
 def _proof(file: LedgerFile, job: JobEntries) -> list[Entry]:
     """Return the entries of a passport. With all of them, any member could void it by breaking a rule later."""
-    participants = standing(file.ledger, job, file.me).lineup
+    participants = standing(file.ledger, job, file.me).participants
     return [] if participants is None else proof_of(job, participants)
 
 
@@ -311,7 +311,7 @@ def _check_chains(found: Audit, ledger: Ledger) -> None:
 
 
 def _broken_rules(ledger: Ledger, job: JobEntries) -> Iterator[str]:
-    what, valid = f"job {job.id[:8]}", {lineup.start: lineup for lineup in lineups(ledger, job)}
+    what, valid = f"job {job.id[:8]}", {participants.start: participants for participants in valid_starts(ledger, job)}
     known = {entry.id for entry in job.entries}
     signs = Counter(author for author, _ in {(entry.author, sign.charter) for entry, sign in job.of(Sign)})
     yield from (f"{what}: {name} has signed it {count} times" for name, count in sorted(signs.items()) if count > 1)
@@ -335,25 +335,31 @@ def _check_job(found: Audit, ledger: Ledger, passport: Passport) -> str:
     if job is None or hashlib.sha256(passport.terms.encode()).hexdigest() != proposal_of(job).files[TERMS_FILE].sha256:
         raise InvalidConfig("its terms are not those of the proposal")
     proposal, version = proposal_of(job), ledger.versions[job.version].charter
-    lineup, end = standing(ledger, job, found.sealed_by).lineup, job.first(End, found.sealed_by)
-    if lineup is None or found.sealed_by not in lineup.members or end is None or end.result is None:
+    participants, end = standing(ledger, job, found.sealed_by).participants, job.first(End, found.sealed_by)
+    if participants is None or found.sealed_by not in participants.members or end is None or end.result is None:
         raise InvalidConfig(f"{found.sealed_by} names no result of the job")
-    charter = job_charter(version, job, terms_in(passport.terms.encode()), lineup)
+    charter = job_charter(version, job, terms_in(passport.terms.encode()), participants)
     for fault in charter_faults(charter):
         raise InvalidConfig(f"the job's charter is not in force: {fault}")
-    shown = Job(job.id, proposal.kind, charter, job.proposer, len(lineup.members), proposal.continues, Path("JOB"))
+    shown = Job(
+        job.id, proposal.kind, charter, job.proposer, len(participants.members), proposal.continues, Path("JOB")
+    )
     found.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
     found.summary = kind_named(proposal.kind).summary(shown)
     found.judgment = shown.judgment()
-    found.approvals = {name: "policy" if each.policy else "person" for name, each in sorted(lineup.members.items())}
-    found.named_by = _naming(job, lineup, end.result)
-    if others := sorted(lineup.members.keys() - {*found.named_by}):
+    found.approvals = {
+        name: "policy" if each.policy else "person" for name, each in sorted(participants.members.items())
+    }
+    found.named_by = _naming(job, participants, end.result)
+    if others := sorted(participants.members.keys() - {*found.named_by}):
         found.notes.append(f"{', '.join(others)}: no such result is named in this file")
     return end.result
 
 
-def _naming(job: JobEntries, lineup: Participants, result: str) -> tuple[str, ...]:
-    return tuple(sorted({entry.author for entry, end in job.of(End) if end.result == result} & lineup.members.keys()))
+def _naming(job: JobEntries, participants: Participants, result: str) -> tuple[str, ...]:
+    return tuple(
+        sorted({entry.author for entry, end in job.of(End) if end.result == result} & participants.members.keys())
+    )
 
 
 def _check_files(found: Audit, passport: Passport, result: str, folder: Path, model: Path | None) -> None:

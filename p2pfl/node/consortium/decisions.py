@@ -172,7 +172,7 @@ def finished_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     end = job.first(End, file.me)
     if end is None or end.outcome != "done":
         seen, problem = standing(file.ledger, job, file.me), JobFolder.of(file.home, job.id).problem
-        is_in = seen.lineup is None or file.me in seen.lineup.members
+        is_in = seen.participants is None or file.me in seen.participants.members
         why = f"its state is {seen.state}" if is_in else f"{file.me} takes no part in it"
         raise InvalidConfig(f"job {job.id[:8]} has no result here: {why}{f': {problem}' if problem else ''}")
     return job_in_force(file, job)
@@ -270,7 +270,7 @@ def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
     if not seen.state.is_open or job.first(End, me) is not None:
         state = seen.state if not seen.state.is_open else State.LAPSED
         raise InvalidConfig(f"{what} takes no approval: its state is {state}; {job.proposer} can propose it again")
-    if seen.lineup is not None and me not in seen.lineup.members:
+    if seen.participants is not None and me not in seen.participants.members:
         raise InvalidConfig(f"{what} has started without {me}")
     if job.first(Sign, me) is not None:
         raise InvalidConfig(f"{what}: {me} has approved and signed it already")
@@ -352,7 +352,9 @@ def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> No
     """
     with file.locked():
         seen = standing(file.ledger, job, file.me)
-        if file.me not in proposal_of(job).invited or (seen.lineup is not None and file.me not in seen.lineup.members):
+        if file.me not in proposal_of(job).invited or (
+            seen.participants is not None and file.me not in seen.participants.members
+        ):
             raise InvalidConfig(f"job {job.id[:8]}: {file.me} takes no part in it, so there is nothing to refuse")
         if job.first(Refuse, file.me) is not None:
             return
@@ -407,8 +409,8 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         InvalidConfig: the privacy budget does not cover the job, or its members do not do.
     """
     with file.locked():
-        lineup = standing(file.ledger, job, file.me).lineup
-        if lineup is None or rules.duty(file.ledger, job, file.me, time.time()) is not Duty.SIGN:
+        participants = standing(file.ledger, job, file.me).participants
+        if participants is None or rules.duty(file.ledger, job, file.me, time.time()) is not Duty.SIGN:
             return
         own = own_job(file, job)
         kind = kind_named(own.kind)
@@ -418,7 +420,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         kind.verify_members(own)
         signed = sign_charter(own.charter, file.me, signer.identity, signer.sm2_key)
         values = {
-            "job": job.id, "start": lineup.start, "charter": signed.hash().hex(), "dataset": own.dataset.name,
+            "job": job.id, "start": participants.start, "charter": signed.hash().hex(), "dataset": own.dataset.name,
             "signature": signed.signatures[file.me], "salt": signed.salts[file.me], "cost": dict(cost),
         }  # fmt: skip
         remember_datasets(file)

@@ -59,8 +59,8 @@ def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | N
     folder, proposal = JobFolder.of(file.home, job.id), proposal_of(job)
     if name != RESULT:
         return folder.files / name if asker in proposal.invited and name in proposal.files else None
-    lineup, end = standing(file.ledger, job, file.me).lineup, job.first(End, file.me)
-    if lineup is None or asker not in lineup.members or end is None or end.outcome != "done":
+    participants, end = standing(file.ledger, job, file.me).participants, job.first(End, file.me)
+    if participants is None or asker not in participants.members or end is None or end.outcome != "done":
         return None
     shared = kind_named(proposal.kind).shared_result
     return None if shared is None else folder.path / shared

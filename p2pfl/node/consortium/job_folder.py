@@ -193,7 +193,7 @@ def terms_in(content: bytes) -> dict[str, Any]:
 
 
 def job_charter(
-    version: BaseCharter, job: JobEntries, terms: Mapping[str, Any], lineup: Participants | None
+    version: BaseCharter, job: JobEntries, terms: Mapping[str, Any], participants: Participants | None
 ) -> BaseCharter:
     """Return a job's charter with the signatures so far; before the start, a draft with all who are invited.
 
@@ -202,13 +202,15 @@ def job_charter(
     """
     proposal = proposal_of(job)
     kind = kind_named(proposal.kind)
-    members: Mapping[str, Approve | None] = dict.fromkeys(proposal.invited) if lineup is None else lineup.members
+    members: Mapping[str, Approve | None] = (
+        dict.fromkeys(proposal.invited) if participants is None else participants.members
+    )
     conditions = {name: approval.conditions for name, approval in sorted(members.items()) if approval is not None}
     charter: BaseCharter = kind.charter(charter_values(version, job.id, terms, members), job.proposer, conditions)
     # Else a policy for one kind would approve the terms of another.
     if kind.name_of(charter) != proposal.kind:
         raise InvalidConfig(f"the proposal says {proposal.kind}, but its terms are {kind.name_of(charter)}; refuse it")
-    signs = {} if lineup is None else lineup.signs
+    signs = {} if participants is None else participants.signs
     signatures = {name: sign.signature for name, sign in signs.items()}
     return charter.model_copy(update={"signatures": signatures, "salts": {name: signs[name].salt for name in signs}})
 
@@ -222,9 +224,9 @@ def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None)
     proposal, folder = proposal_of(job), folder or JobFolder.of(file.home, job.id)
     if file.me not in proposal.invited:
         raise InvalidConfig(f"{file.me} is not invited, and only the invited get a job's terms")
-    lineup = standing(file.ledger, job, file.me).lineup
-    charter = job_charter(file.ledger.versions[job.version].charter, job, folder.terms(), lineup)
-    fewest = proposal.min_members if lineup is None else len(lineup.members)
+    participants = standing(file.ledger, job, file.me).participants
+    charter = job_charter(file.ledger.versions[job.version].charter, job, folder.terms(), participants)
+    fewest = proposal.min_members if participants is None else len(participants.members)
     return Job(job.id, proposal.kind, charter, job.proposer, fewest, proposal.continues, folder.path)
 
 
@@ -279,11 +281,16 @@ def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
     found = []
     for job in file.ledger.proposals():
         seen = standing(file.ledger, job, file.me)
-        lineup = seen.lineup
+        participants = seen.participants
         # A job that never came into force here, and never will, has revealed nothing.
-        if job.id == but or lineup is None or not lineup.signs or not (lineup.is_in_force or seen.state.is_open):
+        if (
+            job.id == but
+            or participants is None
+            or not participants.signs
+            or not (participants.is_in_force or seen.state.is_open)
+        ):
             continue
-        datasets = {name: approval.dataset for name, approval in lineup.members.items()}
+        datasets = {name: approval.dataset for name, approval in participants.members.items()}
         results = Counter(end.result for name, end in job.firsts(End).items() if name in datasets and end.result)
         own = job.first(End, file.me)
         result = own.result if own is not None and own.result else max(results, key=results.__getitem__, default=None)

@@ -163,7 +163,7 @@ class JobScheduler:
         ):
             return
         duty = rules.duty(file.ledger, job, me, time.time(), has_begun=folder.has_begun)
-        is_in = me in (proposal_of(job).invited if seen.lineup is None else seen.lineup.members)
+        is_in = me in (proposal_of(job).invited if seen.participants is None else seen.participants.members)
         if is_in and (seen.state.is_open or duty is Duty.RUN) and folder.missing(proposal_of(job)):
             self._fetch(job, proposals)
         elif duty is not None:
@@ -265,9 +265,11 @@ class JobScheduler:
         elif duty is Duty.SIGN:
             decisions.sign(file, signer, job)
             JobFolder.of(file.home, job.id).note_problem("")
-        elif duty in (Duty.RUN, Duty.GIVE_UP) and seen.lineup is not None:  # who is too late may still fetch a result
+        elif (
+            duty in (Duty.RUN, Duty.GIVE_UP) and seen.participants is not None
+        ):  # who is too late may still fetch a result
             own = job_in_force(file, job)
-            runner = Runner(own, job, seen.lineup, signer, self._neighbors, partial(self._say, job))
+            runner = Runner(own, job, seen.participants, signer, self._neighbors, partial(self._say, job))
             self._runners[job.id] = runner
             self._begin(job, partial(self._run, job, own, runner))
         else:

@@ -88,7 +88,7 @@ class JobView:
 def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     """Return a job as this member sees it now."""
     me, proposal, seen = file.me, proposal_of(job), standing(file.ledger, job, file.me)
-    members = () if seen.lineup is None else tuple(sorted(seen.lineup.members))
+    members = () if seen.participants is None else tuple(sorted(seen.participants.members))
     is_in, end = me in (members or proposal.invited), job.first(End, me)
     is_done = end is not None and end.outcome == "done"
     problem, step = "", None

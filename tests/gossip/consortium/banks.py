@@ -57,11 +57,13 @@ class Bank:
     def approval(self, job):
         return Approve(job=job.id, commitment=commitment_for(job.id, SIGNERS[self.name]), dataset="loans")
 
-    def signature(self, job, lineup, **changes):
-        values = charter_values(self.ledger.versions[job.version].charter, job.id, {}, lineup.members)
+    def signature(self, job, participants, **changes):
+        values = charter_values(self.ledger.versions[job.version].charter, job.id, {}, participants.members)
         signed = sign_charter(BaseCharter.model_validate(values), self.name, SIGNERS[self.name].identity)
         values = {"charter": signed.hash().hex(), "signature": signed.signatures[self.name], "dataset": "loans"}
-        return Sign(**{"job": job.id, "start": lineup.start, "salt": signed.salts[self.name], **values, **changes})
+        return Sign(
+            **{"job": job.id, "start": participants.start, "salt": signed.salts[self.name], **values, **changes}
+        )
 
     def end(self, job, outcome="done", result="1" * 64):
         return self.write(End(job=job.id, outcome=outcome, result=result if outcome == "done" else None), job.version)

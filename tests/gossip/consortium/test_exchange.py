@@ -94,10 +94,10 @@ class Member:
             elif duty is Duty.START:
                 return [rules.start_of(ledger, job)]
             elif duty is Duty.SIGN and rules.total_epsilon([*rules.costs(ledger, me, "loans"), COST]) <= BUDGET:
-                return [bank.signature(job, seen.lineup, cost=COST)]
+                return [bank.signature(job, seen.participants, cost=COST)]
             elif duty is Duty.RUN:
-                self.world.ran.append((me, job.id, seen.lineup))
-                return [End(job=job.id, outcome="done", result=seen.lineup.signs[me].charter)]
+                self.world.ran.append((me, job.id, seen.participants))
+                return [End(job=job.id, outcome="done", result=seen.participants.signs[me].charter)]
             elif duty is not None:
                 return [End(job=job.id, outcome="lapsed" if duty is Duty.LAPSE else "left")]
         return []
@@ -111,7 +111,7 @@ class Member:
             return [Start(job=job.id, approvals=tuple(draw.sample(approvals, draw.randint(2, len(approvals)))))]
         signed = {sign.start for _, sign in job.of(Sign, LIAR)}
         unsigned = [
-            each for each in rules.lineups(bank.ledger, job) if LIAR in each.members and each.start not in signed
+            each for each in rules.valid_starts(bank.ledger, job) if LIAR in each.members and each.start not in signed
         ]
         return [bank.signature(job, each) for each in unsigned if draw.random() < 0.5]
 
@@ -155,9 +155,9 @@ def test_under_faults_all_get_every_entry_and_no_job_runs_without_approval(seed)
     world = simulate(seed)
     ledgers = {name: member.bank.ledger for name, member in world.members.items()}
     assert {frozenset(entry.id for entry in ledger.entries) for ledger in ledgers.values()} == {frozenset(world.sent)}
-    for name, job, lineup in world.ran:
-        assert all((member, job) in world.approved for member in lineup.members)
-        assert len(lineup.members) >= ledgers[name].job(job).proposal.min_members
+    for name, job, participants in world.ran:
+        assert all((member, job) in world.approved for member in participants.members)
+        assert len(participants.members) >= ledgers[name].job(job).proposal.min_members
     for name in set(NAMES) - {LIAR}:
         assert all(len({sign.start for _, sign in job.of(Sign, name)}) <= 1 for job in ledgers[name].proposals())
         assert rules.total_epsilon(rules.costs(ledgers[name], name, "loans")) <= BUDGET

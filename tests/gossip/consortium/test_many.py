@@ -51,7 +51,7 @@ class Member:
             return self.bank.approval(job)
         duty = rules.duty(ledger, job, me, 0.0)
         if duty is Duty.SIGN:
-            return self.bank.signature(job, rules.standing(ledger, job, me).lineup)
+            return self.bank.signature(job, rules.standing(ledger, job, me).participants)
         if duty is Duty.RUN:
             return End(job=job.id, outcome="done", result="1" * 64)
         return rules.start_of(ledger, job) if duty is Duty.START else None

@@ -8,7 +8,7 @@ from p2pfl.core.errors import InvalidConfig, RemoteError
 from p2pfl.core.ledger import MAX_ENTRY_BYTES, Approve, Propose, Refuse, Start, Withdraw, read_entry
 from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.entries import charter_values, verify_entry
-from p2pfl.gossip.consortium.rules import Duty, State, duty, lineups, standing
+from p2pfl.gossip.consortium.rules import Duty, State, duty, standing, valid_starts
 from tests.gossip.consortium.banks import FIRST, NAMES, SIGNERS, Bank, ledger_under, proposal, version_of
 
 LATE = rules.APPROVAL_SECONDS + 1
@@ -29,7 +29,7 @@ class Table:
 
     def sign(self, job, names, **changes):
         for bank in (bank for bank in self.banks if bank.name in names):
-            bank.write(bank.signature(job, standing(self.ledger, job, bank.name).lineup, **changes))
+            bank.write(bank.signature(job, standing(self.ledger, job, bank.name).participants, **changes))
 
     def in_force(self, names="abc", **changes):
         job = self.propose(names, min_members=2)
@@ -86,7 +86,7 @@ def test_what_is_in_force_does_not_depend_on_the_order_of_entries(table):
 def test_a_start_against_the_rules_counts_for_nobody(table, names, by):
     job = table.propose("abcd", min_members=3)
     table.start(job, names, getattr(table, by))
-    assert lineups(table.ledger, job) == []
+    assert valid_starts(table.ledger, job) == []
 
 
 def test_a_start_cannot_use_the_approval_of_another_job_or_of_somebody_uninvited(table):
@@ -95,7 +95,7 @@ def test_a_start_cannot_use_the_approval_of_another_job_or_of_somebody_uninvited
     job = table.propose("ad", invited=("a", "b"), title="another")
     table.a.write(Start(job=job.id, approvals=(table.approvals["a"], earlier)))
     table.start(job, "ad")
-    assert lineups(table.ledger, job) == []
+    assert valid_starts(table.ledger, job) == []
 
 
 def test_a_member_signs_one_of_two_starts(table):
@@ -104,10 +104,10 @@ def test_a_member_signs_one_of_two_starts(table):
     table.sign(job, "b")
     table.start(job, "ab")
     table.start(job, "abd")
-    for lineup in lineups(table.ledger, job):
-        table.a.write(table.a.signature(job, lineup))
+    for participants in valid_starts(table.ledger, job):
+        table.a.write(table.a.signature(job, participants))
     assert table.duties(job)[1] is None
-    assert sorted(standing(table.ledger, job, "b").lineup.members) == ["a", "b", "c"]
+    assert sorted(standing(table.ledger, job, "b").participants.members) == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("changes", [{"salt": "2" * 64}, {"charter": "3" * 64}], ids=["salt", "charter"])
@@ -237,13 +237,13 @@ def test_a_budget_covers_the_sum_of_epsilons_of_one_unit(spent, cost, fault):
 
 def test_a_result_is_fetched_only_if_more_members_name_it_than_collude(table):
     job = table.in_force("abcd")
-    lineup = standing(table.ledger, job, "a").lineup
+    participants = standing(table.ledger, job, "a").participants
     table.b.end(job, result="2" * 64)
     table.b.end(job, result="2" * 64)
     table.c.end(job)
-    assert rules.agreed_result(job, lineup, "a", 1) is None
+    assert rules.agreed_result(job, participants, "a", 1) is None
     table.d.end(job)
-    end, holders = rules.agreed_result(job, lineup, "a", 1)
+    end, holders = rules.agreed_result(job, participants, "a", 1)
     assert (end.result, holders) == ("1" * 64, ("c", "d"))
 
 
@@ -258,10 +258,10 @@ def test_an_entry_needs_its_authors_signature_and_may_invite_only_members(table)
     honest, stranger = table.a.entry(proposal()), Bank("e", table.ledger).entry(proposal())
     name, _, body = table.b.entry(table.b.approval(job)).line.split(b" ", 2)
     forged = read_entry(b" ".join([name, honest.line.split(b" ")[1], body]))
-    lineup = standing(table.ledger, job, "a").lineup
+    participants = standing(table.ledger, job, "a").participants
     wrong = [table.a.entry(proposal(invited=names)) for names in (("a", "e"), ("b", "c"))]
     verify_entry(honest, FIRST)
-    for entry in (stranger, forged, table.a.entry(table.a.signature(job, lineup, charter="3" * 64)), *wrong):
+    for entry in (stranger, forged, table.a.entry(table.a.signature(job, participants, charter="3" * 64)), *wrong):
         with pytest.raises(RemoteError):
             verify_entry(entry, FIRST)
 
@@ -300,4 +300,4 @@ def test_a_flood_and_contradicting_ends_give_the_same_state_in_any_order(table):
     assert [each.state for each in seen(entries)] == [State.RUNNING, State.FAILED, State.FAILED, State.FAILED]
     for seed in range(10):
         assert seen(random.Random(seed).sample(entries, len(entries))) == seen(entries)
-    assert len(rules.proof_of(job, standing(table.ledger, job, "a").lineup)) == 1 + 3 + 1 + 3 + 2
+    assert len(rules.proof_of(job, standing(table.ledger, job, "a").participants)) == 1 + 3 + 1 + 3 + 2
