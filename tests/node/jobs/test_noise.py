@@ -15,6 +15,7 @@ from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training import best_average, run
 from p2pfl.node.jobs.training.best_average import OwnBest
+from p2pfl.node.jobs.training.job import KIND
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.tables.draft import with_scales
 from tests.node.jobs.peers import Peers, found
@@ -68,6 +69,11 @@ def test_the_first_count_serves_all_starts_and_gives_the_weight(tmp_path, monkey
 
 def test_a_count_above_the_largest_allowed_is_cut_off(tmp_path):
     assert Peer.prepare(noisy(tmp_path, [500, 50, 50], weights="samples", samples_max=100)[0]).weight == WEIGHT_ONE
+
+
+def test_a_data_set_is_charged_for_the_steps_that_restarts_may_repeat(tmp_path):
+    charter = Peer.prepare(noisy(tmp_path, [50, 50, 50], rounds=3)[0]).federation.charter
+    assert KIND.cost(charter)["example"] == pytest.approx(3.0, abs=0.02)
 
 
 @pytest.mark.parametrize("masks", ["on", "off"])

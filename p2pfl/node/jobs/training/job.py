@@ -108,8 +108,9 @@ class Training(Kind[Charter]):
             budget = replace(budget, delta=min(SAFE_DELTA, budget.delta))
             cost["member"] = budget.spent(charter.rounds * budget.rho) if charter.rounds else 0.0
         if examples is not None:
-            examples = replace(examples, delta=min(SAFE_DELTA, examples.delta))
-            cost["example"] = examples.spent(charter.rounds * examples.steps)
+            # Restarts repeat steps until the job's own budget is spent. Older terms keep the cost that they had.
+            steps = examples.max_steps if charter.hides_examples else charter.rounds * examples.steps
+            cost["example"] = replace(examples, delta=min(SAFE_DELTA, examples.delta)).spent(steps)
         return cost
 
     def colluders(self, charter: Charter) -> int:
