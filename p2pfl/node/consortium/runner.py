@@ -44,15 +44,15 @@ class Runner:
         self,
         job: OwnJob[Any],
         entries: JobEntries,
-        lineup: Participants,
+        participants: Participants,
         signer: Signer,
         members: Members,
         tell: Callable[[str], None],
     ) -> None:
-        self._job, self._entries, self._lineup = job, entries, lineup
+        self._job, self._entries, self._participants = job, entries, participants
         self._signer, self._members, self._tell = signer, members, tell
         self._kind, self._folder = kind_named(job.kind), JobFolder(job.folder)
-        self._others = lineup.members.keys() - {job.member}
+        self._others = participants.members.keys() - {job.member}
         self.stopping = False
 
     async def run(self) -> End | None:
@@ -107,7 +107,9 @@ class Runner:
         """The result that this member can fetch instead of computing it, and who has it."""
         if self._kind.shared_result is None:
             return None
-        return agreed_result(self._entries, self._lineup, self._job.member, self._kind.colluders(self._job.charter))
+        return agreed_result(
+            self._entries, self._participants, self._job.member, self._kind.colluders(self._job.charter)
+        )
 
     @property
     def _is_deserted(self) -> bool:
