@@ -1,68 +1,59 @@
 """Finds cells with few rows by masked sums, without revealing how many rows any cell has.
 
+Each member can take its own rows off a total. So a cell is small if, for any member, the others have 1 to `min_rows` - 1
+rows in it. Each member tests that once as the *reader*. With x the others' count, and modulo `PRIME`:
+
+1. The others share a key. From it they draw a factor r and a secret s for each j from 1 to `min_rows` - 1.
+2. Only the reader gets u = r (x - j) and v = s u, with the j in a secret order.
+3. If x is none of the j, then no u is 0, and the reader can compute each secret as v / u. It must show the sum of the
+   secrets to open the cell.
+
 The method is our own, and no outsider has reviewed it. docs/design/studies.md says what it reveals.
 """
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
 
 PRIME = 2**31 - 1
-"""Small enough that the product of two residues fits into 64 bits."""
+"""The product of two residues fits a uint64."""
+KEY_WORDS = 4
+"""A key has the 32 bytes that `StudyMember.expand` takes."""
+MULTIPLE_BITS = 26
+"""The sum of 2^7 members (`MAX_MEMBERS`), each with up to 2^26 multiples of a prime below 2^31, still fits 64 bits."""
 
 
-def few(member: StudyMember, counts: Array, least: int | None = None) -> Sums[Array]:
-    """Return for each cell whether some member, after taking off its own rows, would be left with 1 to `least` - 1.
+class _Tests(NamedTuple):
+    """What a member holds after step 2.
 
-    For each reader, the other members share a key. From it they draw, for each j below `least` and in a secret order, a
-    factor r and a secret s. Only the reader can read u = r (x - j) and v = s u modulo `PRIME`, where x is the others'
-    count. It gets all secrets v / u exactly if no u is 0, and has to show their sum to open the cell.
+    Attributes:
+        u: r (x - j) of its own test, uint64 [cells, min_rows - 1].
+        v: s u, of the same shape.
+        others_secrets: the sum of the secrets that the other readers must show, uint64 [cells].
+    """
+
+    u: Array
+    v: Array
+    others_secrets: Array
+
+
+def small_cells(member: StudyMember, counts: Array, min_rows: int | None = None) -> Sums[Array]:
+    """Return for each cell whether some member, after taking off its own rows, is left with 1 to `min_rows` - 1.
 
     Args:
         member: this member. If it is the only one, its own counts are tested.
-        counts: this member's rows in each cell; integers of any shape.
-        least: by default `member.min_rows`.
+        counts: this member's rows in each cell; integers of any shape. The result has the same shape.
+        min_rows: by default `member.min_rows`.
     """
-    least = least or member.min_rows
-    me = member.place
-    members = member.members
-    if members == 1 or least <= 1 or not counts.size:
-        return (counts > 0) & (counts < least)
-    # Each member draws the key for the reader before it, and gives it to all members but that reader.
-    dealt = np.zeros((members, members, 4), np.uint64)
-    pads = member.random(members, 4)
-    served = (me - 1) % members
-    dealt[served, np.arange(members) != served] = member.random(4)
-    dealt[:, me] += pads  # A sum to which one member adds a pad is readable for that member only.
-    keys = (yield SumRequest("few/keys", dealt))[:, me] - pads
-
-    shape = (counts.size, least - 1)
-    tests = np.zeros((members, 2, *shape), np.uint64)
-    expected = np.zeros(counts.size, np.uint64)
-    for reader in set(range(members)) - {me}:
-        stream = member.expand(keys[reader].tobytes(), 24 * math.prod(shape))
-        factor, secret, order = np.frombuffer(stream, "<u8").reshape(3, *shape)
-        # Counts above `least` tell nothing more. Only the member that drew the key subtracts j, so that it is done
-        # once.
-        term = np.minimum(counts, least).reshape(-1, 1)
-        if reader == served:
-            term = term - (1 + order.argsort(1))
-        u = (1 + factor % (PRIME - 1)) * (term % PRIME).astype(np.uint64) % PRIME
-        # Random multiples of the prime hide how often the sum of the members' residues wraps around.
-        tests[reader] = np.stack([u, secret % PRIME * u % PRIME]) + PRIME * (member.random(2, *shape) >> 38)
-        expected += (secret % PRIME).sum(1)
-    tests[me] = member.random(2, *shape)  # a pad, so that only this member reads its own tests
-    u, v = ((yield SumRequest("few/tests", tests))[me] - tests[me]) % PRIME
-    is_open = (u != 0).all(1)
-    for bit in range(31):  # v / u is v u^(PRIME - 2).
-        if (PRIME - 2) & (1 << bit):
-            v = v * u % PRIME
-        u = u * u % PRIME
-    # For a cell that stays closed, a random number stands in place of the proof.
-    shown = yield SumRequest("few/proofs", np.where(is_open, v.sum(1), member.random(counts.size)))
-    is_small: Array = ~is_open | (shown != expected + v.sum(1))
+    min_rows = min_rows or member.min_rows
+    if member.members == 1 or min_rows <= 1 or not counts.size:
+        return (counts > 0) & (counts < min_rows)
+    keys = yield from _keys(member)
+    tests = yield from _tests(member, keys, counts.ravel(), min_rows)
+    is_small = yield from _verdicts(member, tests)
     # A cheater can make a cell open for one member only, whose counts would then be the next total. With the verdict in
     # a label, members whose verdicts differ end the study here.
     yield SumRequest(f"few/{np.packbits(is_small).tobytes().hex()}", np.zeros(1, np.int64))
@@ -70,6 +61,86 @@ def few(member: StudyMember, counts: Array, least: int | None = None) -> Sums[Ar
 
 
 def has_rows(member: StudyMember, counts: Array) -> Sums[Array]:
-    """Return for each cell whether any member has rows in it. Each learns only whether the others have."""
-    total = yield SumRequest("any", np.where(counts > 0, member.random(*counts.shape), np.uint64(0)))
+    """Return for each cell whether any member has rows in it. Each member learns only whether the others have."""
+    # A random word stands for any count above 0. A sum of ones would show how many members have rows.
+    words = np.where(counts > 0, member.random(*counts.shape), np.uint64(0))
+    total = yield SumRequest("any", words)
     return np.asarray(total != 0)
+
+
+def _served_reader(member: StudyMember) -> int:
+    """Return the place of the reader for whose test this member deals the key, and subtracts the j."""
+    return (member.place - 1) % member.members
+
+
+def _keys(member: StudyMember) -> Sums[Array]:
+    """Return the key of each other reader's test, uint64 [readers, KEY_WORDS]."""
+    pads = member.random(member.members, KEY_WORDS)
+    dealt = np.zeros((member.members, member.members, KEY_WORDS), np.uint64)  # [reader, recipient, word]
+    reader = _served_reader(member)
+    # The reader does not get the key of its own test: with r and j, it could solve u for the count.
+    is_recipient = np.arange(member.members) != reader
+    dealt[reader, is_recipient] = member.random(KEY_WORDS)
+    # A sum to which one member adds a pad is readable for that member only.
+    dealt[:, member.place] += pads
+    total = yield SumRequest("few/keys", dealt)
+    return np.asarray(total[:, member.place] - pads)
+
+
+def _tests(member: StudyMember, keys: Array, counts: Array, min_rows: int) -> Sums[_Tests]:
+    """Add this member's `counts` [cells] to the other readers' tests, and return its own test."""
+    shape = (len(counts), min_rows - 1)
+    # The cap changes no verdict. Without it, a member that cheats could read large counts, too.
+    capped = np.minimum(counts, min_rows)[:, None]
+    shares = np.zeros((member.members, 2, *shape), np.uint64)  # [reader, u or v, cell, j]
+    others_secrets = np.zeros(len(counts), np.uint64)
+    for reader in range(member.members):
+        if reader == member.place:
+            continue
+        factors, secrets, small_counts = _drawn(member, keys[reader], shape)
+        # The members' terms add up to x - j, so only one of them subtracts j.
+        term = capped - small_counts if reader == _served_reader(member) else capped
+        u = factors * (term % PRIME).astype(np.uint64) % PRIME
+        v = secrets * u % PRIME
+        # Random multiples of the prime hide how often the sum of the members' residues wraps around.
+        multiples = member.random(2, *shape) >> (64 - MULTIPLE_BITS)
+        shares[reader] = np.stack([u, v]) + PRIME * multiples
+        others_secrets += secrets.sum(1)
+    # Without this pad the others, which know r and j, could solve this member's test for the count.
+    pad = member.random(2, *shape)
+    shares[member.place] = pad
+    total = yield SumRequest("few/tests", shares)
+    u, v = (total[member.place] - pad) % PRIME
+    return _Tests(u, v, others_secrets)
+
+
+def _drawn(member: StudyMember, key: Array, shape: tuple[int, int]) -> tuple[Array, Array, Array]:
+    """Return r, s and j of one reader's test, each of this shape. All who have the key draw the same."""
+    stream = member.expand(key.tobytes(), 3 * 8 * math.prod(shape))  # three arrays of 8-byte words
+    factor_words, secret_words, order_words = np.frombuffer(stream, "<u8").reshape(3, *shape)
+    factors = 1 + factor_words % (PRIME - 1)  # Never 0, so u is 0 only if x = j.
+    secrets = secret_words % PRIME
+    # In a known order, the place of the u that is 0 would show the count.
+    small_counts = 1 + order_words.argsort(1)
+    return factors, secrets, small_counts
+
+
+def _verdicts(member: StudyMember, tests: _Tests) -> Sums[Array]:
+    """Return for each cell whether it is small for any reader."""
+    is_open_here = (tests.u != 0).all(1)
+    own_secrets = _quotients(tests.v, tests.u).sum(1)
+    # For a small cell the reader shows a random word. So the total does not tell for whom, or for how many, it is small.
+    proofs = np.where(is_open_here, own_secrets, member.random(len(is_open_here)))
+    total = yield SumRequest("few/proofs", proofs)
+    return np.asarray(~is_open_here | (total != tests.others_secrets + own_secrets))
+
+
+def _quotients(v: Array, u: Array) -> Array:
+    """Return v / u modulo `PRIME`, and 0 where u is 0. By Fermat's little theorem, that is v u^(PRIME - 2)."""
+    exponent = PRIME - 2
+    while exponent:
+        if exponent & 1:
+            v = v * u % PRIME
+        u = u * u % PRIME
+        exponent >>= 1
+    return v

@@ -5,7 +5,7 @@ import html
 import io
 import json
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from typing import Any, Literal
@@ -20,7 +20,9 @@ from p2pfl.studies.plots import Plot, Series, draw
 Cell = str | int | float | None
 HIDDEN: Literal["hidden"] = "hidden"
 """The cell of a number that too few rows stand behind."""
-ANSWER_FILE, MODEL_FILE, FORMAT = "answer.json", "model.json", "p2pfl-answer/1"
+ANSWER_FILE = "answer.json"
+MODEL_FILE = "model.json"
+FORMAT = "p2pfl-answer/1"
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,10 @@ class Table:
             space = " " * (widths[at] - cell_len(text))
             return text + space if is_left[at] else space + text
 
-        return [printable(self.title), *("  ".join(map(padded, row, range(len(row)))).rstrip() for row in rows)]
+        lines = [printable(self.title)]
+        for row in rows:
+            lines.append("  ".join(padded(text, at) for at, text in enumerate(row)).rstrip())
+        return lines
 
     def to_csv(self) -> str:
         """Return the table with all digits. An apostrophe goes before text that a spreadsheet would execute."""
@@ -83,11 +88,22 @@ class Table:
 
     def _repr_html_(self) -> str:
         def row(tag: str, cells: Iterable[str]) -> str:
-            return f"<tr>{''.join(f'<{tag}>{html.escape(cell)}</{tag}>' for cell in cells)}</tr>"
+            tagged = "".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in cells)
+            return f"<tr>{tagged}</tr>"
 
         head = f"<caption>{html.escape(self.title)}</caption><thead>{row('th', self.columns)}</thead>"
         body = "".join(row("td", cells) for cells in self.texts())
         return f'<table style="white-space: pre">{head}<tbody>{body}</tbody></table>'
+
+
+def table_of_columns(name: str, title: str, columns: Mapping[str, Any]) -> Table:
+    """Return a table, given the cells of each column by its heading."""
+    return Table(name, title, list(columns), list(zip(*columns.values(), strict=True)))
+
+
+def table_of_figures(name: str, title: str, figures: Mapping[str, Any]) -> Table:
+    """Return a table with one row, given each cell by its heading."""
+    return Table(name, title, list(figures), [list(figures.values())])
 
 
 @dataclass(frozen=True, repr=False)
@@ -97,7 +113,7 @@ class Answer:
     Attributes:
         notes: what a reader must know to read the tables, a line each.
         models: the content of each model's file, by the file's name.
-        title: says what was asked.
+        title: the question.
         members: whose rows it is about.
         sums: how many masked sums it took.
         chain: the hash over all of them, which is the same at all members; empty in a rehearsal.
@@ -137,24 +153,34 @@ class Answer:
         """
         try:
             if values["format"] == FORMAT:
-                plots = [Plot(**each | {"series": [Series(**s) for s in each["series"]]}) for each in values["plots"]]
-                parts = values | {"tables": [Table(**each) for each in values["tables"]], "plots": plots}
-                return cls(**{key: value for key, value in parts.items() if key != "format"})
+                parts = {key: value for key, value in values.items() if key != "format"}
+                parts["tables"] = [Table(**table) for table in values["tables"]]
+                parts["plots"] = [_plot_of(plot) for plot in values["plots"]]
+                return cls(**parts)
         except (KeyError, TypeError):
             pass
         raise InvalidConfig(f"{ANSWER_FILE}: is damaged, or from a later release; run the study again")
 
     def files(self, *, plots: bool = True) -> Iterator[tuple[str, bytes]]:
         """Yield the name and content of each file, the JSON last. Plots need the extra `report`."""
-        yield from ((f"{table.name}.csv", table.to_csv().encode("utf-8-sig")) for table in self.tables)
-        yield from ((name, json.dumps(model, allow_nan=False).encode()) for name, model in self.models.items())
-        yield from ((f"{plot.name}.png", draw(plot, "png")) for plot in self.plots if plots and find_spec("matplotlib"))
+        for table in self.tables:
+            yield f"{table.name}.csv", table.to_csv().encode("utf-8-sig")
+        for name, model in self.models.items():
+            yield name, json.dumps(model, allow_nan=False).encode()
+        if plots and find_spec("matplotlib"):
+            for plot in self.plots:
+                yield f"{plot.name}.png", draw(plot, "png")
         yield ANSWER_FILE, json.dumps(self.to_json(), indent=1, allow_nan=False).encode()
 
     def lines(self) -> list[str]:
         """Return the answer for a terminal."""
-        tables = [line for table in self.tables if table.is_shown for line in ("", *table.lines())]
-        return [printable(self.title), *tables, *[""] * bool(self.notes), *(f"- {printable(n)}" for n in self.notes)]
+        lines = [printable(self.title)]
+        for table in self.tables:
+            if table.is_shown:
+                lines += ["", *table.lines()]
+        if self.notes:
+            lines += ["", *(f"- {printable(note)}" for note in self.notes)]
+        return lines
 
     def __repr__(self) -> str:
         """Return the answer as in a terminal."""
@@ -168,22 +194,34 @@ class Answer:
         return "".join([f"<h4>{html.escape(self.title)}</h4>", *tables, "<ul>", *notes, "</ul>", *plots])
 
 
+def _plot_of(values: Any) -> Plot:
+    series = [Series(**each) for each in values["series"]]
+    return Plot(**values | {"series": series})
+
+
 def _cell(value: Any) -> Cell:
+    """Return a value as a plain Python one, and None for a number that is not finite."""
     plain = value.item() if isinstance(value, np.generic) else value
     return None if isinstance(plain, float) and not math.isfinite(plain) else plain
 
 
 def _safe(cell: Cell) -> Cell:
-    return f"'{cell}" if isinstance(cell, str) and cell.lstrip(" ").startswith(tuple("=+-@\t\r\0")) else cell
+    """Return a cell that no spreadsheet takes for a formula."""
+    if isinstance(cell, str) and cell.lstrip(" ").startswith(tuple("=+-@\t\r\0")):
+        return f"'{cell}"
+    return cell
 
 
 def number_text(cell: Cell) -> str:
     """Return a cell for people: a number has four significant digits, and all before its point."""
     if cell is None or isinstance(cell, str):
         return cell or ""
-    return f"{cell:,.0f}" if isinstance(cell, int) or 999.95 <= abs(cell) < 1e15 else f"{cell:#.4g}"
+    # From 999.95 on, four digits round to a whole number. From 1e15 on, a float's last digits mean nothing.
+    if isinstance(cell, int) or 999.95 <= abs(cell) < 1e15:
+        return f"{cell:,.0f}"
+    return f"{cell:#.4g}"
 
 
 def shown(count: int) -> Cell:
-    """Return the cell for a count that is -1 if it is hidden."""
+    """Return the cell for a pooled count, which is negative if it is hidden."""
     return HIDDEN if count < 0 else int(count)

@@ -7,19 +7,19 @@ rows, and each measures on them the model that it has trained alone.
 import numpy as np
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
-from p2pfl.crypto.small_cells import few
+from p2pfl.crypto.small_cells import small_cells
 
 ROWS, SEED = 4000, 0
 """Of the made-up rows. Auditors draw them again, so neither may change."""
 
 
-def pooled_products(seat: StudyMember, inputs: Array, targets: Array, classes: int) -> Sums[Array]:
+def pooled_products(member: StudyMember, inputs: Array, targets: Array, classes: int) -> Sums[Array]:
     """Return the sums of products over all members' rows, float64 [width, width]; 0 where few rows stand behind one.
 
     A row is a flag for each class and then its inputs. Without classes it is a 1, its inputs, and its target.
 
     Args:
-        seat: this member's.
+        member: this member.
         inputs: [rows, inputs].
         targets: [rows]; numbers, or the places of classes.
         classes: how many there are; 0 for a number.
@@ -27,31 +27,50 @@ def pooled_products(seat: StudyMember, inputs: Array, targets: Array, classes: i
     Raises:
         NoAnswer: too few rows are held out.
     """
-    flags = np.eye(classes)[targets] if classes else np.ones((len(targets), 1))
-    is_rare = yield from few(seat, flags.sum(0).astype(np.int64))
+    if classes:
+        flags = np.eye(classes)[targets]
+        rows = np.column_stack([flags, inputs])
+    else:
+        flags = np.ones((len(targets), 1))
+        rows = np.column_stack([flags, inputs, targets])
+    is_rare = yield from small_cells(member, flags.sum(0).astype(np.int64))
     # Rows of a rare class enter no sum: the other classes' sums could be taken off the total.
-    rows = np.column_stack([flags, inputs, *[targets] * (not classes)])[~flags[:, is_rare].any(1)]
-    upper, filled = np.triu_indices(rows.shape[1]), (rows != 0).astype(float)
-    is_small = yield from few(seat, (filled.T @ filled)[upper].astype(np.int64))
-    products = np.zeros((rows.shape[1],) * 2)
-    products[upper] = products.T[upper] = yield SumRequest("products", (rows.T @ rows)[upper] * ~is_small)
-    if np.count_nonzero(products.diagonal()[: flags.shape[1]]) < (2 if classes else 1):
-        raise NoAnswer("the members hold out too few rows" + " of all classes but one" * bool(classes))
+    rows = rows[~flags[:, is_rare].any(1)]
+
+    width = rows.shape[1]
+    upper = np.triu_indices(width)
+    # A product that is 0 in all but a few rows would be about these rows.
+    is_nonzero = (rows != 0).astype(float)
+    is_small = yield from small_cells(member, (is_nonzero.T @ is_nonzero)[upper].astype(np.int64))
+    totals = yield SumRequest("products", (rows.T @ rows)[upper] * ~is_small)
+    products = np.zeros((width, width))
+    products[upper] = totals
+    products.T[upper] = totals
+
+    filled_classes = np.count_nonzero(products.diagonal()[: flags.shape[1]])
+    if classes and filled_classes < 2:
+        raise NoAnswer("the members hold out too few rows of all classes but one")
+    if not filled_classes:
+        raise NoAnswer("the members hold out too few rows")
     return products
 
 
 def made_up_rows(products: Array, classes: int) -> tuple[Array, Array]:
     """Return inputs, float32 [ROWS, inputs], and targets: normal, with the classes' means and common covariance."""
-    first = max(classes, 1)
-    counts, sums = products.diagonal()[:first].clip(0), products[:first, first:]
+    flags = max(classes, 1)
+    counts = products.diagonal()[:flags].clip(0)
+    sums = products[:flags, flags:]
     means = sums / counts.clip(1)[:, None]
-    values, vectors = np.linalg.eigh((products[first:, first:] - sums.T @ means) / counts.sum())
+    covariance = (products[flags:, flags:] - sums.T @ means) / counts.sum()
+    eigenvalues, eigenvectors = np.linalg.eigh(covariance)
     # The symmetric root is unique. Eigenvectors are not, and differ between processors.
-    root = (vectors * np.sqrt(values.clip(0))) @ vectors.T
-    labels = np.repeat(np.arange(first), np.ceil(ROWS * counts / counts.sum()).astype(int))
+    root = (eigenvectors * np.sqrt(eigenvalues.clip(0))) @ eigenvectors.T
+    labels = np.repeat(np.arange(flags), np.ceil(ROWS * counts / counts.sum()).astype(int))
     noise = np.random.RandomState(SEED).standard_normal((len(labels), len(root)))  # frozen for all versions (NEP 19)
     rows = means[labels] + noise @ root
-    return (rows.astype(np.float32), labels) if classes else (rows[:, :-1].astype(np.float32), rows[:, -1])
+    if classes:
+        return rows.astype(np.float32), labels
+    return rows[:, :-1].astype(np.float32), rows[:, -1]
 
 
 def above_chance(outputs: Array, targets: Array) -> float:
@@ -67,6 +86,12 @@ def above_chance(outputs: Array, targets: Array) -> float:
         return 1 - float(((outputs - targets) ** 2).mean() / targets.var()) if targets.var() else 0.0
     if outputs.shape[1] > 2:
         return float((outputs.argmax(1) == targets).mean() - np.bincount(targets).max() / len(targets))
-    ties = np.unique(outputs[:, 1] - outputs[:, 0], return_inverse=True)[1]
-    no, yes = (np.bincount(ties, weights) / weights.sum() for weights in (1 - targets, targets))
-    return float(yes @ (no.cumsum() - no / 2)) - 0.5
+    return _auc(outputs[:, 1] - outputs[:, 0], targets) - 0.5
+
+
+def _auc(scores: Array, labels: Array) -> float:
+    """Return the chance that a row with the label 1 has a higher score than one with 0. A tie counts half."""
+    _, tie_of_row = np.unique(scores, return_inverse=True)
+    negatives = np.bincount(tie_of_row, 1 - labels) / (1 - labels).sum()
+    positives = np.bincount(tie_of_row, labels) / labels.sum()
+    return float(positives @ (negatives.cumsum() - negatives / 2))

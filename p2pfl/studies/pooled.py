@@ -1,6 +1,7 @@
-"""Counts, quantiles, means and ranks over all members' rows, under the rules on small cells.
+"""Quantiles, ranks, means and variances over all members' rows, under the rules on small cells.
 
-Each function takes many samples at once, because a sum costs a network delay whatever its length.
+A sample is this member's values of one number, float64 [rows], without missing ones. Each function takes many samples at
+once, because a sum costs a network delay whatever its length.
 """
 
 from collections.abc import Sequence
@@ -9,150 +10,120 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
-from p2pfl.crypto.small_cells import few, has_rows
+from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.boosting.bins import cut_ranks, cuts_from
+from p2pfl.studies.disclosure import counts_shown, without_extremes
+from p2pfl.studies.sums import add_up, joined, split_like, sums_by, total_of
 
 MAX_RANK_BINS = 1024
+"""Bounds the sums of a search. With so many equal bins, a rank is off by less than a thousandth of the rows."""
 
 
-def split_like(total: Array, parts: Sequence[Array]) -> list[Array]:
-    """Return the pieces of a flat array in the shapes of `parts`."""
-    pieces = np.split(total, np.cumsum([part.size for part in parts], dtype=int))
-    return [piece.reshape(part.shape) for piece, part in zip(pieces, parts, strict=False)]
+def order_statistics(samples: Sequence[Array], ranks: Sequence[Array], bits: int = 64) -> Sums[list[Array]]:
+    """Return for each sample the values that have these pooled ranks, counted from 0.
 
+    All are found at once by bisection, with one sum for each bit of a float. The totals say how many rows lie below
+    each value that is tried, so they show extreme rows unless the samples are `without_extremes`.
 
-def joined(parts: Sequence[Array], kind: type = np.int64) -> Array:
-    """Return arrays as one flat array."""
-    return np.concatenate([np.zeros(0, kind), *(part.ravel().astype(kind) for part in parts)])
-
-
-def add_up(label: str, *parts: Any, kind: type = float) -> Sums[list[Array]]:
-    """Add up several arrays in one sum, as reals or with `kind=np.int64` as counts."""
-    arrays = [np.asarray(part) for part in parts]
-    return split_like((yield SumRequest(label, joined(arrays, kind))), arrays)
-
-
-def counts_shown(seat: StudyMember, counts: Array) -> Sums[Array]:
-    """Return pooled counts, with -1 for small ones. These never enter a sum."""
-    is_hidden = yield from few(seat, counts)
-    return np.where(is_hidden, -1, (yield SumRequest("counts", counts * ~is_hidden)))
-
-
-def few_differ(seat: StudyMember, samples: Sequence[Array]) -> Sums[Array]:
-    """Return for each sample whether it has few rows, or few that differ from the others. No value enters a sum."""
-
-    def counts(sample: Array) -> list[Any]:
-        # If few differ, the median of the first values is the usual one. A flag's usual value may depend on the member.
-        first, flags = np.sort(sample[: 2 * seat.min_rows]), [np.count_nonzero(sample != each) for each in (0, 1)]
-        if sum(flags) == len(sample):  # Its rows still count if they are many: the column may be no flag elsewhere.
-            return [len(sample), *flags, min(flags) * (min(flags) >= seat.min_rows)]
-        return [len(sample), *flags, np.count_nonzero(sample != first[len(first) // 2])]
-
-    return np.asarray((yield from few(seat, np.array([*map(counts, samples)], np.int64).reshape(-1, 4))).any(1))
-
-
-def parts_hidden(seat: StudyMember, wholes: Sequence[Array], closed: Sequence[Array]) -> Sums[list[Array]]:
-    """Return which parts of wholes to hide if their totals are known. `closed` parts are hidden, and not tested.
-
-    The total gives away what is hidden together. So further parts are hidden until that is not small.
+    Args:
+        samples: this member's.
+        ranks: for each sample, integers of any shape. Its result has the same shape.
+        bits: 64, or 32 to round all values to float32.
     """
-    is_closed = joined(closed, bool)
-    hidden = split_like(is_closed | (yield from few(seat, joined(wholes) * ~is_closed)), wholes)
-    filled = split_like((yield from has_rows(seat, joined(wholes) * ~is_closed)), wholes)
-    while True:
-        together = np.array([own[each].sum() for own, each in zip(wholes, hidden, strict=True)], np.int64)
-        is_short = yield from few(seat, together)
-        more = [(at, np.flatnonzero(filled[at] & ~hidden[at])) for at in np.flatnonzero(is_short)]
-        if not (more := [(at, places) for at, places in more if len(places)]):
-            return hidden
-        for at, places in more:
-            hidden[at][places[np.searchsorted(places, hidden[at].argmax()) % len(places)]] = True
-
-
-def sums_by(groups: Array, values: Array) -> Array:
-    """Return the sums of `values` [cells, ...] for each group; `groups` [cells] numbers them from 0."""
-    sums = np.zeros((groups.max(initial=-1) + 1, *values.shape[1:]), values.dtype)
-    np.add.at(sums, groups, values)
-    return sums
-
-
-def merge_until_enough(seat: StudyMember, tables: Sequence[Array]) -> Sums[list[Array]]:
-    """Join neighbors among the ordered cells of each table, int64 [cells, classes], and return each cell's group.
-
-    No group is small, unless it is the only one. Cells are first joined by their rows alone: a cell that is small in
-    one class and empty in the other would show the class of its rows.
-    """
-    groups = [np.arange(len(table)) for table in tables]
-    for own in ([table.sum(1, keepdims=True) for table in tables], tables):
-        waiting = [at for at, table in enumerate(tables) if own is not tables or table.shape[1] > 1]
-        while waiting := [at for at in waiting if groups[at].any()]:
-            counts = [sums_by(groups[at], own[at]) for at in waiting]
-            verdicts = split_like((yield from few(seat, joined(counts))), counts)
-            for at, verdict in zip(waiting, verdicts, strict=True):
-                begins = np.ones(len(verdict), bool)
-                for cell in np.flatnonzero(verdict.any(1)).tolist():
-                    if begins[cell]:  # A cell that has just got a neighbor is tested again first.
-                        begins[min(cell + 1, len(begins) - 1)] = False
-                groups[at] = (np.cumsum(begins) - 1)[groups[at]]
-            waiting = [at for at, verdict in zip(waiting, verdicts, strict=True) if verdict.any()]
-    return groups
-
-
-def without_extremes(seat: StudyMember, values: Array) -> Array:
-    """Return a member's values in order, with the `min_rows` - 1 outermost at each end set to the next one.
-
-    Otherwise the totals of `at_ranks` would show single extreme rows. With too few values, all become their median.
-    """
-    ordered = np.sort(values)
-    if seat.members == 1 or not len(ordered):
-        return ordered
-    if len(ordered) < 2 * seat.min_rows:
-        return np.full_like(ordered, ordered[(len(ordered) - 1) // 2])
-    return np.asarray(ordered.clip(ordered[seat.min_rows - 1], ordered[-seat.min_rows]))
-
-
-def at_ranks(samples: Sequence[Array], ranks: Sequence[Array], bits: int = 64) -> Sums[list[Array]]:
-    """Return the values that have these pooled ranks, counted from 0, by one sum for each bit of a float."""
-    whole, real, top = np.dtype(f"u{bits // 8}"), np.dtype(f"f{bits // 8}"), 1 << bits - 1
-    raws = ((sample.astype(real) + 0).view(whole) for sample in samples)
-    keys = [np.sort(np.where(raw >= top, ~raw, raw | top)) for raw in raws]  # In the order of the floats.
-    wanted = joined(ranks)
-    found, ends = np.zeros(len(wanted), whole), np.cumsum([each.size for each in ranks]).tolist()
+    own_keys = [np.sort(_sortable_keys(sample, bits)) for sample in samples]
+    wanted_ranks = joined(ranks)
+    ends = np.cumsum([each.size for each in ranks]).tolist()
+    spans = [slice(begin, end) for begin, end in zip([0, *ends], ends, strict=False)]
+    keys = np.zeros(len(wanted_ranks), f"u{bits // 8}")
     for bit in reversed(range(bits)):
-        tried = found | (1 << bit)
-        own = [each.searchsorted(tried[begin:end]) for each, begin, end in zip(keys, [0, *ends], ends, strict=False)]
-        found = np.where((yield SumRequest("ranks", joined(own))) <= wanted, tried, found)
-    return split_like(np.where(found >= top, found ^ top, ~found).view(real), ranks)
+        tried = keys | (1 << bit)
+        own_below = [own.searchsorted(tried[span]) for own, span in zip(own_keys, spans, strict=True)]
+        below = yield SumRequest("ranks", joined(own_below))
+        keys = np.where(below <= wanted_ranks, tried, keys)
+    return split_like(_floats_of(keys, bits), ranks)
 
 
-def quantile_cuts(seat: StudyMember, samples: Sequence[Array], rows: Array, bins: Any) -> Sums[list[Array]]:
-    """Return cuts for at most `bins` bins of about equal size, for samples of so many pooled `rows`."""
-    seat.tell("finds quantiles", 0, 0)
-    sizes = np.broadcast_to(bins, len(samples))
-    ranks = [cut_ranks(np.array([n]), size)[0][: size * (n > 0)] for n, size in zip(rows, sizes, strict=True)]
-    return [*map(cuts_from, (yield from at_ranks([without_extremes(seat, each) for each in samples], ranks)))]
+def _sortable_keys(values: Array, bits: int) -> Array:
+    """Return unsigned integers in the order of the floats: a negative float has all bits flipped, another its sign."""
+    floats = values.astype(f"f{bits // 8}") + 0  # Adding 0 turns -0.0 into 0.0.
+    words = floats.view(f"u{bits // 8}")
+    sign = 1 << (bits - 1)
+    return np.where(words >= sign, ~words, words | sign)
 
 
-def twice_ranks(seat: StudyMember, samples: Sequence[Array], rows: Array) -> Sums[list[tuple[Array, Array]]]:
-    """Return for each sample twice the pooled rank of each own row, and the pooled sizes of the ties.
+def _floats_of(keys: Array, bits: int) -> Array:
+    """Return the floats that have these `_sortable_keys`."""
+    sign = 1 << (bits - 1)
+    return np.where(keys >= sign, keys ^ sign, ~keys).view(f"f{bits // 8}")
 
-    Rows tie if they share a bin of about 2 `min_rows` rows. The histogram of these bins holds no labels. Bins below
-    `min_rows` join a neighbor: a sum of ranks would show the label of the only row with the worst grade.
+
+def quantile_cuts(member: StudyMember, samples: Sequence[Array], rows: Array, bins: Any) -> Sums[list[Array]]:
+    """Return for each sample the ascending cuts between bins of about equal size.
+
+    Args:
+        member: this member.
+        samples: its samples.
+        rows: the pooled size of each sample. One that is empty or hidden gets no cut.
+        bins: the most bins; one number, or one for each sample.
     """
-    cuts = yield from quantile_cuts(seat, samples, rows, np.clip(rows // (2 * seat.min_rows), 2, MAX_RANK_BINS))
-    slots = [each.searchsorted(sample, "right") for each, sample in zip(cuts, samples, strict=True)]
-    own = [np.bincount(slot, minlength=len(each) + 1) for slot, each in zip(slots, cuts, strict=True)]
-    found = []
-    for sizes, slot in zip((yield from add_up("ties", *own, kind=np.int64)), slots, strict=True):
-        # Not by `few`: beside a large member, that would tie whole grades, and change the result.
-        group = ((sizes >= seat.min_rows).cumsum() - 1).clip(0)
-        ties = sums_by(group, sizes)
-        found.append(((2 * ties.cumsum() - ties + 1)[group[slot]], ties))
-    return found
+    member.tell("finds quantiles", 0, 0)
+    ranks = []
+    for size, most_bins in zip(rows, np.broadcast_to(bins, len(samples)), strict=True):
+        if size > 0:
+            ranks.append(cut_ranks(np.array([size]), most_bins)[0])
+        else:
+            ranks.append(np.zeros(0, np.int64))
+    quantiles = yield from order_statistics([without_extremes(member, sample) for sample in samples], ranks)
+    return [cuts_from(each) for each in quantiles]
+
+
+class Ranks(NamedTuple):
+    """The pooled ranks of a sample, counted from 1. Rows that tie have their mean rank.
+
+    Attributes:
+        doubled: twice the rank of each own row, so that it is an integer; int64 [rows].
+        ties: the pooled size of each group of tied rows, in ascending order of their values.
+    """
+
+    doubled: Array
+    ties: Array
+
+
+def doubled_midranks(ties: Array) -> Array:
+    """Return twice the mean rank in each group of tied rows, given the groups' sizes in ascending order of value."""
+    return np.asarray(2 * ties.cumsum() - ties + 1)
+
+
+def pooled_ranks(member: StudyMember, samples: Sequence[Array], rows: Array) -> Sums[list[Ranks]]:
+    """Return the ranks of samples with so many pooled `rows`. Rows tie if they share a bin of about 2 `min_rows` rows.
+
+    Exact ranks would need every row's value. The histogram of the bins is summed without labels.
+    """
+    # Twice min_rows leaves most bins large enough although they are uneven. A ranking needs at least 2 bins.
+    bins = np.clip(rows // (2 * member.min_rows), 2, MAX_RANK_BINS)
+    all_cuts = yield from quantile_cuts(member, samples, rows, bins)
+    row_bins = [cuts.searchsorted(sample, "right") for cuts, sample in zip(all_cuts, samples, strict=True)]
+    own_sizes = [np.bincount(own, minlength=len(cuts) + 1) for own, cuts in zip(row_bins, all_cuts, strict=True)]
+    pooled_sizes = yield from add_up("ties", *own_sizes, kind=np.int64)
+    ranks = []
+    for sizes, bin_of_row in zip(pooled_sizes, row_bins, strict=True):
+        # A bin below min_rows joins a neighbor: a sum of ranks would show the label of the only row with the worst
+        # grade. The pooled size decides. Beside a large member, `small_cells` would tie whole grades.
+        tie_of_bin = ((sizes >= member.min_rows).cumsum() - 1).clip(0)
+        ties = sums_by(tie_of_bin, sizes)
+        ranks.append(Ranks(doubled_midranks(ties)[tie_of_bin[bin_of_row]], ties))
+    return ranks
 
 
 class Moments(NamedTuple):
-    """Of each sample: its count, -1 if hidden; mean, variance and quantiles [samples, shares], NaN if hidden."""
+    """The pooled description of samples. A number that is hidden, or does not exist, is NaN.
+
+    Attributes:
+        rows: int64 [samples]; `HIDDEN_COUNT` if hidden.
+        mean: [samples].
+        variance: [samples], with rows - 1 in the denominator.
+        quantiles: [samples, shares].
+    """
 
     rows: Array
     mean: Array
@@ -161,32 +132,64 @@ class Moments(NamedTuple):
 
 
 def moments(
-    seat: StudyMember, samples: Sequence[Array], shares: Sequence[float] = (), closed: Any = False
+    member: StudyMember, samples: Sequence[Array], shares: Sequence[float] = (), closed: Any = False
 ) -> Sums[Moments]:
-    """Describe samples without missing values. Quantiles are interpolated as in pandas and R.
+    """Return the pooled count, mean, variance and quantiles of each sample.
 
-    The means and variances of `closed` samples are hidden, and not tested.
+    Args:
+        member: this member.
+        samples: its samples.
+        shares: of the quantiles, between 0 and 1. They are interpolated as in pandas, and by default in R (type 7).
+        closed: whether mean and variance are hidden in any case, and not tested; one flag, or one for each sample.
     """
     is_open = ~np.broadcast_to(np.asarray(closed, bool), len(samples))
-    counts = yield from counts_shown(seat, np.array([len(each) for each in samples], np.int64))
-    samples, rows = [each[: len(each) * (n > 0)] for each, n in zip(samples, counts, strict=True)], counts.clip(1)
-    seat.tell("finds quantiles", 0, 0)
-    position = (rows[:, None] - 1) * np.array(shares)
-    low, high, middle = np.floor(position).astype(int), np.ceil(position).astype(int), rows[:, None] // 2
-    is_shown = (low >= seat.min_rows - 1) & (high <= counts[:, None] - seat.min_rows)
-    ranks = np.c_[middle, np.where(np.tile(is_shown, 2), np.c_[low, high], middle)]
-    found = np.array((yield from at_ranks([without_extremes(seat, each) for each in samples], [*ranks])))
-    found = found.reshape(ranks.shape)
-    below, above = np.split(found[:, 1:], 2, axis=1)
+    counts = yield from counts_shown(member, np.array([len(sample) for sample in samples], np.int64))
+    # The values of a sample whose count is hidden enter no sum: they are those of a few rows.
+    samples = emptied_unless(counts > 0, samples)
+    medians, quantiles = yield from _medians_and_quantiles(member, samples, counts, shares)
+
     # If nearly all rows have one value, the mean would show the few others: the one patient with a rare diagnosis.
-    differing = [(each != median).sum() for each, median in zip(samples, found[:, 0], strict=True)]
-    has_mean = ~(yield from few(seat, np.array(differing, np.int64) * is_open)) & (counts > 0) & is_open
-    samples = [each[: len(each) * known] for each, known in zip(samples, has_mean, strict=True)]
-    centers = np.where(has_mean, found[:, 0], 0.0)  # From the median, a constant sample has a variance of exactly 0.
-    samples = [each - center for each, center in zip(samples, centers, strict=True)]
-    mean = (yield from add_up("means", [each.sum() for each in samples]))[0] / rows
-    (squares,) = yield from add_up("squares", [((s - m) ** 2).sum() for s, m in zip(samples, mean, strict=True)])
-    with np.errstate(all="ignore"):
-        quantiles = np.where(is_shown, below + (above - below) * (position - low), np.nan)
-        variance = np.where(has_mean, squares / (rows - 1), np.nan)
-    return Moments(counts, np.where(has_mean, centers + mean, np.nan), variance, quantiles)
+    differing = np.array([(sample != median).sum() for sample, median in zip(samples, medians, strict=True)], np.int64)
+    few_differ = yield from small_cells(member, np.where(is_open, differing, 0))
+    has_mean = is_open & (counts > 0) & ~few_differ
+    samples = emptied_unless(has_mean, samples)
+    means, variances = yield from _means_and_variances(samples, counts.clip(1), np.where(has_mean, medians, 0.0))
+    return Moments(counts, np.where(has_mean, means, np.nan), np.where(has_mean, variances, np.nan), quantiles)
+
+
+def emptied_unless(is_kept: Array, samples: Sequence[Array]) -> list[Array]:
+    """Return the samples, with an empty one in the place of each that is not kept."""
+    return [sample if keep else sample[:0] for sample, keep in zip(samples, is_kept, strict=True)]
+
+
+def _medians_and_quantiles(
+    member: StudyMember, samples: Sequence[Array], counts: Array, shares: Sequence[float]
+) -> Sums[tuple[Array, Array]]:
+    """Return the upper medians [samples], and the quantiles [samples, shares] with NaN for hidden ones."""
+    member.tell("finds quantiles", 0, 0)
+    rows = counts.clip(1)[:, None]
+    position = (rows - 1) * np.array(shares)
+    lower_rank = np.floor(position).astype(int)
+    upper_rank = np.ceil(position).astype(int)
+    middle_rank = rows // 2
+    # A quantile near an end would be the value of one of the few most extreme rows. The search for it would show that
+    # value too, so the median is searched in its place.
+    is_shown = (lower_rank >= member.min_rows - 1) & (upper_rank <= counts[:, None] - member.min_rows)
+    ranks = np.c_[middle_rank, np.where(is_shown, lower_rank, middle_rank), np.where(is_shown, upper_rank, middle_rank)]
+    searched = yield from order_statistics([without_extremes(member, sample) for sample in samples], list(ranks))
+    values = np.array(searched).reshape(ranks.shape)
+    lower, upper = np.split(values[:, 1:], 2, axis=1)
+    with np.errstate(all="ignore"):  # The search in an empty sample ends at NaN.
+        quantiles = lower + (upper - lower) * (position - lower_rank)
+    return values[:, 0], np.where(is_shown, quantiles, np.nan)
+
+
+def _means_and_variances(samples: Sequence[Array], rows: Array, centers: Array) -> Sums[tuple[Array, Array]]:
+    """Return means and variances in two passes. With its median as center, a constant has a variance of exactly 0."""
+    centered = [sample - center for sample, center in zip(samples, centers, strict=True)]
+    totals = yield from total_of("means", [sample.sum() for sample in centered])
+    means = totals / rows
+    own_squares = [((sample - mean) ** 2).sum() for sample, mean in zip(centered, means, strict=True)]
+    squares = yield from total_of("squares", own_squares)
+    with np.errstate(all="ignore"):  # One row has no variance.
+        return centers + means, squares / (rows - 1)

@@ -1,8 +1,7 @@
-"""What all studies have in common: their terms, the check of a member's own rows, filters and groups."""
+"""What all studies have in common: their terms, the check of a member's own rows, and the course of a run."""
 
-import itertools
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, ClassVar, NamedTuple, Self
 
@@ -14,13 +13,17 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.study import MAX_MEMBERS, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
-from p2pfl.crypto.small_cells import few, has_rows
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.formula import matches, parse_filter
-from p2pfl.studies.pooled import counts_shown, few_differ, joined, split_like
+from p2pfl.studies.answer import Answer
+from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
+from p2pfl.studies.filters import matches, parse_filter
+from p2pfl.studies.groups import large_groups, side_by_side, without_rare_levels, without_rare_numbers
 from p2pfl.studies.rows import Rows, count, take, verify_size
 
-MAX_COLUMNS, MAX_LEVELS, MAX_GROUPS, MAX_MIN_ROWS = 2000, 254, 50, 100
+MAX_COLUMNS = 2000
+MAX_LEVELS = 254
+"""With "(other)" and a missing value, a level fits one byte."""
+MAX_GROUPS = 50
+MAX_MIN_ROWS = 100
 
 
 def _distinct(names: tuple[str, ...]) -> tuple[str, ...]:
@@ -38,6 +41,11 @@ Levels = Annotated[
 Positive = Annotated[MaybeName, Field(description="The value of the outcome that is the event, if not 1 or yes.")]
 Usable = Callable[[], Mapping[str, ColumnTerms]]
 """Reads a table, and returns its columns that are no keys or free text."""
+
+
+def only_numbers(usable: Usable) -> Usable:
+    """Return a `Usable` that leaves out all columns but numbers."""
+    return lambda: {name: terms for name, terms in usable().items() if terms.kind == "number"}
 
 
 class Needs(NamedTuple):
@@ -101,17 +109,23 @@ class Study(Settings):
         """Check the terms; a formula may come first.
 
         Raises:
-            InvalidConfig: they are not valid.
+            InvalidConfig: the terms are not valid.
         """
+        given_first = {} if formula is None else {"formula": formula}
         try:
-            super().__init__(**terms, **({} if formula is None else {"formula": formula}))
+            super().__init__(**terms, **given_first)
         except ValidationError as error:
-            first = error.errors(include_url=False)[0]
-            why = first["msg"].removeprefix("Value error, ").replace("Tuple", "List").replace("tuple", "list")
-            if first["type"] == "extra_forbidden":
-                why = f"unknown key; the known keys are {', '.join(type(self).model_fields)}"
-            where = "".join(f"{part}: " for part in first["loc"][:1])
-            raise InvalidConfig(printable(f"{self.kind}: {where}{why[:1].lower()}{why[1:]}")) from error
+            raise InvalidConfig(printable(f"{self.kind}: {self._first_problem(error)}")) from error
+
+    @classmethod
+    def _first_problem(cls, error: ValidationError) -> str:
+        """Return pydantic's first complaint in a user's words, after the key that it is about."""
+        first = error.errors(include_url=False)[0]
+        problem = first["msg"].removeprefix("Value error, ").replace("Tuple", "List").replace("tuple", "list")
+        if first["type"] == "extra_forbidden":
+            problem = f"unknown key; the known keys are {', '.join(cls.model_fields)}"
+        problem = problem[:1].lower() + problem[1:]
+        return f"{first['loc'][0]}: {problem}" if first["loc"] else problem
 
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
@@ -126,10 +140,10 @@ class Study(Settings):
 
     @abstractmethod
     def subject(self) -> str:
-        """Return what is asked, in a few words."""
+        """Return the study's question in a few words."""
 
     @abstractmethod
-    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
+    def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the answer for this member's prepared rows. In a group it may have none."""
 
     def check(self, rows: Rows) -> None:
@@ -150,10 +164,12 @@ class Study(Settings):
 
     def completed(self, usable: Usable) -> Self:
         """Return the terms with `columns` filled in, if the study has that key and it is empty."""
-        if getattr(self, "columns", True):
+        lacks_columns = "columns" in type(self).model_fields and not dict(self)["columns"]
+        if not lacks_columns:
             return self
         taken = {*self.needs().names(), self.by}
-        if not (columns := [name for name in usable() if name not in taken]):
+        columns = [name for name in usable() if name not in taken]
+        if not columns:
             raise InvalidConfig("the table has no further column that this study can use; name some with --columns")
         return self.changed(columns=columns)
 
@@ -171,17 +187,27 @@ class Study(Settings):
 
     def all_needs(self) -> Needs:
         """Return `needs` with the columns of `where` and `by`, and the categories of `levels`."""
-        own, by = self.needs(), (self.by,) * bool(self.by)
-        filtered = (each.column for each in parse_filter(self.where))
-        categories = (*own.categories, *own.outcomes, *by, *self.levels)
-        return own._replace(columns=(*own.columns, *filtered), complete=(*own.complete, *by), categories=categories)
+        own = self.needs()
+        by = (self.by,) if self.by else ()
+        filtered = [comparison.column for comparison in parse_filter(self.where)]
+        return own._replace(
+            columns=(*own.columns, *filtered),
+            complete=(*own.complete, *by),
+            categories=(*own.categories, *own.outcomes, *by, *self.levels),
+        )
 
     def title(self) -> str:
-        """Return what is asked, in one line."""
-        return self.subject() + f", by {self.by}" * bool(self.by) + f", where {self.where}" * bool(self.where)
+        """Return the study's question in one line, with its groups and its filter."""
+        title = self.subject()
+        if self.by:
+            title += f", by {self.by}"
+        if self.where:
+            title += f", where {self.where}"
+        return title
 
     def verify_members(self, members: int) -> None:
         """Check that so many members may run the study. One alone reveals nothing to anybody."""
+        # Colluders can take their own numbers off a total. What is left must be the sum of at least two members.
         needed = self.colluders + 2
         if members > MAX_MEMBERS:
             raise InvalidConfig(f"a study may have at most {MAX_MEMBERS} members; invite fewer")
@@ -192,99 +218,86 @@ class Study(Settings):
             raise InvalidConfig(f"{who}; take at least {needed} members, or allow it with --open-sums")
 
     def prepare(self, rows: Rows) -> Prepared:
-        """Return the rows that take part.
+        """Return the rows that take part: those that meet the filter, and have all values that the study needs.
 
         Raises:
-            InvalidConfig: they are too few, or do not fit. The message is for their owner only.
+            InvalidConfig: the rows are too few, or do not fit. The message is for their owner only.
         """
         for comparison in parse_filter(self.where):
             rows = take(rows, matches(comparison, rows))
-        needed, matching = self.all_needs().complete, count(rows)
-        lacking = {name: np.isnan(rows[name].values) for name in needed}
-        rows = take(rows, ~np.any([np.zeros(matching, bool), *lacking.values()], 0))
-        if count(rows) < self.min_rows:
-            why = " meet the filter" if self.where else " are there"
-            if matching >= self.min_rows:
-                why = f" have all values, and most lack {max(lacking, key=lambda name: lacking[name].sum())!r}"
-            raise InvalidConfig(f"only {count(rows)} rows{why}; each member needs at least {self.min_rows}")
-        if self.by and len(rows[self.by].levels) - 1 > MAX_GROUPS:
+        complete = self._complete_rows(rows)
+        if self.by and len(complete[self.by].levels) - 1 > MAX_GROUPS:
             raise InvalidConfig(f"column {self.by!r} has more than {MAX_GROUPS} values; divide the rows by another")
-        for name, column in rows.items():
+        for name, column in complete.items():
             verify_size(f"column {name!r}", column.values)
-        self.check(rows)
-        return Prepared(rows, matching - count(rows))
+        self.check(complete)
+        return Prepared(complete, dropped=count(rows) - count(complete))
 
-    def groups(self, seat: StudyMember, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:
+    def _complete_rows(self, rows: Rows) -> Rows:
+        """Return the rows that have all needed values, if these are at least `min_rows`."""
+        is_missing = {name: np.isnan(rows[name].values) for name in self.all_needs().complete}
+        is_complete = np.ones(count(rows), bool)
+        for lacks_value in is_missing.values():
+            is_complete &= ~lacks_value
+        if is_complete.sum() >= self.min_rows:
+            return take(rows, is_complete)
+        if count(rows) >= self.min_rows:
+            most_missing = max(is_missing, key=lambda name: is_missing[name].sum())
+            which = f"have all values, and most lack {most_missing!r}"
+        elif self.where:
+            which = "meet the filter"
+        else:
+            which = "are there"
+        raise InvalidConfig(f"only {is_complete.sum()} rows {which}; each member needs at least {self.min_rows}")
+
+    def groups(self, member: StudyMember, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:
         """Return the rows of each group of `by` that is large enough, and a note if others are not."""
-        column = rows[self.by]
-        # No size is summed: less the open cells of its group, it would be the hidden one.
-        is_small = yield from few(seat, column.counts())
-        is_used = yield from has_rows(seat, column.counts() * ~is_small)
-        found = {level: take(rows, column.values == at) for at, level in enumerate(column.levels) if is_used[at]}
-        if not found:
-            raise NoAnswer(f"each value of {self.by!r} has too few rows; divide the rows by another column")
-        small = ", ".join(itertools.compress(column.levels, is_small))
-        return found, [f"Left out for too few rows: {self.by} = {small}."] * bool(small)
+        return large_groups(member, rows, self.by)
 
-    def run(self, seat: StudyMember, prepared: Prepared) -> Sums[Answer]:
-        """Return the answer.
+    def run(self, member: StudyMember, prepared: Prepared) -> Sums[Answer]:
+        """Return the answer, with its title and a note on the rows that are left out.
 
         Raises:
-            NoAnswer: there is none.
+            NoAnswer: the study has no answer.
         """
-        seat.tell("adds up", 0, 0)
-        (dropped,) = yield from counts_shown(seat, np.array([prepared.dropped]))
+        member.tell("adds up", 0, 0)
+        (dropped,) = yield from counts_shown(member, np.array([prepared.dropped]))
         if self.by and not self.compares_groups:
-            answer = yield from self._for_each_group(seat, prepared.rows)
+            answer = yield from self._answer_by_group(member, prepared.rows)
         else:
-            answer = yield from self.compute(seat, prepared.rows)
-        notes = [*answer.notes]
+            answer = yield from self.compute(member, prepared.rows)
+        notes = list(answer.notes)
         if dropped:
-            notes.append(f"Rows that lack a value are left out: {'a few' if dropped < 0 else f'{dropped:,}'}.")
+            how_many = "a few" if dropped == HIDDEN_COUNT else f"{dropped:,}"
+            notes.append(f"Rows that lack a value are left out: {how_many}.")
         return replace(answer, title=self.title(), notes=notes)
 
-    def _for_each_group(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
-        # Which groups have rows with a rare value would show in their answers, and so the group of these rows.
-        columns = [rows[name] for name in self.needs().names() if rows[name].levels and not self.detail()]
-        counts, rare, is_kept = [each.counts() for each in columns], [], np.ones(count(rows), bool)
-        for column, is_small in zip(columns, split_like((yield from few(seat, joined(counts))), counts), strict=True):
-            rare += [f"{column.name} = {level}" for level in itertools.compress(column.levels, is_small)]
-            is_kept &= column.recoded(is_small.tolist()) != 1
-        rows, needs = {**take(rows, is_kept)}, self.needs()
-        numbers = [name for name in needs.names() if not rows[name].levels and not self.needs_person()]
-        for name in itertools.compress(numbers, (yield from few_differ(seat, [rows[n].present() for n in numbers]))):
-            if name in needs.complete:
-                raise NoAnswer(f"too few rows differ from the others in {name}; leave the column out")
-            rows[name] = replace(rows[name], values=np.full(count(rows), np.nan))
-            rare.append(f"the column {name}")
-        groups, notes = yield from self.groups(seat, rows)
-        notes += [f"Left out of all groups for too few rows: {', '.join(rare)}."] * bool(rare)
+    def _answer_by_group(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
+        """Run `compute` for each group, and return the answers as one."""
+        rows, rare = yield from self._without_rare_values(member, rows)
+        groups, notes = yield from self.groups(member, rows)
+        if rare:
+            notes.append(f"Left out of all groups for too few rows: {', '.join(rare)}.")
         answers = {}
-        for level, own in groups.items():
+        for level, group in groups.items():
             try:
-                answers[level] = yield from self.compute(seat, own)
+                answers[level] = yield from self.compute(member, group)
             except NoAnswer as error:  # One group does not take the others' answers with it.
                 notes.append(f"No answer for {self.by} = {level}: {error}.")
         if not answers:
             raise NoAnswer(" ".join(notes))
-        return _side_by_side(self.by, answers, notes)
+        return side_by_side(self.by, answers, notes)
 
-
-def _side_by_side(by: str, answers: Mapping[str, Answer], notes: Sequence[str]) -> Answer:
-    """Return the groups' answers as one. Tables with equal columns become one table, with the group in front."""
-    tables: dict[tuple[str, ...], Table] = {}
-    common = [note for note in next(iter(answers.values())).notes if all(note in a.notes for a in answers.values())]
-    notes, plots, models = [*notes, *common], [], {}
-    for number, (level, answer) in enumerate(answers.items(), 1):
-        for each in answer.tables:
-            name = f"{each.name}-{number}" if any(key[0] == each.name for key in tables) else each.name
-            known = tables.get(
-                (each.name, *each.columns), replace(each, name=name, columns=[by, *each.columns], rows=[])
-            )
-            tables[each.name, *each.columns] = replace(known, rows=[*known.rows, *([level, *row] for row in each.rows)])
-        notes += [f"{by} = {level}: {note}" for note in answer.notes if note not in common]
-        plots += [replace(p, name=f"{p.name}-{number}", title=f"{p.title}, {by} = {level}") for p in answer.plots]
-        if answer.models:
-            models[f"model-{number}.json"] = answer.models[MODEL_FILE]
-            notes.append(f"The model for {by} = {level} is model-{number}.json.")
-    return Answer([*tables.values()], notes, plots, models)
+    def _without_rare_values(self, member: StudyMember, rows: Rows) -> Sums[tuple[Rows, list[str]]]:
+        """Return the rows without the rare values whose group the answers would show, and names for these values."""
+        needs = self.needs()
+        rare_levels: list[str] = []
+        rare_numbers: list[str] = []
+        # A study that a person approves, knowing that it can show single rows, is not held to these rules.
+        if not self.detail():
+            categories = [name for name in needs.names() if rows[name].levels]
+            rows, rare_levels = yield from without_rare_levels(member, rows, categories)
+        if not self.needs_person():
+            numbers = [name for name in needs.names() if not rows[name].levels]
+            rows, rare_numbers = yield from without_rare_numbers(member, rows, numbers, required=needs.complete)
+        return rows, [*rare_levels, *rare_numbers]

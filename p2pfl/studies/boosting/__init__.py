@@ -1,1 +1,1 @@
-"""Gradient-boosted trees from histograms. Only `grow.py` knows that these are sums over members."""
+"""Gradient-boosted trees from histograms. Only `grow.py` and `objective.py` know that these are sums over members."""

@@ -1,18 +1,47 @@
-"""Tests of whether numbers differ between groups."""
+"""The study "compare": tests of whether numbers differ between groups."""
 
 import math
-from collections.abc import Iterator
-from typing import Annotated, Any, Self
+from collections.abc import Mapping, Sequence
+from typing import Annotated, NamedTuple, Self
 
 import numpy as np
 from pydantic import Field
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.algebra import margin, special, two_sided
 from p2pfl.studies.answer import HIDDEN, Answer, Table, shown
-from p2pfl.studies.pooled import add_up, few_differ, moments, twice_ranks
+from p2pfl.studies.disclosure import HIDDEN_COUNT, few_rows_differ
+from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_sided_p
+from p2pfl.studies.pooled import moments, pooled_ranks
 from p2pfl.studies.rows import Rows
-from p2pfl.studies.study import Name, Names, Needs, Study, Usable
+from p2pfl.studies.study import Name, Names, Needs, Study, Usable, only_numbers
+from p2pfl.studies.sums import add_up
+
+MAX_NAMED_COLUMNS = 3
+"""A title counts more columns, and does not name them."""
+TEST_COLUMNS = ("column", "test", "statistic", "df", "df of rows", "p", "difference", "2.5 %", "97.5 %")
+
+
+class _Group(NamedTuple):
+    """One number in one group: this member's values, and their pooled count, mean and variance as in `Moments`."""
+
+    level: str
+    sample: Array
+    rows: int
+    mean: float
+    variance: float
+
+
+class _Test(NamedTuple):
+    """A line of the table "tests", after the column's name."""
+
+    name: str
+    statistic: float
+    df: float | None
+    denominator_df: float | None
+    p: float
+    difference: float | None = None
+    low: float | None = None
+    high: float | None = None
 
 
 class Compare(Study):
@@ -26,88 +55,163 @@ class Compare(Study):
     columns: Annotated[Names, Field(description="The numbers. Default: all.")] = ()
 
     def needs(self) -> Needs:
-        """See `Study`."""
+        """Return the columns, which may have missing values."""
         return Needs(self.columns)
 
     def completed(self, usable: Usable) -> Self:
-        """See `Study`."""
-        return super().completed(lambda: {name: terms for name, terms in usable().items() if terms.kind == "number"})
+        """Return the terms, by default with all numbers as columns."""
+        return super().completed(only_numbers(usable))
 
     def subject(self) -> str:
-        """See `Study`."""
-        return f"Comparison of {', '.join(self.columns) if len(self.columns) < 4 else f'{len(self.columns)} columns'}"
+        """Return the columns' names, or their number."""
+        if len(self.columns) > MAX_NAMED_COLUMNS:
+            return f"Comparison of {len(self.columns)} columns"
+        return f"Comparison of {', '.join(self.columns)}"
 
     def check(self, rows: Rows) -> None:
-        """See `Study`."""
+        """Check that the columns hold numbers."""
         for name in self.columns:
             rows[name].numbers()
 
-    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
-        """See `Study`."""
-        groups, notes = yield from self.groups(seat, rows)
-        if len(groups) < 2:
+    def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
+        """Return the tests of each column, and each group's count, mean and deviation."""
+        group_rows, notes = yield from self.groups(member, rows)
+        if len(group_rows) < 2:
             raise NoAnswer(f"only one value of {self.by!r} has enough rows; compare by another column")
-        keys = [(name, level) for name in self.columns for level in groups]
-        samples = [(each := groups[level][name].numbers())[~np.isnan(each)] for name, level in keys]
-        places = np.arange(len(keys)).reshape(len(self.columns), -1)
+        groups = yield from self._described_groups(member, group_rows)
+        tests = yield from _tests_table(member, groups)
+        described = self._groups_table(groups)
+        if any(HIDDEN in line for line in described.rows):
+            notes.append("Hidden groups enter no test.")
+        notes.append(f"Tests of ranks are approximate: about {2 * member.min_rows} neighboring rows count as tied.")
+        if len(group_rows) == 2:
+            notes.append("The difference is the first group's mean less the second's.")
+        return Answer([tests, described], notes)
+
+    def _described_groups(self, member: StudyMember, group_rows: Mapping[str, Rows]) -> Sums[dict[str, list[_Group]]]:
+        """Return the groups of each column, with their moments."""
+        samples = {}
+        for name in self.columns:
+            for level, rows in group_rows.items():
+                values = rows[name].numbers()
+                samples[name, level] = values[~np.isnan(values)]
         # What is small among all rows is hidden in each group, untested. "0, hidden" would show these rows' group.
-        wholes = [np.concatenate([samples[at] for at in own]) for own in places]
-        is_rare = (yield from few_differ(seat, wholes)).repeat(len(groups))
-        samples = [each[: len(each) * (not rare)] for each, rare in zip(samples, is_rare, strict=True)]
-        found = yield from moments(seat, samples)
-        found.rows[is_rare] = -1
-        tested = {name: own[np.isfinite(found.variance[own])] for name, own in zip(self.columns, places, strict=True)}
-        tested = {name: own for name, own in tested.items() if len(own) > 1}
-        pooled = [np.concatenate([samples[at] for at in own]) for own in tested.values()]
-        ranks = yield from twice_ranks(seat, pooled, np.array([found.rows[own].sum() for own in tested.values()], int))
-        own_sums = [
-            [part.sum() for part in np.split(twice, np.cumsum([len(samples[at]) for at in own[:-1]]))]
-            for own, (twice, _) in zip(tested.values(), ranks, strict=True)
-        ]
-        sums = yield from add_up("ranks", *own_sums, kind=np.int64)
-        tests = []
-        with np.errstate(all="ignore"):
-            for (name, own), twice, (_, ties) in zip(tested.items(), sums, ranks, strict=True):
-                n = found.rows[own].astype(float)
-                lines = (*_of_means(n, found.mean[own], found.variance[own]), _of_ranks(n, twice / 2, ties))
-                tests += [[name, *line, *[None] * (8 - len(line))] for line in lines]
-        body = [
-            [*key, shown(n), *([HIDDEN] * 2 if n and math.isnan(mean) else [mean, variance**0.5])]
-            for key, n, mean, variance in zip(keys, *found[:3], strict=True)
-        ]
-        notes += ["Hidden groups enter no test."] * any(HIDDEN in line for line in body)
-        notes.append(f"Tests of ranks are approximate: about {2 * seat.min_rows} neighboring rows count as tied.")
-        notes += ["The difference is the first group's mean less the second's."] * (len(groups) == 2)
-        head = ["column", "test", "statistic", "df", "df of rows", "p", "difference", "2.5 %", "97.5 %"]
-        described = Table("groups", "Groups", ["column", self.by, "count", "mean", "deviation"], body)
-        return Answer([Table("tests", "Tests", head, tests), described], notes)
+        wholes = [np.concatenate([samples[name, level] for level in group_rows]) for name in self.columns]
+        few_differ = yield from few_rows_differ(member, wholes)
+        is_rare = dict(zip(self.columns, few_differ, strict=True))
+        for name, level in samples:
+            if is_rare[name]:
+                samples[name, level] = np.zeros(0)
+        pooled = yield from moments(member, list(samples.values()))
+
+        groups: dict[str, list[_Group]] = {name: [] for name in self.columns}
+        for at, ((name, level), sample) in enumerate(samples.items()):
+            size = HIDDEN_COUNT if is_rare[name] else pooled.rows[at]
+            groups[name].append(_Group(level, sample, size, pooled.mean[at], pooled.variance[at]))
+        return groups
+
+    def _groups_table(self, groups: Mapping[str, Sequence[_Group]]) -> Table:
+        lines = []
+        for name in self.columns:
+            for group in groups[name]:
+                if group.rows != 0 and math.isnan(group.mean):
+                    lines.append([name, group.level, shown(group.rows), HIDDEN, HIDDEN])
+                else:
+                    lines.append([name, group.level, shown(group.rows), group.mean, group.variance**0.5])
+        return Table("groups", "Groups", ["column", self.by, "count", "mean", "deviation"], lines)
 
 
-def _of_means(n: Array, mean: Array, variance: Array) -> Iterator[list[Any]]:
-    """Yield the tests of Welch (1947, 1951), and the analysis of variance."""
-    k, weights = len(n), n / variance
-    if k == 2:
-        error, difference = np.sqrt((variance / n).sum()), mean[0] - mean[1]
-        freedom = error**4 / ((variance / n) ** 2 / (n - 1)).sum()
-        interval = difference - margin(freedom) * error, difference + margin(freedom) * error
-        t = difference / error
-        yield ["Welch's t", t, freedom, None, two_sided(t, freedom), difference, *interval]
-    else:
-        spread = ((1 - weights / weights.sum()) ** 2 / (n - 1)).sum() / (k * k - 1)
-        f = weights @ (mean - weights @ mean / weights.sum()) ** 2 / (k - 1) / (1 + 2 * (k - 2) * spread)
-        yield ["Welch's F", f, k - 1, 1 / (3 * spread), special().fdtrc(k - 1, 1 / (3 * spread), f)]
-    rest = int(n.sum()) - k
-    f = n @ (mean - n @ mean / n.sum()) ** 2 / (k - 1) / ((n - 1) @ variance / rest)
-    yield ["analysis of variance", f, k - 1, rest, special().fdtrc(k - 1, rest, f)]
+def _tests_table(member: StudyMember, all_groups: Mapping[str, Sequence[_Group]]) -> Sums[Table]:
+    """Return the tests of each column that has two or more groups with a variance."""
+    tested = {}
+    for name, groups in all_groups.items():
+        # A hidden group enters no test: the statistic would give its mean away.
+        open_groups = [group for group in groups if math.isfinite(group.variance)]
+        if len(open_groups) > 1:
+            tested[name] = open_groups
+    rank_sums = yield from _rank_sums(member, list(tested.values()))
+
+    lines = []
+    for (name, groups), (sums, ties) in zip(tested.items(), rank_sums, strict=True):
+        n = np.array([group.rows for group in groups], float)
+        means = np.array([group.mean for group in groups])
+        variances = np.array([group.variance for group in groups])
+        with np.errstate(all="ignore"):  # Constant groups give statistics that do not exist.
+            if len(groups) == 2:
+                welch, of_ranks = _welch_t(n, means, variances), _mann_whitney(n, sums, ties)
+            else:
+                welch, of_ranks = _welch_f(n, means, variances), _kruskal_wallis(n, sums, ties)
+            lines += [[name, *test] for test in (welch, _analysis_of_variance(n, means, variances), of_ranks)]
+    return Table("tests", "Tests", TEST_COLUMNS, lines)
 
 
-def _of_ranks(n: Array, sums: Array, ties: Array) -> list[Any]:
-    """Return the test of Mann and Whitney, with the correction for continuity, or that of Kruskal and Wallis."""
+def _rank_sums(member: StudyMember, columns: Sequence[Sequence[_Group]]) -> Sums[list[tuple[Array, Array]]]:
+    """Return for each column its groups' pooled sums of ranks, and the sizes of its ties."""
+    samples = [np.concatenate([group.sample for group in groups]) for groups in columns]
+    sizes = np.array([sum(group.rows for group in groups) for groups in columns], int)
+    all_ranks = yield from pooled_ranks(member, samples, sizes)
+    own_sums = []
+    for groups, ranks in zip(columns, all_ranks, strict=True):
+        ends = np.cumsum([len(group.sample) for group in groups[:-1]])
+        own_sums.append([doubled.sum() for doubled in np.split(ranks.doubled, ends)])
+    doubled_sums = yield from add_up("ranks", *own_sums, kind=np.int64)
+    return [(doubled / 2, ranks.ties) for doubled, ranks in zip(doubled_sums, all_ranks, strict=True)]
+
+
+def _welch_t(n: Array, means: Array, variances: Array) -> _Test:
+    """Return the test of Welch (1947) for two groups of sizes `n`, with the 95 % interval of their difference."""
+    difference = means[0] - means[1]
+    error = np.sqrt((variances / n).sum())
+    df = error**4 / ((variances / n) ** 2 / (n - 1)).sum()
+    t = difference / error
+    half_width = critical_value(df) * error
+    return _Test(
+        "Welch's t", t, df, None, two_sided_p(t, df), difference, difference - half_width, difference + half_width
+    )
+
+
+def _welch_f(n: Array, means: Array, variances: Array) -> _Test:
+    """Return the test of Welch (1951) for k groups with unequal variances."""
+    k = len(n)
+    weights = n / variances
+    grand_mean = weights @ means / weights.sum()
+    correction = ((1 - weights / weights.sum()) ** 2 / (n - 1)).sum() / (k * k - 1)
+    f = weights @ (means - grand_mean) ** 2 / (k - 1) / (1 + 2 * (k - 2) * correction)
+    denominator_df = 1 / (3 * correction)
+    return _Test("Welch's F", f, k - 1, denominator_df, f_p(f, k - 1, denominator_df))
+
+
+def _analysis_of_variance(n: Array, means: Array, variances: Array) -> _Test:
+    """Return the one-way analysis of variance, which assumes equal variances."""
+    df = len(n) - 1
+    residual_df = int(n.sum()) - len(n)
+    grand_mean = n @ means / n.sum()
+    between = n @ (means - grand_mean) ** 2 / df
+    within = (n - 1) @ variances / residual_df
+    f = between / within
+    return _Test("analysis of variance", f, df, residual_df, f_p(f, df, residual_df))
+
+
+def _tie_correction(rows: float, ties: Array) -> float:
+    """Return the factor by which ties of these sizes lower the variance of a sum of ranks."""
+    correction: float = 1 - (ties.astype(float) ** 3 - ties).sum() / (rows**3 - rows)
+    return correction
+
+
+def _mann_whitney(n: Array, rank_sums: Array, ties: Array) -> _Test:
+    """Return the test of Mann and Whitney (1947) by the normal approximation, with the correction for continuity."""
     rows = n.sum()
-    untied = 1 - (ties.astype(float) ** 3 - ties).sum() / (rows**3 - rows)
-    if len(n) == 2:
-        u = sums[0] - n[0] * (n[0] + 1) / 2
-        z = np.maximum(abs(u - n.prod() / 2) - 0.5, 0) / np.sqrt(n.prod() * (rows + 1) / 12 * untied)
-        return ["Mann-Whitney U", u, None, None, two_sided(z)]
-    h = 12 / (rows * (rows + 1)) * n @ (sums / n - (rows + 1) / 2) ** 2 / untied
-    return ["Kruskal-Wallis H", h, len(n) - 1, None, special().chdtrc(len(n) - 1, h)]
+    pairs = n.prod()
+    u = rank_sums[0] - n[0] * (n[0] + 1) / 2
+    deviation = np.sqrt(pairs * (rows + 1) / 12 * _tie_correction(rows, ties))
+    z = np.maximum(abs(u - pairs / 2) - 0.5, 0) / deviation
+    return _Test("Mann-Whitney U", u, None, None, two_sided_p(z))
+
+
+def _kruskal_wallis(n: Array, rank_sums: Array, ties: Array) -> _Test:
+    """Return the test of Kruskal and Wallis (1952)."""
+    rows = n.sum()
+    squares = (rank_sums / n - (rows + 1) / 2) ** 2  # of each group's mean rank about the mean of all ranks
+    h = 12 / (rows * (rows + 1)) * n @ squares / _tie_correction(rows, ties)
+    df = len(n) - 1
+    return _Test("Kruskal-Wallis H", h, df, None, chi_squared_p(h, df))

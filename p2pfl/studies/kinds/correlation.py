@@ -1,4 +1,4 @@
-"""Pearson's correlations, and their principal components."""
+"""The study "correlation": Pearson's correlations, and their principal components."""
 
 import itertools
 from typing import Annotated, Self
@@ -7,14 +7,16 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import Answer, Table
-from p2pfl.studies.design import MAX_WIDTH, center
-from p2pfl.studies.pooled import add_up
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.answer import Answer, Table, table_of_columns
+from p2pfl.studies.fitting.terms import MAX_WIDTH
+from p2pfl.studies.fitting.whitening import is_constant, rows_and_means
 from p2pfl.studies.rows import Rows
-from p2pfl.studies.study import Names, Needs, Study, Usable
+from p2pfl.studies.study import Names, Needs, Study, Usable, only_numbers
+from p2pfl.studies.sums import total_of
 
-MAX_SHOWN = 15
+MAX_COLUMNS_SHOWN = 15
+"""A wider matrix is only in its file."""
 
 
 class Correlation(Study):
@@ -26,54 +28,68 @@ class Correlation(Study):
     columns: Annotated[Names, Field(max_length=MAX_WIDTH, description="The numbers. Default: all.")] = ()
 
     def needs(self) -> Needs:
-        """See `Study`."""
+        """Return the columns. A row needs all of them."""
         return Needs(complete=self.columns)
 
     def completed(self, usable: Usable) -> Self:
-        """See `Study`."""
-        return super().completed(lambda: {name: terms for name, terms in usable().items() if terms.kind == "number"})
+        """Return the terms, by default with all numbers as columns."""
+        return super().completed(only_numbers(usable))
 
     def subject(self) -> str:
-        """See `Study`."""
+        """Return the number of columns."""
         return f"Correlations of {len(self.columns)} columns"
 
     def check(self, rows: Rows) -> None:
-        """See `Study`."""
-        if len([rows[name].numbers() for name in self.columns]) < 2:
+        """Check that there are at least two columns, and that they hold numbers."""
+        for name in self.columns:
+            rows[name].numbers()
+        if len(self.columns) < 2:
             raise InvalidConfig("a correlation needs at least two numbers; name them with --columns")
 
-    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
-        """See `Study`."""
+    def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
+        """Return the correlations, and the variances and loadings of the principal components."""
         x = np.array([rows[name].numbers() for name in self.columns])
-        total, means = yield from center(seat, self.columns, [*x])
+        pooled_rows, means = yield from rows_and_means(member, self.columns, list(x))
         x -= means[:, None]
-        (gram,) = yield from add_up("gram", x @ x.T / total)
-        varies = np.diag(gram) > (1e-14 * means) ** 2
-        names, constant = (
-            [*itertools.compress(self.columns, varies)],
-            ", ".join(itertools.compress(self.columns, ~varies)),
-        )
+        covariances = yield from total_of("gram", x @ x.T / pooled_rows)
+        varies = ~is_constant(covariances, means)
+        names = list(itertools.compress(self.columns, varies))
+        constants = ", ".join(itertools.compress(self.columns, ~varies))
         if len(names) < 2:
-            raise NoAnswer(f"{constant} has the same value in all rows; name other columns")
-        deviations = np.sqrt(np.diag(gram)[varies])
-        matrix = (gram[varies][:, varies] / np.multiply.outer(deviations, deviations)).clip(-1, 1)
-        variances, vectors = (each[..., ::-1] for each in np.linalg.eigh(matrix))
-        # Each component's first large entry is positive. The largest would depend on rounding, where two are equal.
-        vectors = vectors * np.sign(
-            vectors[(np.abs(vectors) > 0.99 * np.abs(vectors).max(0)).argmax(0), range(len(names))]
-        )
-        shares, labels = variances.clip(0) / len(names), [f"PC{at + 1}" for at in range(len(names))]
-        explained, is_small = (
-            [*zip(labels, variances.clip(0), shares, shares.cumsum(), strict=True)],
-            len(names) <= MAX_SHOWN,
-        )
-        tables = [
-            Table("correlations", "Correlations", ["column", *names], [*zip(names, *matrix.T, strict=True)], is_small),
-            Table("variances", "Principal components", ["component", "variance", "share", "cumulative"], explained),
-            Table("loadings", "Loadings", ["column", *labels], [*zip(names, *vectors.T, strict=True)], is_small),
-        ]
-        notes = [f"Of {total:,} rows. The components are those of the standardized columns."]
-        notes += [f"Left out, because it is constant: {constant}."] * bool(constant)
-        return Answer(
-            tables, notes + ["Correlations and loadings are too wide to show; see their files."] * (not is_small)
-        )
+            raise NoAnswer(f"{constants} has the same value in all rows; name other columns")
+
+        notes = [f"Of {pooled_rows:,} rows. The components are those of the standardized columns."]
+        if constants:
+            notes.append(f"Left out, because it is constant: {constants}.")
+        if len(names) > MAX_COLUMNS_SHOWN:
+            notes.append("Correlations and loadings are too wide to show; see their files.")
+        return Answer(_tables(names, covariances[varies][:, varies]), notes)
+
+
+def _tables(names: list[str], covariances: Array) -> list[Table]:
+    deviations = np.sqrt(np.diag(covariances))
+    correlations = (covariances / np.multiply.outer(deviations, deviations)).clip(-1, 1)
+    variances, loadings = _principal_components(correlations)
+    components = [f"PC{at + 1}" for at in range(len(names))]
+    shares = variances / len(names)
+    explained = {"component": components, "variance": variances, "share": shares, "cumulative": shares.cumsum()}
+
+    def by_column(matrix: Array) -> list[list[object]]:
+        return [[name, *line] for name, line in zip(names, matrix, strict=True)]
+
+    is_shown = len(names) <= MAX_COLUMNS_SHOWN
+    return [
+        Table("correlations", "Correlations", ["column", *names], by_column(correlations), is_shown),
+        table_of_columns("variances", "Principal components", explained),
+        Table("loadings", "Loadings", ["column", *components], by_column(loadings), is_shown),
+    ]
+
+
+def _principal_components(correlations: Array) -> tuple[Array, Array]:
+    """Return the components' variances in descending order, and their loadings [columns, components]."""
+    eigenvalues, eigenvectors = np.linalg.eigh(correlations)
+    loadings = eigenvectors[:, ::-1]
+    # Each component's first large entry is positive. The largest would depend on rounding, where two are equal.
+    is_large = np.abs(loadings) > 0.99 * np.abs(loadings).max(0)
+    signs = np.sign(loadings[is_large.argmax(0), range(len(loadings))])
+    return eigenvalues[::-1].clip(0), loadings * signs

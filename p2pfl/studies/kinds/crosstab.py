@@ -1,20 +1,22 @@
-"""The counts of two categories against each other, with Pearson's test."""
+"""The study "crosstab": the counts of two categories against each other, with Pearson's test."""
 
+import itertools
 from typing import Annotated
 
 import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import few
-from p2pfl.studies.algebra import special
-from p2pfl.studies.answer import Answer, Table, shown
-from p2pfl.studies.pooled import counts_shown
-from p2pfl.studies.rows import Rows
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.answer import Answer, Table, shown, table_of_figures
+from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, small_cells_of
+from p2pfl.studies.distributions import chi_squared_p
+from p2pfl.studies.rows import Column, Rows
 from p2pfl.studies.study import Names, Needs, Study
 
 MAX_CELLS = 10_000
+LEAST_EXPECTED = 5
+"""The usual rule of thumb: with fewer expected rows in a cell, the chi-squared distribution fits badly."""
 
 
 class Crosstab(Study):
@@ -26,50 +28,71 @@ class Crosstab(Study):
     columns: Annotated[Names, Field(min_length=2, max_length=2, description="The two columns.")]
 
     def needs(self) -> Needs:
-        """See `Study`."""
+        """Return the two columns, as categories. A row needs both."""
         return Needs(complete=self.columns, categories=self.columns)
 
     def subject(self) -> str:
-        """See `Study`."""
+        """Return the names of the two columns."""
         return f"Counts of {self.columns[0]} against {self.columns[1]}"
 
     def check(self, rows: Rows) -> None:
-        """See `Study`."""
+        """Check the number of cells."""
         if len(rows[self.columns[0]].levels) * len(rows[self.columns[1]].levels) > MAX_CELLS:
             raise InvalidConfig(f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; merge values")
 
-    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
-        """See `Study`."""
+    def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
+        """Return the counts, and the test if no cell of it is hidden."""
         down, across = (rows[name] for name in self.columns)
-        shape = len(down.levels), len(across.levels)
-        own = np.bincount((down.values * shape[1] + across.values).astype(int), minlength=shape[0] * shape[1])
-        own = own.reshape(shape)
+        own = _own_counts(down, across)
         # All cells of a small level are hidden, untested. "0, hidden" would say that the only judge has defaulted.
-        is_small = yield from few(seat, np.r_[own.sum(1), own.sum(0)])
-        is_closed = is_small[: shape[0], None] | is_small[shape[0] :]
-        counts = yield from counts_shown(seat, own * ~is_closed)
-        in_rows, in_columns = counts.any(1) | is_small[: shape[0]], counts.any(0) | is_small[shape[0] :]
-        tested, counts = (
-            counts[counts.any(1)][:, counts.any(0)],
-            np.where(is_closed, -1, counts)[in_rows][:, in_columns],
-        )
-        if not (counts > 0).any():
+        is_small_down, is_small_across = yield from small_cells_of(member, [own.sum(1), own.sum(0)])
+        is_closed = is_small_down[:, None] | is_small_across
+        open_counts = yield from counts_shown(member, np.where(is_closed, 0, own))
+        if not (open_counts > 0).any():
             raise NoAnswer(f"each cell of {down.name} and {across.name} has too few rows; merge values")
-        head = [f"{down.name} \\ {across.name}", *np.array(across.levels)[in_columns].tolist()]
-        labels, notes = np.array(down.levels)[in_rows].tolist(), []
-        if (counts >= 0).all():
-            counts = np.c_[counts, counts.sum(1)]
-            counts, head, labels = np.r_[counts, counts.sum(0)[None]], [*head, "all"], [*labels, "all"]
-        else:
-            notes.append(f"Hidden cells have fewer than {seat.min_rows} rows of others. They enter no total or test.")
-        body = [[label, *map(shown, line)] for label, line in zip(labels, counts, strict=True)]
-        tables = [Table("counts", "Rows", head, body)]
-        if (tested > 0).any() and (tested >= 0).all() and min(tested.shape) > 1:
-            expected = np.multiply.outer(tested.sum(1) / tested.sum(), tested.sum(0))
-            statistic, freedom = ((tested - expected) ** 2 / expected).sum(), (len(tested) - 1) * (len(tested.T) - 1)
-            line = ["Pearson's chi-squared", statistic, freedom, special().chdtrc(freedom, statistic)]
-            tables.append(Table("test", "Independence", ["test", "statistic", "df", "p"], [line]))
-            notes += ["The p-value is rough, because some cells expect fewer than 5 rows."] * bool(expected.min() < 5)
-        else:
+
+        counts = np.where(is_closed, HIDDEN_COUNT, open_counts)
+        is_listed_down = open_counts.any(1) | is_small_down
+        is_listed_across = open_counts.any(0) | is_small_across
+        counts = counts[is_listed_down][:, is_listed_across]
+        down_levels = list(itertools.compress(down.levels, is_listed_down))
+        across_levels = list(itertools.compress(across.levels, is_listed_across))
+        tables = [_counts_table(f"{down.name} \\ {across.name}", down_levels, across_levels, counts)]
+        notes = []
+        if (counts == HIDDEN_COUNT).any():
+            notes.append(f"Hidden cells have fewer than {member.min_rows} rows of others. They enter no total or test.")
+
+        # The test leaves out small and empty levels. With a hidden cell among the rest, it would give that cell away.
+        tested = open_counts[open_counts.any(1)][:, open_counts.any(0)]
+        if (tested == HIDDEN_COUNT).any() or min(tested.shape) < 2:
             notes.append("There is no test: it needs two values of each column, and no hidden cell among them.")
-        return Answer(tables, notes)
+            return Answer(tables, notes)
+        expected = np.multiply.outer(tested.sum(1) / tested.sum(), tested.sum(0))
+        if expected.min() < LEAST_EXPECTED:
+            notes.append(f"The p-value is rough, because some cells expect fewer than {LEAST_EXPECTED} rows.")
+        return Answer([*tables, _pearson_test(tested, expected)], notes)
+
+
+def _own_counts(down: Column, across: Column) -> Array:
+    """Return this member's rows in each cell, int64 [levels of `down`, levels of `across`]."""
+    height, width = len(down.levels), len(across.levels)
+    cell_of_row = (down.values * width + across.values).astype(int)
+    return np.bincount(cell_of_row, minlength=height * width).reshape(height, width)
+
+
+def _counts_table(corner: str, down: list[str], across: list[str], counts: Array) -> Table:
+    """Return the counts. They have margins only if no cell is hidden: a margin less the open cells would be that one."""
+    if (counts != HIDDEN_COUNT).all():
+        counts = np.c_[counts, counts.sum(1)]
+        counts = np.r_[counts, counts.sum(0)[None]]
+        down, across = [*down, "all"], [*across, "all"]
+    lines = [[level, *map(shown, line)] for level, line in zip(down, counts, strict=True)]
+    return Table("counts", "Rows", [corner, *across], lines)
+
+
+def _pearson_test(observed: Array, expected: Array) -> Table:
+    """Return Pearson's test of independence, without a correction for continuity."""
+    statistic = ((observed - expected) ** 2 / expected).sum()
+    df = (observed.shape[0] - 1) * (observed.shape[1] - 1)
+    figures = {"test": "Pearson's chi-squared", "statistic": statistic, "df": df, "p": chi_squared_p(statistic, df)}
+    return table_of_figures("test", "Independence", figures)

@@ -1,158 +1,26 @@
-"""Generalized linear models by Newton's method (McCullagh and Nelder 1989)."""
+"""The study "regression": its terms, its checks and its model's file. `fitting/glm.py` computes the fit."""
 
-import math
-from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Literal, NamedTuple
+from dataclasses import replace
+from typing import Annotated, Literal
 
-import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import has_rows
-from p2pfl.studies.algebra import newton, times, whiten
-from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.design import (
-    Model,
-    coefficients,
-    columns_of,
-    part_of,
-    values_of,
-    verify_many_differ,
-    verify_offset,
-    whitened,
-)
+from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.studies.answer import MODEL_FILE, Answer
 from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
-from p2pfl.studies.pooled import add_up
+from p2pfl.studies.fitting import rules
+from p2pfl.studies.fitting.design import Design, design_of, part_of, values_of
+from p2pfl.studies.fitting.families import FAMILIES
+from p2pfl.studies.fitting.glm import GlmFit, fit_glm
+from p2pfl.studies.fitting.terms import FormulaStudy
+from p2pfl.studies.fitting.whitening import Outcome
 from p2pfl.studies.rows import Rows, verify_rows, verify_size
 from p2pfl.studies.study import Needs
-
-Slopes = tuple[Array, Array, Array]
-"""Each row's log likelihood less that of a perfect fit, its derivative by the margin, and less its second."""
-LARGEST_MARGIN = 50
-"""Keeps `exp` finite. A step that goes so far is halved."""
-BLOCK = 4096
-"""Rows at a time, so that they stay in the cache."""
+from p2pfl.studies.sums import total_of
 
 
-def _linear(eta: Array, y: Array) -> Slopes:
-    return -((y - eta) ** 2) / 2, y - eta, np.ones(len(y))
-
-
-def _logistic(eta: Array, y: Array) -> Slopes:
-    small = np.exp(-np.abs(eta))
-    likely = 1 / (1 + small)
-    value = y * eta - np.maximum(eta, 0) - np.log1p(small)
-    return value, y - np.where(eta >= 0, likely, small * likely), small * likely * likely
-
-
-def _poisson(eta: Array, y: Array) -> Slopes:
-    mean = np.exp(eta := np.minimum(eta, LARGEST_MARGIN))
-    return y * (eta - np.log(np.where(y > 0, y, 1)) + 1) - mean, y - mean, mean
-
-
-def _gamma(eta: Array, y: Array) -> Slopes:
-    ratio = y * np.exp(np.minimum(-eta, LARGEST_MARGIN))
-    return np.log(y) - eta - ratio + 1, ratio - 1, ratio
-
-
-class Family(NamedTuple):
-    """A distribution of the outcome, its link, and what exp(coefficient) is called."""
-
-    slopes: Callable[[Array, Array], Slopes]
-    link: Literal["identity", "logit", "log"]
-    ratio: str
-
-
-FAMILIES = {
-    "linear": Family(_linear, "identity", ""),
-    "logistic": Family(_logistic, "logit", "odds ratio"),
-    "poisson": Family(_poisson, "log", "rate ratio"),
-    "gamma": Family(_gamma, "log", "ratio of means"),
-}
-
-
-def _net(y: Array, offset: Array, family: str) -> Array:
-    """Return the outcome as it enters the first gradient. In two families, it does so only together with the offset."""
-    return y - offset if family == "linear" else y * np.exp(-offset) if family == "gamma" else y
-
-
-class Fit(NamedTuple):
-    """The answer of a regression, with the intercept and the coefficients (0 if aliased), and the columns' means."""
-
-    answer: Answer
-    estimates: Array
-    means: Array
-    rows: int
-
-
-def fit(
-    seat: StudyMember,
-    names: Sequence[str],
-    x: Array,
-    outcome: tuple[str, Array],
-    offset: Array,
-    family: str,
-    robust: bool,
-) -> Sums[Fit]:
-    """Fit a model to x [columns, rows], which is overwritten. `robust` gives sandwich errors (HC0)."""
-    y, slopes = outcome[1], FAMILIES[family].slopes
-    made = yield from whitened(seat, names, x, (outcome[0], _net(y, offset, family)))
-    z, rows, shift, scale = np.r_[np.ones((1, len(y))), made.z], made.rows, 0.0, 1.0
-    if family == "linear":  # So that the criterion of convergence does not depend on the outcome's unit.
-        shift = float((yield from add_up("shift", (y - offset).sum()))[0] / rows)
-        scale = math.sqrt((yield from add_up("scale", ((y - offset - shift) ** 2).sum()))[0] / rows)
-        varies = scale > 1e-14 * abs(shift)
-        y, offset = (y - offset - shift) / (scale or 1.0), np.zeros(len(y))
-    else:
-        varies = all((yield from has_rows(seat, np.array([(y != 0).sum(), (y != 1).sum()]))))
-    if not varies:
-        raise NoAnswer(f"the outcome {outcome[0]!r} is the same in all rows; choose other rows")
-    if FAMILIES[family].link == "log":  # From 0, Newton's method would need a step for each factor of e.
-        total, exposure = yield from add_up("shift", y.sum(), np.exp(offset).sum())
-        shift = math.frexp(total / exposure)[1] * 0.6931471805599453
-        offset = offset + shift
-
-    def evaluate(place: Array) -> Sums[list[Array]]:
-        likelihood, gradient, information = 0.0, np.zeros(len(z)), np.zeros((len(z), len(z)))
-        for begin in range(0, len(y), BLOCK):
-            block = slice(begin, begin + BLOCK)
-            value, slope, weight = slopes(place @ z[:, block] + offset[block], y[block])
-            rooted = z[:, block] * np.sqrt(weight)
-            likelihood += value.sum()
-            gradient += z[:, block] @ slope
-            information += rooted @ rooted.T
-        return (yield from add_up("newton", likelihood, gradient, information))
-
-    back = np.zeros((1 + len(names), len(z)))
-    back[0, 0], back[0, 1:], back[1:, 1:] = 1, -times(made.means, made.basis), made.basis
-    place, value, _, covariance = yield from newton(seat, evaluate, names, back[1:])
-    slope, rest = slopes(place @ z + offset, y)[1], rows - len(z)
-    if robust:
-        (meat,) = yield from add_up("sandwich", (z * slope**2) @ z.T)
-        covariance = times(times(covariance, meat), covariance)
-    elif family in ("linear", "gamma"):  # For gamma, R and statsmodels report the expected information.
-        gram, squares = yield from add_up("dispersion", z @ z.T, slope @ slope)
-        root, _ = whiten(gram)
-        covariance = times(root, root.T) * (squares / rest if rest > 0 else math.nan)
-    estimates = times(back, place) * scale + np.r_[shift, np.zeros(len(names))]
-    freedom = rest if family == "linear" and not robust else math.inf
-    table, plot, notes = coefficients(
-        ["Intercept", *names],
-        np.r_[True, made.used],
-        back * scale,
-        estimates,
-        covariance,
-        freedom,
-        FAMILIES[family].ratio,
-    )
-    figures: dict[str, Any] = {"rows": rows, "residual df": rest, "deviance": -2 * value * scale**2}
-    figures |= {"R squared": 1 + 2 * value / rows} if family == "linear" else {}
-    tables = [table, Table("fit", "Fit", [*figures], [[*figures.values()]])]
-    return Fit(Answer(tables, notes + ["The errors are robust (HC0)."] * robust, [plot]), estimates, made.means, rows)
-
-
-class Regression(Model):
+class Regression(FormulaStudy):
     """Fit a linear, logistic, Poisson or gamma regression."""
 
     kind = "regression"
@@ -164,55 +32,76 @@ class Regression(Model):
     robust: Annotated[bool, Field(description="Give sandwich errors (HC0).")] = False
 
     def needs(self) -> Needs:
-        """See `Study`."""
-        outcome, is_binary = self.parsed().outcome, self.family == "logistic"
+        """Return the formula's columns. The outcome of a logistic regression is a category."""
+        outcome = self.parsed().outcome
+        is_binary = self.family == "logistic"
         if len(outcome) > 1 or (is_binary and outcome[0].function):
             raise InvalidConfig("the formula needs one column before '~'; `time + event ~ ...` is for the study cox")
-        if self.positive and not is_binary:
+        if is_binary:
+            return self.needs_with(outcome[0].column)
+        if self.positive:
             raise InvalidConfig("--positive is for --family logistic; add that, or remove it")
-        return self.needs_with(*[outcome[0].column] * is_binary)
+        return self.needs_with()
 
     def subject(self) -> str:
-        """See `Study`."""
+        """Return the family and the formula."""
         return f"{self.family.capitalize()} regression {self.formula}"
 
     def check(self, rows: Rows) -> None:
-        """See `Study`."""
+        """Check the formula, and that the outcome and the offset fit the family."""
         super().check(rows)
-        y, formula = self._outcome(rows), self.parsed()
-        verify_size(str(formula.outcome[0]), y)
-        if self.family in ("poisson", "gamma"):
-            is_wrong, what = (y < 0, "negative") if self.family == "poisson" else (y <= 0, "0 or negative")
-            verify_rows(is_wrong, f"the outcome {formula.outcome[0]} is {what}", "choose another --family")
+        name, y = self._outcome(rows)
+        verify_size(name, y)
+        if self.family == "poisson":
+            verify_rows(y < 0, f"the outcome {name} is negative", "choose another --family")
+        if self.family == "gamma":
+            verify_rows(y <= 0, f"the outcome {name} is 0 or negative", "choose another --family")
         if self.family != "linear":
             self.check_exponent(rows)
-        if formula.offset:
-            net = _net(y, values_of(formula.offset, rows), self.family)
-            verify_size(f"{formula.outcome[0]} without its offset", net)
+        if self.parsed().offset:
+            verify_size(f"{name} without its offset", FAMILIES[self.family].net_outcome(y, self.offset_of(rows)))
 
-    def _outcome(self, rows: Rows) -> Array:
+    def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
+        """Return the coefficients, the figures of the fit, and the model."""
+        formula = self.parsed()
+        family = FAMILIES[self.family]
+        outcome = self._outcome(rows)
+        offset = self.offset_of(rows)
+        design = yield from design_of(member, formula, rows, merge_rare=self.merge_rare)
+        if formula.offset:
+            yield from rules.verify_offset(member, str(formula.offset), offset, family.first_log_weights(offset))
+            # The fit checks only the net outcome, in which an offset can cover up that few rows differ.
+            yield from rules.verify_many_differ(member, [outcome.name], [outcome.values])
+        fit = yield from fit_glm(member, list(design.columns), design.x, outcome, offset, family, robust=self.robust)
+        model = yield from self._model(rows, design, fit, offset)
+        notes = [*fit.answer.notes, *design.notes]
+        if model.about.classes:
+            notes.append(f"The model predicts {model.about.target.column} = {model.about.classes[1]}.")
+        return replace(fit.answer, notes=notes, models={MODEL_FILE: model.to_json()})
+
+    def _outcome(self, rows: Rows) -> Outcome:
         (factor,) = self.parsed().outcome
-        return rows[factor.column].labels(self.positive) if self.family == "logistic" else values_of(factor, rows)
+        if self.family == "logistic":
+            return Outcome(str(factor), rows[factor.column].labels(self.positive))
+        return Outcome(str(factor), values_of(factor, rows))
 
-    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
-        """See `Study`."""
-        formula, y = self.parsed(), self._outcome(rows)
-        parts, x, unknown, notes = yield from columns_of(seat, self, rows)
-        offset, outcome = values_of(formula.offset, rows) if formula.offset else np.zeros(len(y)), formula.outcome[0]
+    def _model(self, rows: Rows, design: Design, fit: GlmFit, offset: Array) -> Sums[Fitted]:
+        """Return the fit as a model that can be stored, and that predicts new rows."""
+        formula = self.parsed()
+        terms = [
+            Term(name=name, coefficient=float(fit.slopes[at]), mean=float(fit.means[at]), parts=parts)
+            for at, (name, parts) in enumerate(design.columns.items())
+        ]
         if formula.offset:
-            exponents = {"logistic": -abs(offset), "poisson": offset}.get(self.family, 0 * offset)  # Else see `_net`.
-            yield from verify_offset(seat, str(formula.offset), offset, exponents)
-            yield from verify_many_differ(seat, str(outcome), y)
-        found = yield from fit(seat, [*parts], x, (str(outcome), y), offset, self.family, self.robust)
-        each = zip(parts.items(), found.estimates[1:].tolist(), found.means.tolist(), strict=True)
-        terms = [Term(name=name, coefficient=value, mean=mean, parts=own) for (name, own), value, mean in each]
-        if formula.offset:
-            mean = float((yield from add_up("offset", offset.sum()))[0] / found.rows)
+            total = yield from total_of("offset", offset.sum())
+            mean = float(total / fit.rows)
             terms.append(Term(name="offset", coefficient=1.0, mean=mean, parts=(part_of(formula.offset),)))
-        classes = rows[outcome.column].classes(self.positive) if self.family == "logistic" else ()
-        notes += [f"The model predicts {outcome.column} = {event}." for event in classes[1:]]
-        link, target = FAMILIES[self.family].link, Part(column=outcome.column) if classes else part_of(outcome)
-        body = Additive(link=link, intercept=float(found.estimates[0]), terms=tuple(terms), unknown=unknown)
-        described = about("regression", rows, [each.column for each in formula.inputs()], target, classes=classes)
-        models = {MODEL_FILE: Fitted(described, body).to_json()}
-        return Answer(found.answer.tables, [*found.answer.notes, *notes], found.answer.plots, models)
+        link = FAMILIES[self.family].link
+        body = Additive(link=link, intercept=fit.intercept, terms=tuple(terms), unknown=design.unknown)
+
+        (outcome,) = formula.outcome
+        inputs = [factor.column for factor in formula.inputs()]
+        if self.family == "logistic":
+            classes = rows[outcome.column].classes(self.positive)
+            return Fitted(about("regression", rows, inputs, Part(column=outcome.column), classes=classes), body)
+        return Fitted(about("regression", rows, inputs, part_of(outcome)), body)

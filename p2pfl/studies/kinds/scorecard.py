@@ -1,6 +1,7 @@
-"""A scorecard: a logistic regression on weights of evidence, as points for each bin (Siddiqi 2006, chapter 6)."""
+"""The study "scorecard": a logistic regression on weights of evidence, as points (Siddiqi 2006, chapter 6)."""
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated
 
@@ -9,11 +10,15 @@ from pydantic import Field
 
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.design import MAX_WIDTH
+from p2pfl.studies.binning import Binning
+from p2pfl.studies.evidence import DIGITS
 from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
+from p2pfl.studies.fitting.families import LOGISTIC
+from p2pfl.studies.fitting.glm import GlmFit, fit_glm
+from p2pfl.studies.fitting.terms import MAX_WIDTH
+from p2pfl.studies.fitting.whitening import Outcome
 from p2pfl.studies.kinds.iv import InformationValue
-from p2pfl.studies.kinds.regression import fit
-from p2pfl.studies.rows import Rows
+from p2pfl.studies.rows import Rows, count
 
 
 class Scorecard(InformationValue):
@@ -28,41 +33,63 @@ class Scorecard(InformationValue):
     pdo: Annotated[float, Field(gt=0, le=10_000, description="The points that double these odds.")] = 20.0
 
     def subject(self) -> str:
-        """See `Study`."""
+        """Return the name of the target."""
         return f"Scorecard for {self.target}"
 
-    def compute(self, seat: StudyMember, rows: Rows) -> Sums[Answer]:
-        """See `Study`."""
-        found = yield from self.binned(seat, rows)
-        chosen = [(name, each) for name, each in found.items() if round(each.value, 9) >= max(self.min_iv, 1e-9)]
-        if not (used := dict(chosen[:MAX_WIDTH])):
-            raise NoAnswer(f"no column has an information value of {self.min_iv:g} for {self.target!r}; lower --min-iv")
-        x, y = np.array([each.weights[each.slots] for each in used.values()]), rows[self.target].labels(self.positive)
-        model = yield from fit(seat, [*used], x, (self.target, y), np.zeros(len(y)), "logistic", False)
-        intercept, factor = float(model.estimates[0]), self.pdo / math.log(2)
-        base = (self.points - factor * (math.log(self.odds) + intercept)) / len(used)
-        terms, card = [], []
-        for (name, bins), slope in zip(used.items(), model.estimates[1:].tolist(), strict=True):
-            for (label, part), (good, bad), weight in zip(
-                bins.parts.items(), bins.counts.tolist(), bins.weights.tolist(), strict=True
-            ):
-                points, share = round(base - factor * slope * weight), (good + bad) / model.rows
-                terms.append(
-                    Term(name=f"{name}: {label}", coefficient=slope * weight, mean=share, parts=(part,), points=points)
-                )
-                card.append([name, label, points, good + bad, bad / (good + bad) if share else None, weight])
+    def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
+        """Return the points of each bin, the regression and the bins behind them, and the model."""
+        binnings = yield from self.binnings(member, rows)
+        used = self._informative(binnings)
+        x = np.array([binning.row_weights() for binning in used.values()])
+        outcome = Outcome(self.target, rows[self.target].labels(self.positive))
+        fit = yield from fit_glm(member, list(used), x, outcome, np.zeros(count(rows)), LOGISTIC)
+
+        card, terms = self._card_and_terms(used, fit)
         classes = rows[self.target].classes(self.positive)
-        body = Additive(link="logit", intercept=intercept, terms=tuple(terms), takes_missing=True)
-        fitted = Fitted(about("scorecard", rows, [*used], Part(column=self.target), classes=classes), body)
-        evidence = self.answer_of(seat, rows, found)
-        tables = [Table("scorecard", "Scorecard", ["column", "bin", "points", "rows", "rate", "WoE"], card)]
-        tables += [*model.answer.tables, *(replace(each, is_shown=False) for each in evidence.tables)]
+        body = Additive(link="logit", intercept=fit.intercept, terms=tuple(terms), takes_missing=True)
+        model = Fitted(about("scorecard", rows, list(used), Part(column=self.target), classes=classes), body)
+
+        evidence = self.answer_of(member, rows, binnings)
+        tables = [card, *fit.answer.tables, *(replace(table, is_shown=False) for table in evidence.tables)]
         notes = [
             f"{self.points} points mean odds of {self.odds:g} to 1 against the event; {self.pdo:g} more double them."
         ]
-        if left_out := ", ".join(name for name in found if name not in used):
+        if left_out := ", ".join(name for name in binnings if name not in used):
             notes.append(f"Left out for a low information value: {left_out}.")
-        if turned := ", ".join(name for name, slope in zip(used, model.estimates[1:], strict=True) if slope > 0):
+        # A high weight of evidence means few events, so a column alone has the slope -1.
+        if turned := ", ".join(name for name, slope in zip(used, fit.slopes, strict=True) if slope > 0):
             notes.append(f"Beside the other columns, the points of {turned} run against its own evidence; review it.")
-        notes += [*evidence.notes, *model.answer.notes]
-        return Answer(tables, notes, [*evidence.plots, *model.answer.plots], {MODEL_FILE: fitted.to_json()})
+        notes += [*evidence.notes, *fit.answer.notes]
+        return Answer(tables, notes, [*evidence.plots, *fit.answer.plots], {MODEL_FILE: model.to_json()})
+
+    def _informative(self, binnings: Mapping[str, Binning]) -> dict[str, Binning]:
+        """Return the first columns that reach `min_iv`, as many as a model may have."""
+        least = max(self.min_iv, 1e-9)  # A column without any information is constant.
+        names = [name for name, binning in binnings.items() if round(binning.information_value, DIGITS) >= least]
+        if not names:
+            raise NoAnswer(f"no column has an information value of {self.min_iv:g} for {self.target!r}; lower --min-iv")
+        return {name: binnings[name] for name in names[:MAX_WIDTH]}
+
+    def _card_and_terms(self, binnings: Mapping[str, Binning], fit: GlmFit) -> tuple[Table, list[Term]]:
+        """Return the table of points, and the model's term for each bin.
+
+        A row's score is `points` + `pdo` log2(its odds against the event / `odds`). The columns share the constant.
+        """
+        points_per_logit = self.pdo / math.log(2)
+        base_points = (self.points - points_per_logit * (math.log(self.odds) + fit.intercept)) / len(binnings)
+        lines = []
+        terms = []
+        for (name, binning), slope in zip(binnings.items(), fit.slopes.tolist(), strict=True):
+            for label, indicator, rows, events, weight in binning.bins:
+                points = round(base_points - points_per_logit * slope * weight)
+                rate = events / rows if rows else None
+                lines.append([name, label, points, rows, rate, weight])
+                term = Term(
+                    name=f"{name}: {label}",
+                    coefficient=slope * weight,
+                    mean=rows / fit.rows,
+                    parts=(indicator,),
+                    points=points,
+                )
+                terms.append(term)
+        return Table("scorecard", "Scorecard", ["column", "bin", "points", "rows", "rate", "WoE"], lines), terms

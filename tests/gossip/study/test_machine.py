@@ -15,7 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import MAX_MEMBERS, MAX_SUM_BYTES, SumRequest
 from p2pfl.core.wire import JobMessage
 from p2pfl.crypto.exact_sums import LARGEST_COUNT, LARGEST_REAL, add_words, from_words, to_words
-from p2pfl.crypto.small_cells import few
+from p2pfl.crypto.small_cells import small_cells
 from p2pfl.gossip.study.machine import Topic
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Reorder
 from tests.gossip.study.network import network
@@ -30,7 +30,7 @@ def study(seat):
     large = yield SumRequest("large", np.arange(20_000) * own)
     (real,) = yield SumRequest("real", np.array([-own / 4]))
     reals = yield SumRequest("reals", np.arange(2000.0) * own)
-    is_small = yield from few(seat, np.array([0, own == 2, 2]), 5)
+    is_small = yield from small_cells(seat, np.array([0, own == 2, 2]), 5)
     return json.dumps([int(small), int(large[-1]), round(real, 9), round(reals[-1]), is_small.tolist()]).encode()
 
 
@@ -140,7 +140,7 @@ def test_members_whose_verdicts_on_small_cells_differ_send_no_counts():
     reached = []
 
     def uneven(seat):
-        test = few(seat, np.array([9]), 5)
+        test = small_cells(seat, np.array([9]), 5)
         ask = next(test)
         try:
             while True:
@@ -226,7 +226,7 @@ def test_the_largest_values_of_the_most_members_do_not_overflow(sign):
 def test_a_hundred_members_get_the_sum_and_find_the_small_cells():
     def large(seat):
         (total,) = yield SumRequest("sum", np.array([seat.place]))
-        is_small = yield from few(seat, np.array([0, seat.place < 3, 2]), 5)
+        is_small = yield from small_cells(seat, np.array([0, seat.place < 3, 2]), 5)
         return json.dumps([int(total), is_small.tolist()]).encode()
 
     net, machines = network(large, members=100)

@@ -1,0 +1,183 @@
+"""Divides columns into bins against a binary target, such that no bin is small in either class.
+
+A column first has *cells*: its levels, or the ranges between its cuts, and last a cell for missing values. Small cells join
+their neighbors in *groups*, whose counts are summed. Groups join again until their rates are monotone, and are the *bins*.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.studies.disclosure import counts_shown, filled_cells_of, merged_groups
+from p2pfl.studies.evidence import information_value, monotone_groups, weights_of_evidence
+from p2pfl.studies.fitted import ENDLESS, Part
+from p2pfl.studies.pooled import quantile_cuts
+from p2pfl.studies.rows import Column
+from p2pfl.studies.sums import add_up, sums_by
+
+
+class Bin(NamedTuple):
+    """A bin with its indicator, its pooled rows and events, and its weight of evidence."""
+
+    label: str
+    indicator: Part
+    rows: int
+    events: int
+    weight: float
+
+
+class Binning(NamedTuple):
+    """The bins of a column.
+
+    Attributes:
+        bins: a last one without rows, and with the weight 0, holds the values that no member has.
+        information_value: the column's.
+        bin_of_row: the position in `bins` of each own row.
+    """
+
+    bins: list[Bin]
+    information_value: float
+    bin_of_row: Array
+
+    def filled_bins(self) -> list[Bin]:
+        """Return the bins that have rows."""
+        return [each for each in self.bins if each.rows]
+
+    def row_weights(self) -> Array:
+        """Return each own row's weight of evidence."""
+        return np.asarray(np.array([each.weight for each in self.bins])[self.bin_of_row])
+
+
+class _Cells(NamedTuple):
+    """The cells of a column.
+
+    Attributes:
+        edges: cell i holds the values from edges[i] to below edges[i + 1]. One more cell holds missing values.
+        cell_of_row: for each own row.
+        counts: the own rows without and with the event, int64 [cells, 2].
+    """
+
+    column: Column
+    edges: Array
+    cell_of_row: Array
+    counts: Array
+
+
+def binnings_of(
+    member: StudyMember,
+    columns: Sequence[Column],
+    labels: Array,
+    given_cuts: Mapping[str, Sequence[float]],
+    most_bins: int,
+) -> Sums[dict[str, Binning]]:
+    """Return the bins of each column, by its name.
+
+    Args:
+        member: this member.
+        columns: its columns, which may have missing values.
+        labels: 1 for each of its rows with the event, else 0; int64 [rows].
+        given_cuts: of some numbers. Their bins are not made monotone.
+        most_bins: into so many cells of about equal size the other numbers are cut.
+    """
+    free = [column for column in columns if not column.levels and column.name not in given_cuts]
+    free_cuts = yield from _cuts_at_quantiles(member, free, most_bins)
+    cuts = free_cuts | {name: np.unique(given) for name, given in given_cuts.items()}
+    all_cells = [_cells_of(column, cuts.get(column.name), labels) for column in columns]
+
+    filled = yield from filled_cells_of(member, [cells.counts.sum(1) for cells in all_cells])
+    own_counts = [cells.counts[is_filled] for cells, is_filled in zip(all_cells, filled, strict=True)]
+    # From the end, so that few missing values join the last bin, but a small last bin does not join many of them.
+    from_the_end = yield from merged_groups(member, [counts[::-1] for counts in own_counts])
+    groups = [backward[-1] - backward[::-1] for backward in from_the_end]
+    pooled_counts = yield from add_up("bins", *map(sums_by, groups, own_counts), kind=np.int64)
+
+    binnings = {}
+    for at, column in enumerate(columns):
+        is_monotone = column.name in free_cuts
+        binnings[column.name] = _binning(all_cells[at], filled[at], groups[at], pooled_counts[at], is_monotone)
+    return binnings
+
+
+def _cuts_at_quantiles(member: StudyMember, columns: Sequence[Column], most_bins: int) -> Sums[dict[str, Array]]:
+    samples = [column.present() for column in columns]
+    sizes = yield from counts_shown(member, np.array([len(sample) for sample in samples], np.int64))
+    # Cells below min_rows would only join again, and their cuts would show more rows' values.
+    bins = np.clip(sizes // member.min_rows, 2, most_bins)
+    all_cuts = yield from quantile_cuts(member, samples, sizes, bins)
+    return {column.name: cuts for column, cuts in zip(columns, all_cuts, strict=True)}
+
+
+def _cells_of(column: Column, cuts: Array | None, labels: Array) -> _Cells:
+    """Return the cells of a number with these cuts, or without cuts those of a category."""
+    edges = np.arange(len(column.levels) + 1.0) if cuts is None else np.r_[-ENDLESS, cuts, ENDLESS]
+    # NaN sorts last, so missing values have the cell after all others.
+    cell_of_row = edges.searchsorted(column.values, "right") - 1
+    counts = np.bincount(2 * cell_of_row + labels, minlength=2 * len(edges)).reshape(-1, 2)
+    return _Cells(column, edges, cell_of_row, counts)
+
+
+def _binning(cells: _Cells, is_filled: Array, group_of_cell: Array, group_counts: Array, is_monotone: bool) -> Binning:
+    """Return the bins, given the group of each filled cell and the groups' pooled counts [groups, 2]."""
+    bin_of_group = np.arange(len(group_counts))
+    if is_monotone:
+        groups_with_numbers = group_of_cell[:-1] if is_filled[-1] else group_of_cell
+        bin_of_group = monotone_groups(group_counts, ordered=groups_with_numbers.max(initial=-1) + 1)
+    counts = sums_by(bin_of_group, group_counts)
+
+    bin_of_cell = np.full(len(is_filled), len(counts))  # Cells without rows are in one further bin.
+    bin_of_cell[is_filled] = bin_of_group[group_of_cell]
+    is_filled_range = is_filled[:-1]
+    if not cells.column.levels and is_filled_range.any():
+        # But a range without rows belongs to the bin before it, or at the start to the first bin.
+        filled_or_first = np.where(is_filled_range, np.arange(len(is_filled_range)), is_filled_range.argmax())
+        bin_of_cell[:-1] = bin_of_cell[np.maximum.accumulate(filled_or_first)]
+
+    weights = weights_of_evidence(counts).tolist()
+    bins = []
+    for at in range(bin_of_cell.max() + 1):
+        label, indicator = _label_and_indicator(cells, bin_of_cell == at)
+        if at < len(counts):
+            others, events = counts[at].tolist()
+            bins.append(Bin(label, indicator, others + events, events, weights[at]))
+        else:
+            bins.append(Bin(label, indicator, rows=0, events=0, weight=0.0))
+    return Binning(bins, information_value(counts), bin_of_cell[cells.cell_of_row])
+
+
+def _label_and_indicator(cells: _Cells, is_inside: Array) -> tuple[str, Part]:
+    """Return the label and the indicator of the bin that has these cells."""
+    column = cells.column
+    edges = cells.edges.tolist()
+    inside = np.flatnonzero(is_inside[:-1]).tolist()
+    if column.levels:
+        ranges = [(edges[cell], edges[cell + 1]) for cell in inside]
+        labels = [column.levels[cell] for cell in inside]
+    else:
+        ranges = [(edges[inside[0]], edges[inside[-1] + 1])] if inside else []
+        labels = [_range_label(low, high) for low, high in ranges]
+    has_missing = bool(is_inside[-1])
+    if has_missing:
+        labels.append("(missing)")
+    return ", ".join(labels), Part(column=column.name, ranges=tuple(ranges), missing=has_missing)
+
+
+def _range_label(low: float, high: float) -> str:
+    """Return a label such as ">= 25 and < 30"."""
+    limits = []
+    if low > -ENDLESS:
+        limits.append(_limit_text(low, sign=">=", sign_for_float_below=">"))
+    if high < ENDLESS:
+        limits.append(_limit_text(high, sign="<", sign_for_float_below="<="))
+    return " and ".join(limits) or "any number"
+
+
+def _limit_text(edge: float, sign: str, sign_for_float_below: str) -> str:
+    """Return one limit of a range. An edge just above a round number is written with that: "> 3", not ">= 3.00…04"."""
+    below = math.nextafter(edge, -math.inf)
+    is_round = below == 0 or len(repr(below)) + 5 < len(repr(edge))  # Other neighbors differ by a digit or two.
+    if is_round:
+        return f"{sign_for_float_below} {below:.15g}"
+    return f"{sign} {edge:.15g}"

@@ -1,0 +1,73 @@
+"""Weights of evidence and information values (Siddiqi 2006, "Credit Risk Scorecards", chapter 6).
+
+`counts` is always int64 [bins, 2]: the pooled rows without and with the event. Nothing here is summed over members.
+"""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array
+from p2pfl.studies.sums import sums_by
+
+DIGITS = 9
+"""Information values are compared to so many decimals, because `log` differs between processors in its last bits."""
+
+
+def weights_of_evidence(counts: Array) -> Array:
+    """Return each bin's ln(share of the others / share of the events)."""
+    shares = _class_shares(counts)
+    return np.asarray(np.log(shares[:, 0] / shares[:, 1]))
+
+
+def information_value(counts: Array) -> float:
+    """Return the sum over the bins of (share of the others - share of the events) times the weight of evidence."""
+    shares = _class_shares(counts)
+    return math.fsum((shares[:, 0] - shares[:, 1]) * weights_of_evidence(counts))
+
+
+def _class_shares(counts: Array) -> Array:
+    """Return each bin's share of each class. A bin that lacks a class gets half a row of each, for a finite weight."""
+    has_both = counts.all(1, keepdims=True)
+    return np.asarray(np.where(has_both, counts, counts + 0.5) / counts.sum(0))
+
+
+def monotone_groups(counts: Array, ordered: int) -> Array:
+    """Return each bin's group, such that the rate of events only rises or only falls: whichever keeps more information.
+
+    Only the first `ordered` bins have an order. Each later one, such as that of missing values, stays alone.
+    """
+    candidates = []
+    for direction in (1, -1):
+        sizes = [run.bins for run in _monotone_runs(counts[:ordered], direction)]
+        sizes += [1] * (len(counts) - ordered)
+        candidates.append(np.repeat(np.arange(len(sizes)), sizes))
+    return max(candidates, key=lambda groups: round(information_value(sums_by(groups, counts)), DIGITS))
+
+
+class _Run(NamedTuple):
+    """Neighboring bins that have joined."""
+
+    others: int
+    events: int
+    bins: int
+
+
+def _monotone_runs(counts: Array, direction: int) -> list[_Run]:
+    """Return runs whose rates rise (`direction` 1) or fall (-1), by pooling adjacent violators."""
+    runs: list[_Run] = []
+    for others, events in counts.tolist():
+        run = _Run(others, events, 1)
+        while runs and not _may_follow(runs[-1], run, direction):
+            before = runs.pop()
+            run = _Run(before.others + run.others, before.events + run.events, before.bins + run.bins)
+        runs.append(run)
+    return runs
+
+
+def _may_follow(first: _Run, second: _Run, direction: int) -> bool:
+    """Return whether both runs have both classes, and their odds are in order. Integers decide, so members agree."""
+    has_both_classes = min(first.others, first.events, second.others, second.events) > 0
+    rise = second.events * first.others - first.events * second.others
+    return has_both_classes and direction * rise > 0

@@ -1,0 +1,90 @@
+"""Newton's method with step halving, for a log likelihood that is a sum over the members."""
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.algebra import times, whitening_basis
+
+MAX_STEPS = 60
+"""Halved steps count, too."""
+PooledLikelihood = Callable[[Array], Sums[list[Array]]]
+"""Returns the pooled log likelihood, its gradient [parameters] and its information [parameters, parameters]."""
+
+
+class Maximum(NamedTuple):
+    """The maximum of a log likelihood.
+
+    Attributes:
+        parameters: where it is.
+        value: the log likelihood there.
+        null_value: the log likelihood where all parameters are 0.
+        covariance: of the parameters: the inverse of the information.
+    """
+
+    parameters: Array
+    value: float
+    null_value: float
+    covariance: Array
+
+
+def maximum_of(
+    member: StudyMember, likelihood: PooledLikelihood, names: Sequence[str], to_coefficients: Array
+) -> Sums[Maximum]:
+    """Return the maximum of a concave log likelihood, searched from 0. The tolerances assume whitened columns.
+
+    Args:
+        member: this member.
+        likelihood: evaluates it at given parameters.
+        names: of the model's columns, for a refusal.
+        to_coefficients: [names, parameters]; leads from the parameters to the columns' coefficients.
+
+    Raises:
+        NoAnswer: there is no finite maximum.
+    """
+    parameters = np.zeros(to_coefficients.shape[1])
+    step = np.zeros_like(parameters)
+    best_value = -math.inf
+    null_value = None
+    for number in range(MAX_STEPS):
+        member.tell(f"step {number + 1} of Newton's method", 0, 0)
+        value, gradient, information = yield from likelihood(parameters + step)
+        if value < best_value - 1e-9 * (1 + abs(value)):  # It has fallen by more than rounding explains.
+            step = step / 2
+            continue
+        parameters = parameters + step
+        best_value = float(value)
+        if null_value is None:
+            null_value = best_value
+
+        root, is_informed = whitening_basis(information)
+        if not is_informed.all():
+            # At the start, the parameters without information are at fault. Later, the last step has led here.
+            direction = step if number else (~is_informed).astype(float)
+            raise _no_finite_estimate(names, to_coefficients, direction, is_at_start=number == 0)
+        covariance = times(root, root.T)
+        step = times(covariance, gradient)
+        gain = math.fsum(step * gradient)  # Newton's decrement, squared: twice the rise that the step promises.
+        length = np.abs(step).max()
+        # Under separation, steps stay long while they gain nothing. Going on would expose the rows at the border.
+        if gain < 1e-5 and length > 1e-3 and length**2 > 1e3 * gain:
+            raise _no_finite_estimate(names, to_coefficients, step, is_at_start=number == 0)
+        # A gain of 1e-16 is a step of 1e-8 standard errors. With very many rows, rounding keeps the gain above that.
+        if gain < 1e-16 or length < 1e-11:
+            return Maximum(parameters, best_value, null_value, covariance)
+    raise NoAnswer(f"the estimates do not converge in {MAX_STEPS} steps; use fewer columns")
+
+
+def _no_finite_estimate(
+    names: Sequence[str], to_coefficients: Array, direction: Array, *, is_at_start: bool
+) -> NoAnswer:
+    """Return the refusal that names the columns whose coefficients move most in this direction of the parameters."""
+    scales = np.sqrt(np.diag(times(to_coefficients, to_coefficients.T))).clip(1e-300)  # 0 for a column left out
+    moves = np.abs(times(to_coefficients, direction)) / scales
+    columns = ", ".join(itertools.compress(names, moves >= moves.max(initial=0) / 2))
+    why = "does not vary among the rows that are compared" if is_at_start else "separates the outcome"
+    return NoAnswer(f"there is no finite estimate: {columns} {why}; leave it out, or merge its values")

@@ -1,0 +1,100 @@
+"""The groups of `--by`: which rows and groups may take part, and how the groups' answers become one."""
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from p2pfl.core.study import NoAnswer, StudyMember, Sums
+from p2pfl.crypto.small_cells import has_rows, small_cells
+from p2pfl.studies.answer import MODEL_FILE, Answer, Table
+from p2pfl.studies.disclosure import few_rows_differ, small_cells_of
+from p2pfl.studies.rows import Rows, count, take
+
+
+def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[str, Rows], list[str]]]:
+    """Return this member's rows for each level of `by` that is neither small nor empty, and a note on small ones.
+
+    Raises:
+        NoAnswer: there is no such level.
+    """
+    column = rows[by]
+    # No group's size is summed: less the open cells of that group, it would be the hidden one.
+    is_small = yield from small_cells(member, column.counts())
+    is_used = yield from has_rows(member, np.where(is_small, 0, column.counts()))
+    if not is_used.any():
+        raise NoAnswer(f"each value of {by!r} has too few rows; divide the rows by another column")
+    groups = {level: take(rows, column.values == at) for at, level in enumerate(column.levels) if is_used[at]}
+    notes = []
+    if is_small.any():
+        notes.append(f"Left out for too few rows: {by} = {', '.join(itertools.compress(column.levels, is_small))}.")
+    return groups, notes
+
+
+def without_rare_levels(member: StudyMember, rows: Rows, categories: Sequence[str]) -> Sums[tuple[Rows, list[str]]]:
+    """Return the rows that have no small level in these columns, and the names of the small levels.
+
+    Each group's answer would show whether it has rows with such a level, and so the group of these few rows.
+    """
+    columns = [rows[name] for name in categories]
+    small = yield from small_cells_of(member, [column.counts() for column in columns])
+    rare = []
+    is_kept = np.ones(count(rows), bool)
+    for column, is_small in zip(columns, small, strict=True):
+        rare += [f"{column.name} = {level}" for level in itertools.compress(column.levels, is_small)]
+        is_kept &= column.recoded(is_small.tolist()) != 1  # A row without a value gives NaN, and stays.
+    return take(rows, is_kept), rare
+
+
+def without_rare_numbers(
+    member: StudyMember, rows: Rows, numbers: Sequence[str], required: Sequence[str]
+) -> Sums[tuple[Rows, list[str]]]:
+    """Return the rows with those of the `numbers` made missing in which few rows differ, and names for these columns.
+
+    Each group's answer would show whether the column varies in it, and so the group of these few rows.
+
+    Raises:
+        NoAnswer: such a column is `required`.
+    """
+    few_differ = yield from few_rows_differ(member, [rows[name].present() for name in numbers])
+    columns = dict(rows)
+    rare = []
+    for name in itertools.compress(numbers, few_differ):
+        if name in required:
+            raise NoAnswer(f"too few rows differ from the others in {name}; leave the column out")
+        columns[name] = replace(rows[name], values=np.full(count(rows), np.nan))
+        rare.append(f"the column {name}")
+    return columns, rare
+
+
+def side_by_side(by: str, answers: Mapping[str, Answer], notes: Sequence[str]) -> Answer:
+    """Return the answers of the levels of `by` as one, after the given `notes`. Files get their group's number."""
+    first = next(iter(answers.values()))
+    common_notes = [note for note in first.notes if all(note in answer.notes for answer in answers.values())]
+    notes = [*notes, *common_notes]
+    plots = []
+    models = {}
+    for number, (level, answer) in enumerate(answers.items(), 1):
+        group = f"{by} = {level}"
+        notes += [f"{group}: {note}" for note in answer.notes if note not in common_notes]
+        plots += [replace(plot, name=f"{plot.name}-{number}", title=f"{plot.title}, {group}") for plot in answer.plots]
+        if answer.models:
+            models[f"model-{number}.json"] = answer.models[MODEL_FILE]
+            notes.append(f"The model for {group} is model-{number}.json.")
+    return Answer(_stacked_tables(by, answers), notes, plots, models)
+
+
+def _stacked_tables(by: str, answers: Mapping[str, Answer]) -> list[Table]:
+    """Return the groups' tables with the group in front. Those with the same name and columns become one."""
+    stacked: dict[tuple[str, ...], Table] = {}
+    for number, (level, answer) in enumerate(answers.items(), 1):
+        for table in answer.tables:
+            key = (table.name, *table.columns)
+            if key not in stacked:
+                is_name_taken = any(other[0] == table.name for other in stacked)
+                name = f"{table.name}-{number}" if is_name_taken else table.name
+                stacked[key] = replace(table, name=name, columns=[by, *table.columns], rows=[])
+            lines = [[level, *line] for line in table.rows]
+            stacked[key] = replace(stacked[key], rows=[*stacked[key].rows, *lines])
+    return list(stacked.values())

@@ -1,0 +1,139 @@
+"""How well scores predict a target, over all members' rows. Each function takes this member's rows, and gives an answer."""
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.answer import Answer, Table, table_of_columns, table_of_figures
+from p2pfl.studies.disclosure import any_member_has, class_counts, merged_groups
+from p2pfl.studies.plots import Plot, Series
+from p2pfl.studies.pooled import Ranks, doubled_midranks, pooled_ranks
+from p2pfl.studies.sums import add_up, sums_by, total_of
+
+PERCENTILES = 100
+"""The most bands of scores, before small ones join."""
+DECILES = 10
+LEAST_PROBABILITY = 1e-15
+"""Keeps the log loss of a certain, wrong prediction finite."""
+
+
+class _Bands(NamedTuple):
+    """Ascending bands of scores: the band of each own row, and the pooled rows without and with the event [bands, 2]."""
+
+    band_of_row: Array
+    counts: Array
+
+
+def number_metrics(truth: Array, predictions: Array) -> Sums[Answer]:
+    """Return RMSE, MAE and R squared. Both arguments are float64 [rows]."""
+    rows, total = yield from add_up("mean", len(truth), truth.sum())
+    errors = truth - predictions
+    own_squares_about_mean = ((truth - total / rows) ** 2).sum()
+    squared_errors, absolute_errors, squares_about_mean = yield from add_up(
+        "errors", errors @ errors, abs(errors).sum(), own_squares_about_mean
+    )
+    figures = {
+        "rows": round(float(rows)),
+        "RMSE": math.sqrt(squared_errors / rows),
+        "MAE": absolute_errors / rows,
+        "R squared": 1 - squared_errors / squares_about_mean if squares_about_mean else None,
+    }
+    return Answer([_metrics_table(figures)])
+
+
+def multiclass_metrics(labels: Array, probabilities: Array) -> Sums[Answer]:
+    """Return accuracy and log loss, for the positions of the true classes [rows] and `probabilities` [classes, rows]."""
+    of_true_class = probabilities[labels, np.arange(len(labels))]
+    own_loss = -np.log(of_true_class.clip(LEAST_PROBABILITY)).sum()
+    own_right = (probabilities.argmax(0) == labels).sum()
+    rows, right, loss = yield from add_up("errors", len(labels), own_right, own_loss)
+    return Answer([_metrics_table({"rows": round(float(rows)), "accuracy": right / rows, "log loss": loss / rows})])
+
+
+def binary_metrics(member: StudyMember, target: str, labels: Array, scores: Array) -> Sums[Answer]:
+    """Return AUC, KS and the ROC curve; for probabilities also the Brier score and the calibration.
+
+    Args:
+        member: this member.
+        target: the outcome's name.
+        labels: 1 for a row with the event, else 0; int64 [rows].
+        scores: higher where the event is likelier; float64 [rows].
+
+    Raises:
+        NoAnswer: a class is small, or few rows differ in their score.
+    """
+    classes = yield from class_counts(member, target, labels)
+    others, events = classes.tolist()
+    rows = others + events
+    (ranks,) = yield from pooled_ranks(member, [scores], np.array([rows]))
+    if len(ranks.ties) == 1:
+        raise NoAnswer("too few rows differ from the others in their score; choose other rows")
+    # The ranks of the events are summed as one number, so that no fine bin shows a label.
+    doubled_rank_sum = yield from total_of("ranks", ranks.doubled @ labels, np.int64)
+    mann_whitney_u = int(doubled_rank_sum) / 2 - events * (events + 1) / 2
+
+    bands = yield from _bands(member, ranks, labels, rows)
+    # From the highest band down: the shares of the others and of the events that lie above each threshold.
+    false_rates, true_rates = np.r_[[[0, 0]], bands.counts[::-1].cumsum(0) / classes].T
+    figures = {
+        "rows": rows,
+        "events": events,
+        "AUC": mann_whitney_u / (events * others),
+        "KS": np.abs(true_rates - false_rates).max(),
+    }
+    axes = ("false positive rate", "true positive rate")
+    roc = Table("roc", "ROC", axes, list(zip(false_rates, true_rates, strict=True)), is_shown=False)
+    plots = [Plot("roc", "ROC", "lines", *axes, [Series("", [*false_rates], [*true_rates])], has_diagonal=True)]
+    notes = [f"The AUC is approximate, from {len(ranks.ties)} bins of scores, and KS from {len(bands.counts)} bands."]
+    if (yield from any_member_has(member, (scores < 0) | (scores > 1))):
+        notes.append("The scores are no probabilities, so nothing is calibrated.")
+        return Answer([_metrics_table(figures), roc], notes, plots)
+
+    figures["Brier score"], calibration = yield from _brier_score_and_calibration(bands, labels, scores)
+    points = Series("", calibration["predicted"], calibration["observed"])
+    plots.append(Plot("calibration", "Calibration", "lines", "predicted", "observed", [points], has_diagonal=True))
+    return Answer([_metrics_table(figures), calibration, roc], notes, plots)
+
+
+def _bands(member: StudyMember, ranks: Ranks, labels: Array, rows: int) -> Sums[_Bands]:
+    """Return the percentiles of the scores, joined until none is small. A small band would show its rows' labels."""
+
+    def percentile_of(doubled_ranks: Array) -> Array:
+        return doubled_ranks * PERCENTILES // (2 * rows + 1)
+
+    filled = np.unique(percentile_of(doubled_midranks(ranks.ties))[ranks.ties > 0])
+    cell_of_row = filled.searchsorted(percentile_of(ranks.doubled))
+    own_counts = np.bincount(2 * cell_of_row + labels, minlength=2 * len(filled)).reshape(-1, 2)
+    (band_of_cell,) = yield from merged_groups(member, [own_counts])
+    counts = yield from total_of("bands", sums_by(band_of_cell, own_counts), np.int64)
+    return _Bands(band_of_cell[cell_of_row], counts)
+
+
+def _brier_score_and_calibration(bands: _Bands, labels: Array, probabilities: Array) -> Sums[tuple[float, Table]]:
+    """Return the Brier score, and the predicted and observed rates by decile.
+
+    A decile consists of whole bands. Other borders would cut small cells out of the bands.
+    """
+    sizes = bands.counts.sum(1)
+    rows = int(sizes.sum())
+    doubled_middles = 2 * sizes.cumsum() - sizes
+    _, decile_of_band = np.unique(doubled_middles * DECILES // (2 * rows), return_inverse=True)
+    counts = sums_by(decile_of_band, bands.counts)
+    own_expected = np.bincount(decile_of_band[bands.band_of_row], probabilities, len(counts))
+    squares, expected = yield from add_up("calibration", ((probabilities - labels) ** 2).sum(), own_expected)
+    decile_rows, decile_events = counts.sum(1), counts[:, 1]
+    columns = {
+        "band": range(1, len(counts) + 1),
+        "rows": decile_rows,
+        "events": decile_events,
+        "predicted": expected / decile_rows,
+        "observed": decile_events / decile_rows,
+    }
+    return float(squares / rows), table_of_columns("calibration", "Calibration", columns)
+
+
+def _metrics_table(figures: Mapping[str, Any]) -> Table:
+    return table_of_figures("metrics", "Quality", figures)

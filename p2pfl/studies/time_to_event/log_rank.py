@@ -1,0 +1,51 @@
+"""The log-rank test (Mantel 1966), with each member as a stratum."""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, Sums
+from p2pfl.studies.algebra import times, whitening_basis
+from p2pfl.studies.distributions import chi_squared_p
+from p2pfl.studies.sums import add_up
+from p2pfl.studies.time_to_event.life_tables import FollowUp
+
+
+class LogRank(NamedTuple):
+    """A chi-squared test. It has no statistic if no member can compare two groups."""
+
+    statistic: float | None
+    df: int
+    p: float | None
+
+
+def log_rank_test(groups: Sequence[FollowUp]) -> Sums[LogRank]:
+    """Return the test of whether groups differ. Each member compares its own rows, so no time of an event leaves it."""
+    own_excess, own_covariance = _excess_events(groups)
+    excess, covariance = yield from add_up("log-rank", own_excess, own_covariance)
+    # The excesses add up to 0, so one group follows from the others. It is left out, as is a group that no member can
+    # compare. Both leave only rounding errors, far below these tolerances.
+    is_compared = np.diag(covariance) > 1e-9
+    root, is_used = whitening_basis(covariance * is_compared, tolerance=1e-10)
+    df = int(is_used.sum())
+    if not df:
+        return LogRank(None, 0, None)
+    statistic = math.fsum(times(excess, root) ** 2)
+    return LogRank(statistic, df, chi_squared_p(statistic, df))
+
+
+def _excess_events(groups: Sequence[FollowUp]) -> tuple[Array, Array]:
+    """Return observed less expected events [groups] in one stratum, and their hypergeometric covariance."""
+    event_times = np.unique(np.concatenate([group.event_times() for group in groups]))
+    at_risk = np.array([group.at_risk(event_times) for group in groups], float)  # [groups, times]
+    events = np.array(
+        [np.bincount(event_times.searchsorted(group.event_times()), minlength=len(event_times)) for group in groups]
+    )
+    all_events = events.sum(0)
+    all_at_risk = at_risk.sum(0)
+    shares = at_risk / all_at_risk
+    weights = all_events * (all_at_risk - all_events) / np.maximum(all_at_risk - 1, 1)
+    covariance = np.diag(shares @ weights) - (shares * weights) @ shares.T
+    return events.sum(1) - shares @ all_events, covariance

@@ -1,0 +1,74 @@
+"""Cuts the text of a formula or a filter into names, numbers, quoted values and signs."""
+
+import math
+import re
+
+from p2pfl.core.errors import InvalidConfig
+
+MAX_TEXT = 20_000
+NUMBER_PATTERN = r"-?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d{1,2})?"
+NAME_PATTERN = r"`[^`]{1,200}`|[^\W\d][\w.]*"
+CALLS = ("log", "log1p", "sqrt", "C", "cut")
+"""The functions that a formula can apply to a column."""
+
+_TOKEN = re.compile(rf"""{NAME_PATTERN}|{NUMBER_PATTERN}|'[^']*'|"[^"]*"|[<>=!]=|\S""")
+_END = ""
+_INSTEAD = {
+    "Surv": "write time + event ~ ... in a Cox model",
+    **dict.fromkeys(("factor", "as.factor"), "write C(column)"),
+    **dict.fromkeys(("I", "poly"), "write a power as x^2, or add the column to the tables"),
+}
+"""What to write for the functions that users of R bring along."""
+_MAX_QUOTED = 40
+"""An error quotes so many characters of a token."""
+
+
+class Tokens:
+    """The tokens of a text, read from left to right. A method that does not find what it reads raises `InvalidConfig`.
+
+    Args:
+        text: from another member.
+        subject: what errors call the text, such as "the formula".
+    """
+
+    def __init__(self, text: str, subject: str) -> None:
+        if len(text) > MAX_TEXT:
+            raise InvalidConfig(f"{subject} has more than {MAX_TEXT:,} characters; shorten it")
+        self._subject = subject
+        self._tokens: list[str] = [*_TOKEN.findall(text), _END]
+        self._at = 0
+
+    def take(self, *wanted: str) -> bool:
+        """Return whether these tokens come next, and if so, pass them."""
+        if self._tokens[self._at : self._at + len(wanted)] != list(wanted):
+            return False
+        self._at += len(wanted)
+        return True
+
+    def expect(self, pattern: str, description: str) -> str:
+        """Read a token that matches a regular expression. `description` says in an error what is needed."""
+        token = self._tokens[self._at]
+        if not re.fullmatch(pattern, token):
+            instead = "its end" if token == _END else repr(token[:_MAX_QUOTED])
+            raise InvalidConfig(f"{self._subject} needs {description} where it has {instead}")
+        self._at += 1
+        return token
+
+    def expect_end(self, separator: str) -> None:
+        """Read the end of the text. If it goes on, an error says that the `separator` is needed."""
+        self.expect(_END, separator)
+
+    def column(self) -> str:
+        """Read the name of a column."""
+        name = self.expect(NAME_PATTERN, "a column (put unusual names between `backticks`)").strip("`")
+        if self.take("("):
+            advice = _INSTEAD.get(name, f"formulas know {', '.join(CALLS)} and offset")
+            raise InvalidConfig(f"{self._subject} cannot use {name[:_MAX_QUOTED]}(); {advice}")
+        return name
+
+    def number(self) -> float:
+        """Read a finite number."""
+        value = float(self.expect(NUMBER_PATTERN, "a number"))
+        if not math.isfinite(value):
+            raise InvalidConfig(f"{self._subject} has a number that is too large")
+        return value
