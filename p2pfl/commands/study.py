@@ -72,18 +72,23 @@ def _command(study: "type[Study]") -> Callable[..., None]:
             formulas = [each for each in places if "~" in each and not Path(each).exists()]
             if len(formulas) != 1 or len(places) < 2:
                 raise InvalidConfig('give a folder or files, and one formula in quotes, such as "y ~ age + job"')
-            terms["formula"], places = formulas[0], [each for each in places if each != formulas[0]]
+            terms["formula"] = formulas[0]
+            places = [each for each in places if each != formulas[0]]
         _run(study, {name: value for name, value in terms.items() if value is not None}, [*map(Path, places)], **given)
 
     def parameter(name: str, annotation: Any, default: Any = inspect.Parameter.empty) -> inspect.Parameter:
         return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default)
 
     text = "This member's folder; with --rehearse, a table for each member."
-    text += f" Then the formula. {study.model_fields['formula'].description}" if has_formula else ""
-    argument = typer.Argument(metavar="FOLDER|FILE..." + " FORMULA" * has_formula, help=text)
+    metavar = "FOLDER|FILE..."
+    if has_formula:
+        text += f" Then the formula. {study.model_fields['formula'].description}"
+        metavar += " FORMULA"
+    argument = typer.Argument(metavar=metavar, help=text)
     parameters = [parameter("places", Annotated[list[str], argument])]
-    for name in sorted(fields, key=lambda name: name in Study.model_fields):
-        parameters.append(parameter(name, _option(name, fields[name]), *[None] * (not fields[name].is_required())))
+    for name in sorted(fields, key=lambda name: name in Study.model_fields):  # The study's own options come first.
+        default = inspect.Parameter.empty if fields[name].is_required() else None
+        parameters.append(parameter(name, _option(name, fields[name]), default))
     parameters += [each for each in inspect.signature(_run).parameters.values() if each.kind is each.KEYWORD_ONLY]
     command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     command.__annotations__ = {each.name: each.annotation for each in parameters}
@@ -91,24 +96,32 @@ def _command(study: "type[Study]") -> Callable[..., None]:
 
 
 def _option(name: str, field: "FieldInfo") -> Any:
-    kind, origin, text = field.annotation, get_origin(field.annotation), field.description or ""
+    """Return the annotation from which typer makes the option for a term."""
+    kind = field.annotation
+    origin = get_origin(kind)
+    text = field.description or ""
     if origin is Literal:
         text = f"{', '.join(get_args(kind))}. {text}"
     if not field.is_required() and field.default and not field.default_factory:
         default = ",".join(map(str, field.default)) if origin is tuple else field.default
         text += f" Default: {default}."
-    shown: Any = list[str] if origin in (tuple, dict) else kind if kind in (int, float, bool) else str
+    parsed_as: Any = str
+    if origin in (tuple, dict):
+        parsed_as = list[str]
+    elif kind in (int, float, bool):
+        parsed_as = kind
     metavar = {tuple: "A,B,...", dict: "COLUMN=A,B"}.get(origin)  # type: ignore[arg-type]
-    return Annotated[shown | None, typer.Option(f"--{name.replace('_', '-')}", help=text, metavar=metavar)]
+    return Annotated[parsed_as | None, typer.Option(f"--{name.replace('_', '-')}", help=text, metavar=metavar)]
 
 
 def _value(name: str, field: "FieldInfo", given: Any) -> Any:
     """Return an option as its term takes it. Items are separated by commas, and one with a comma is in quotes."""
 
     def items(text: str) -> list[Any]:
-        found = [each.strip() for each in next(csv.reader([" ".join(text.splitlines())], skipinitialspace=True), [])]
+        line = " ".join(text.splitlines())
+        words = [word.strip() for word in next(csv.reader([line], skipinitialspace=True), [])]
         try:
-            return [*map(float, found)] if "float" in str(field.annotation) else found
+            return [*map(float, words)] if "float" in str(field.annotation) else words
         except ValueError:
             raise InvalidConfig(f"--{name}: needs numbers, separated by commas; got {text!r}") from None
 
@@ -117,7 +130,9 @@ def _value(name: str, field: "FieldInfo", given: Any) -> Any:
         if not all(sign for _, sign, _ in pairs) or len({key for key, *_ in pairs}) < len(pairs):
             raise InvalidConfig(f"--{name}: needs COLUMN=A,B,..., once for each column")
         return {key.strip(): items(values) for key, _, values in pairs}
-    return [item for each in given for item in items(each)] or None if isinstance(given, list) else given
+    if isinstance(given, list):
+        return [item for each in given for item in items(each)] or None
+    return given
 
 
 def _run(
@@ -160,7 +175,8 @@ def _run(
     verify_new_folder(output)
     study = kind(**terms)
     if rehearse:
-        answer, folder = _rehearsed(study, places, config, read), output or _new_folder(kind.kind)
+        answer = _rehearsed(study, places, config, read)
+        folder = output or _new_folder(kind.kind)
     else:
         from p2pfl.node.consortium.client import Consortium
 
@@ -174,11 +190,17 @@ def _run(
         if not as_json:
             show_proposed(job)
         if no_wait:
-            return emit(job.view().to_json()) if as_json else None
+            if as_json:
+                emit(job.view().to_json())
+            return
         answer = job.wait(tell=_aside).result()
         folder = output or job.finished().folder / ANSWER_FOLDER
     if rehearse or output:
         save_answer(answer, folder)
+    _show(answer, folder, as_json=as_json)
+
+
+def _show(answer: "Answer", folder: Path, *, as_json: bool) -> None:
     lines = [f"the answer's files are in {folder}"]
     if "model.json" in answer.models:
         lines.append(f"next: p2pfl predict {quoted(folder)} FILE, or p2pfl evaluate, importance or export")
@@ -186,7 +208,6 @@ def _run(
         emit(answer.to_json() | {"folder": str(folder)})
     else:
         say_all([*answer.lines(), "", *lines])
-    return None
 
 
 def verify_new_folder(output: Path | None) -> None:
@@ -204,7 +225,8 @@ def _rehearsed(study: "Study", files: list[Path], config: Path | None, read: lis
         nonlocal told
         if time.monotonic() - told >= PAUSE:
             told = time.monotonic()
-            _aside(f"still running: {text}" + f", {done} of {total}" * bool(total))
+            steps = f", {done} of {total}" if total else ""
+            _aside(f"still running: {text}{steps}")
 
     return rehearse(study, files, reading=answers_of(config, read).model_dump(exclude_defaults=True), tell=tell)
 

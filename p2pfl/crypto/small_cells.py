@@ -1,7 +1,7 @@
 """Finds cells with few rows by masked sums, without revealing how many rows any cell has.
 
-Each member can take its own rows off a total. So a cell is small if, for any member, the others have 1 to `min_rows` - 1
-rows in it. Each member tests that once as the *reader*. With x the others' count, and modulo `PRIME`:
+Each member can take its own rows off a total. So a cell is small if, for any member, the others have 1 to
+`min_rows` - 1 rows in it. Each member tests that as the *reader*. With x the others' count, and modulo `PRIME`:
 
 1. The others share a key. From it they draw a factor r and a secret s for each j from 1 to `min_rows` - 1.
 2. Only the reader gets u = r (x - j) and v = s u, with the j in a secret order.
@@ -129,7 +129,7 @@ def _verdicts(member: StudyMember, tests: _Tests) -> Sums[Array]:
     """Return for each cell whether it is small for any reader."""
     is_open_here = (tests.u != 0).all(1)
     own_secrets = _quotients(tests.v, tests.u).sum(1)
-    # For a small cell the reader shows a random word. So the total does not tell for whom, or for how many, it is small.
+    # For a small cell the reader shows a random word. So the total does not tell for whom it is small.
     proofs = np.where(is_open_here, own_secrets, member.random(len(is_open_here)))
     total = yield SumRequest("few/proofs", proofs)
     return np.asarray(~is_open_here | (total != tests.others_secrets + own_secrets))

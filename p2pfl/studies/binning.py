@@ -1,7 +1,8 @@
 """Divides columns into bins against a binary target, such that no bin is small in either class.
 
-A column first has *cells*: its levels, or the ranges between its cuts, and last a cell for missing values. Small cells join
-their neighbors in *groups*, whose counts are summed. Groups join again until their rates are monotone, and are the *bins*.
+A column first has *cells*: its levels, or the ranges between its cuts, and last a cell for missing values. Small cells
+join their neighbors in *groups*, whose counts are summed. Groups join again until their rates are monotone, and are
+then the *bins*.
 """
 
 import math

@@ -67,8 +67,10 @@ class StudyCharter(BaseCharter):
         for name, terms in self.columns.items():
             # Stops a hidden filter: missing codes would leave rows out, and a refusal by a range would show an extreme.
             values = self.study.levels.get(name, terms.values)
-            if terms != (category(values) if values else NUMBER.model_copy(update={"notation": terms.notation})):
+            stated = category(values) if values else NUMBER.model_copy(update={"notation": terms.notation})
+            if terms != stated:
                 raise ValueError(f"columns: {name!r} has terms that the study does not state; propose it anew")
-            if (OTHER in values or len(values) > MAX_LEVELS) if values else name in needs.categories:
+            is_category = bool(values) or name in needs.categories
+            if is_category and (not values or OTHER in values or len(values) > MAX_LEVELS):
                 raise ValueError(f"columns: {name!r} must list 1 to {MAX_LEVELS} values, without {OTHER}")
         return self

@@ -144,7 +144,7 @@ def _merge(member: StudyMember, tables: dict[int, Array], groups: list[Array]) -
         changed = []
         for at, is_small in zip(waiting, verdicts, strict=True):
             if is_small.any():
-                groups[at] = _joined_with_neighbors(is_small.any(1))[groups[at]]
+                groups[at] = _joined_with_neighbors(np.asarray(is_small.any(1)))[groups[at]]
                 changed.append(at)
         waiting = [at for at in changed if groups[at].any()]
 

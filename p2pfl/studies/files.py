@@ -57,7 +57,8 @@ def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[St
         elif name in needs.categories or is_text or _has_classes(files, name, study):
             schema[name] = _drafted(study, name, files, {value for each in seen for value in each.values})
         else:
-            schema[name] = NUMBER.model_copy(update={"notation": next((e.notation for e in seen if e.notation), None)})
+            notation = next((summary.notation for summary in seen if summary.notation), None)
+            schema[name] = NUMBER.model_copy(update={"notation": notation})
     return study, schema, notes
 
 
@@ -82,6 +83,7 @@ def _is_text(file: Columns, name: str, seen: ColumnSummary) -> bool:
 
 
 def _has_classes(files: Sequence[Columns], name: str, study: Study) -> bool:
+    """Return whether a column of numbers is the study's target, and has so few values that these are classes."""
     if name != study.needs().target:
         return False
     values = np.unique(np.concatenate([file.numbers(name).values for file in files]))
@@ -112,7 +114,8 @@ def _unlisted(study: Study, file: Columns, name: str, terms: ColumnTerms | None)
     counts: dict[str, int] = {}
     spelled: dict[str, str] = {}
     own = np.bincount(text.codes[is_new], minlength=len(text.values))
-    for at in np.argsort(-own, kind="stable")[: np.count_nonzero(own)].tolist():
+    most_frequent_first = np.argsort(-own, kind="stable")[: np.count_nonzero(own)]
+    for at in most_frequent_first.tolist():  # So a level has its most frequent spelling.
         value = plain_text(text.values[at]).strip()
         if value not in marks and 0 < len(value) <= LONGEST_TEXT and value.isprintable():
             key = folded(value)
@@ -131,15 +134,18 @@ def unlisted(study: Study, schema: Schema, path: Path, options: ReadOptions) -> 
     if not names:
         return {}
     file = _opened(path, names, options)
-    return {name: found for name in names if (found := _unlisted(study, file, name, schema[name]))}
+    return {name: values for name in names if (values := _unlisted(study, file, name, schema[name]))}
 
 
 def rows_of(table: Table) -> Rows:
     """Return a table's columns as a study reads them."""
-    return {
-        name: Column(name, np.where(each.values < 0, np.nan, each.values) if each.levels else each.values, each.terms)
-        for name, each in table.columns.items()
-    }
+    rows = {}
+    for name, column in table.columns.items():
+        values = column.values
+        if column.levels:  # A table marks a missing level by a negative position.
+            values = np.where(values < 0, np.nan, values)
+        rows[name] = Column(name, values, column.terms)
+    return rows
 
 
 def read_rows(path: Path, schema: Schema, options: ReadOptions) -> tuple[Rows, tuple[Note, ...]]:

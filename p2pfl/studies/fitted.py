@@ -1,4 +1,8 @@
-"""The model that a study has fitted, and its file. Trees are in XGBoost's format, with ours among its attributes."""
+"""The model that a study has fitted, and its file.
+
+A regression or a scorecard is `Additive`: a sum of coefficients times products of simple parts. Trees are a `Forest`,
+stored in XGBoost's format with `About` among its attributes.
+"""
 
 import json
 import math
@@ -43,10 +47,10 @@ class Part(Settings):
         if self.ranges is None:
             with np.errstate(all="ignore"):
                 return FUNCTIONS[self.function](values)
-        found = np.isnan(values) & self.missing
+        is_inside = np.isnan(values) & self.missing
         for low, high in self.ranges:
-            found |= (values >= low) & (values < high)
-        return np.asarray(found, float)
+            is_inside |= (values >= low) & (values < high)
+        return np.asarray(is_inside, float)
 
 
 class Term(Settings):
@@ -76,14 +80,16 @@ class Additive(Settings):
 
     def problems(self, x: Mapping[str, Array]) -> dict[str, Array]:
         """Return which rows have no prediction, by the reason. `x` has the model's columns."""
-        found = {} if self.takes_missing else {f"column {name!r}: missing": np.isnan(x[name]) for name in x}
+        problems: dict[str, Array] = {}
+        if not self.takes_missing:
+            problems = {f"column {name!r}: missing": np.isnan(x[name]) for name in x}
         for part in self.unknown:
-            why = f"column {part.column!r}: a value that the model has not seen"
-            found[why] = found.get(why, False) | (part.of(x[part.column]) > 0)
+            reason = f"column {part.column!r}: a value that the model has not seen"
+            problems[reason] = problems.get(reason, False) | (part.of(x[part.column]) > 0)
         for part in {part for term in self.terms for part in term.parts if part.function}:
-            is_wrong = ~np.isfinite(part.of(x[part.column])) & ~np.isnan(x[part.column])
-            found[f"column {part.column!r}: {part.function} is not defined"] = is_wrong
-        return dict(sorted(found.items()))
+            is_undefined = ~np.isfinite(part.of(x[part.column])) & ~np.isnan(x[part.column])
+            problems[f"column {part.column!r}: {part.function} is not defined"] = is_undefined
+        return dict(sorted(problems.items()))
 
     def product(self, term: Term, x: Mapping[str, Array]) -> Array:
         """Return a term without its coefficient."""
@@ -91,18 +97,22 @@ class Additive(Settings):
 
     def margins(self, x: Mapping[str, Array], rows: int) -> Array:
         """Return each row's margin; NaN for rows with `problems`."""
+        margins = np.full(rows, self.intercept)
         with np.errstate(all="ignore"):
-            out = sum((each.coefficient * self.product(each, x) for each in self.terms), np.full(rows, self.intercept))
-        return np.where(np.any([np.zeros(rows, bool), *self.problems(x).values()], 0), np.nan, out)
+            for term in self.terms:
+                margins += term.coefficient * self.product(term, x)
+        for has_problem in self.problems(x).values():
+            margins[has_problem] = np.nan
+        return margins
 
     def effects(self, x: Mapping[str, Array], rows: int) -> dict[str, Array]:
         """Return by how much each column moves the margin from its mean. The columns of an interaction share it."""
-        found = {name: np.zeros(rows) for name in x}
+        effects = {name: np.zeros(rows) for name in x}
         for term in self.terms:
             effect = term.coefficient * (self.product(term, x) - term.mean) / len(term.parts)
             for part in term.parts:
-                found[part.column] += effect
-        return found
+                effects[part.column] += effect
+        return effects
 
 
 MAX_BYTES = 1 << 28
@@ -129,7 +139,8 @@ class About(Settings):
 
 def about(kind: str, rows: Rows, names: Sequence[str], target: Part, **more: Any) -> About:
     """Describe a model of these columns."""
-    columns, terms = {name: rows[name].terms for name in names}, rows[target.column].terms
+    columns = {name: rows[name].terms for name in names}
+    terms = rows[target.column].terms
     return About.model_validate({"kind": kind, "columns": columns, "target": target, "target_terms": terms, **more})
 
 
@@ -200,28 +211,32 @@ def read_fitted(values: Any, where: str) -> Fitted:
     Raises:
         InvalidConfig: the values are something else.
     """
-    body: Additive | Forest
     try:
-        if "learner" in values:
-            described = validate(About, json.loads(values["learner"]["attributes"]["p2pfl"]), where)
-            body = Forest.from_xgboost(values)
-            kinds = tuple(each.kind == "category" for each in described.columns.values())
-            fits = (body.names, body.categories, body.classes) == (
-                tuple(described.columns),
-                kinds,
-                len(described.classes),
-            )
-        else:
-            body = validate(Additive, values["model"], where)
-            described = validate(About, {key: value for key, value in values.items() if key != "model"}, where)
-            parts = [*body.unknown, *(part for term in body.terms for part in term.parts)]
-            fits = len(described.classes) == 2 * (body.link == "logit")
-            fits &= all(part.column in described.columns for part in parts)
-        if fits and len(described.classes) != 1:
-            return Fitted(described, body)
+        model = _read_trees(values, where) if "learner" in values else _read_additive(values, where)
     except (KeyError, TypeError, ValueError, RecursionError):
-        pass
+        model = None
+    if model is not None and len(model.about.classes) != 1:
+        return model
     raise InvalidConfig(f"{where}: is no model of a study; name the {MODEL_FILE} of a regression, scorecard or trees")
+
+
+def _read_trees(values: Any, where: str) -> Fitted | None:
+    """Return the model in XGBoost's format; None if its trees do not fit its description."""
+    described = validate(About, json.loads(values["learner"]["attributes"]["p2pfl"]), where)
+    forest = Forest.from_xgboost(values)
+    categories = tuple(terms.kind == "category" for terms in described.columns.values())
+    has_columns = forest.names == tuple(described.columns) and forest.categories == categories
+    return Fitted(described, forest) if has_columns and forest.classes == len(described.classes) else None
+
+
+def _read_additive(values: Any, where: str) -> Fitted | None:
+    """Return a regression or a scorecard; None if its terms do not fit its description."""
+    body = validate(Additive, values["model"], where)
+    described = validate(About, {key: value for key, value in values.items() if key != "model"}, where)
+    parts = [*body.unknown, *(part for term in body.terms for part in term.parts)]
+    has_columns = all(part.column in described.columns for part in parts)
+    classes = 2 if body.link == "logit" else 0
+    return Fitted(described, body) if has_columns and len(described.classes) == classes else None
 
 
 def load_fitted(path: Path | str) -> Fitted:

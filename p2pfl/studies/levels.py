@@ -23,15 +23,16 @@ def listing(name: str, levels: Sequence[str]) -> ColumnTerms:
 
 def united(levels: Iterable[str], more: Iterable[str]) -> list[str]:
     """Return the levels of both, each once: numerals by their size, then texts, and a word for yes last of two."""
-    found: dict[str, str] = {}
+    spellings: dict[str, str] = {}
     for level in (*levels, *more):
-        found.setdefault(folded(level), level)
+        spellings.setdefault(folded(level), level)
 
-    def place(level: str) -> tuple[bool, float, str]:
+    def sort_key(level: str) -> tuple[bool, float, str]:
+        is_event = len(spellings) == 2 and level.casefold() in EVENTS
         number = numeral(level)
-        return len(found) == 2 and level.casefold() in EVENTS, math.inf if math.isnan(number) else number, level
+        return is_event, math.inf if math.isnan(number) else number, level
 
-    return sorted(found.values(), key=place)
+    return sorted(spellings.values(), key=sort_key)
 
 
 def extended(schema: Schema, more: Mapping[str, Iterable[str]]) -> Schema:

@@ -1,4 +1,4 @@
-"""How well scores predict a target, over all members' rows. Each function takes this member's rows, and gives an answer."""
+"""How well scores predict a target, over all members' rows. Each function takes this member's rows."""
 
 import math
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ LEAST_PROBABILITY = 1e-15
 
 
 class _Bands(NamedTuple):
-    """Ascending bands of scores: the band of each own row, and the pooled rows without and with the event [bands, 2]."""
+    """Ascending bands of scores: that of each own row, and the pooled rows without and with the event [bands, 2]."""
 
     band_of_row: Array
     counts: Array
@@ -45,7 +45,7 @@ def number_metrics(truth: Array, predictions: Array) -> Sums[Answer]:
 
 
 def multiclass_metrics(labels: Array, probabilities: Array) -> Sums[Answer]:
-    """Return accuracy and log loss, for the positions of the true classes [rows] and `probabilities` [classes, rows]."""
+    """Return accuracy and log loss, for the true classes' positions [rows] and `probabilities` [classes, rows]."""
     of_true_class = probabilities[labels, np.arange(len(labels))]
     own_loss = -np.log(of_true_class.clip(LEAST_PROBABILITY)).sum()
     own_right = (probabilities.argmax(0) == labels).sum()

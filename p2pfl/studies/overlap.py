@@ -34,12 +34,12 @@ def _code(level: str) -> float:
 
 def as_listed(rows: Rows, levels: Mapping[str, Sequence[str]]) -> Rows:
     """Return the rows as they are with shorter lists of values, such as those of before the others' approvals."""
-    found = dict(rows)
+    columns = dict(rows)
     for name, listed in levels.items():
         places = {folded(level): at for at, level in enumerate(listed)}
         values = rows[name].recoded([places.get(folded(level), len(listed)) for level in rows[name].levels])
-        found[name] = Column(name, values, category(listed))
-    return found
+        columns[name] = Column(name, values, category(listed))
+    return columns
 
 
 def digest_of(rows: Rows) -> str:
@@ -52,26 +52,40 @@ def digest_of(rows: Rows) -> str:
 
 def sketch_of(rows: Rows, by: str) -> Sketch:
     """Return the sketch of a study's rows. Its entry "" counts the rows themselves."""
-    groups, size = (rows[by].values.astype(int), len(rows[by].levels)) if by else (np.zeros(count(rows), int), 1)
-    found = {}
+    if by:
+        group_of_row = rows[by].values.astype(int)
+        groups = len(rows[by].levels)
+    else:
+        group_of_row = np.zeros(count(rows), int)
+        groups = 1
+    sketch = {}
     for name, column in {"": Column("", np.zeros(count(rows))), **rows}.items():
-        if name.isprintable():
-            cells = (groups * BUCKETS + (_hashes(column) % BUCKETS).astype(int))[~np.isnan(column.values)]
-            counts = np.bincount(cells, minlength=size * BUCKETS).reshape(size, BUCKETS)
-            found[name] = np.r_[counts.sum(0)[None], counts[: size * bool(by)]]
-    return found
+        if not name.isprintable():  # A study has added this column itself.
+            continue
+        bucket_of_row = (_hashes(column) % BUCKETS).astype(int)
+        cells = (group_of_row * BUCKETS + bucket_of_row)[~np.isnan(column.values)]
+        by_group = np.bincount(cells, minlength=groups * BUCKETS).reshape(groups, BUCKETS)
+        whole = by_group.sum(0, keepdims=True)
+        sketch[name] = np.r_[whole, by_group] if by else whole
+    return sketch
 
 
 def closest(one: Sketch, other: Sketch, min_rows: int, *, is_same_table: bool) -> int:
     """Return by how many rows two studies differ, if that is 1 to `min_rows` - 1 for some column and groups; else 0."""
-    shared = sorted((one.keys() & other.keys()) - {""}) or [""] * is_same_table
-    distances = [0]
-    for name in shared:
-        first, second = one[name], other[name]
-        is_near = (
-            (np.abs(first.sum(1)[:, None] - second.sum(1)) < min_rows) & first.any(1, keepdims=True) & second.any(1)
-        )
-        left, right = np.nonzero(is_near)
-        change = first[left] - second[right]
-        distances += np.maximum(change.clip(0).sum(1), (-change).clip(0).sum(1)).tolist()
-    return min((each for each in distances if 0 < each < min_rows), default=0)
+    shared = sorted((one.keys() & other.keys()) - {""})
+    if not shared and is_same_table:  # Without a common column, only the numbers of rows can be compared.
+        shared = [""]
+    distances = [distance for name in shared for distance in _distances(one[name], other[name], min_rows)]
+    return min((distance for distance in distances if 0 < distance < min_rows), default=0)
+
+
+def _distances(first: Array, second: Array, min_rows: int) -> list[int]:
+    """Return a lower bound on the rows that differ, for each pair of groups with nearly the same size above 0."""
+    first_sizes = first.sum(1)[:, None]
+    second_sizes = second.sum(1)
+    is_near = (np.abs(first_sizes - second_sizes) < min_rows) & (first_sizes > 0) & (second_sizes > 0)
+    first_groups, second_groups = np.nonzero(is_near)
+    change = first[first_groups] - second[second_groups]
+    only_in_first = change.clip(0).sum(1)
+    only_in_second = (-change).clip(0).sum(1)
+    return [int(distance) for distance in np.maximum(only_in_first, only_in_second)]

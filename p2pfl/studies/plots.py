@@ -59,7 +59,10 @@ def draw(plot: Plot, form: Literal["png", "svg"]) -> bytes:
         axes = figure.add_subplot(xlabel=plot.x_label, ylabel=plot.y_label)
         axes.set_title(plot.title, loc="left")
         axes.spines[["top", "right"]].set_visible(False)
-        (_rows if plot.kind in ("forest", "bars") else _curves)(axes, plot)
+        if plot.kind in ("forest", "bars"):
+            _draw_named_rows(axes, plot)
+        else:
+            _draw_curves(axes, plot)
         picture = io.BytesIO()
         figure.savefig(picture, format=form, dpi=120)
     return picture.getvalue()
@@ -69,11 +72,14 @@ def _numbers(values: Sequence[float | None]) -> list[float]:
     return [math.nan if each is None else each for each in values]
 
 
-def _curves(axes: Any, plot: Plot) -> None:
-    step, lines = "post" if plot.kind == "steps" else None, []
+def _draw_curves(axes: Any, plot: Plot) -> None:
+    step = "post" if plot.kind == "steps" else None
+    lines = []
     for at, each in enumerate(plot.series):
-        x, color = _numbers(each.x), COLORS[at % len(COLORS)]
-        style = {"drawstyle": "steps-post"} if step else {"marker": "." if len(x) <= 60 else ""}
+        color = COLORS[at % len(COLORS)]
+        x = _numbers(each.x)
+        marker = "." if len(x) <= 60 else ""  # More dots would run into each other.
+        style = {"drawstyle": "steps-post"} if step else {"marker": marker}
         lines += axes.plot(x, _numbers(each.y), color=color, **style)
         if each.low:
             axes.fill_between(x, _numbers(each.low), _numbers(each.high), step=step, color=color, alpha=0.15, lw=0)
@@ -83,11 +89,13 @@ def _curves(axes: Any, plot: Plot) -> None:
         axes.legend(lines, [each.label for each in plot.series], frameon=False)
 
 
-def _rows(axes: Any, plot: Plot) -> None:
+def _draw_named_rows(axes: Any, plot: Plot) -> None:
     names: list[str] = []
     for at, each in enumerate(plot.series):
-        count, color = min(len(each.names), MAX_NAMES - len(names)), COLORS[at % len(COLORS)]
-        places, x = range(len(names), len(names) + count), _numbers(each.x[:count])
+        color = COLORS[at % len(COLORS)]
+        count = min(len(each.names), MAX_NAMES - len(names))
+        places = range(len(names), len(names) + count)
+        x = _numbers(each.x[:count])
         names += [f"{each.label}: {name}"[:60] if each.label else name[:60] for name in each.names[:count]]
         if plot.kind == "bars":
             axes.barh(places, x, color=color)

@@ -1,7 +1,7 @@
 """Quantiles, ranks, means and variances over all members' rows, under the rules on small cells.
 
-A sample is this member's values of one number, float64 [rows], without missing ones. Each function takes many samples at
-once, because a sum costs a network delay whatever its length.
+A sample is this member's values of one number, float64 [rows], without missing ones. Each function takes many samples
+at once, because a sum costs a network delay whatever its length.
 """
 
 from collections.abc import Sequence

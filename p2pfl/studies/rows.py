@@ -12,7 +12,9 @@ from p2pfl.core.table_terms import ColumnTerms
 
 OTHER = "(other)"
 """The last level of each category, for values that the study does not list."""
+SMALLEST = 1e-22
 LARGEST = 1e30
+"""The range of a column's largest value. A real in a sum has 256 bits on each side of its point, and holds squares."""
 NUMBER = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
 EVENTS = frozenset({"1", "yes", "y", "true", "t", "bad", "dead", "died", "ja", "oui", "是"})
 """Values of an outcome that count as the event without `positive`."""
@@ -26,9 +28,16 @@ def category(levels: Iterable[str]) -> ColumnTerms:
 def numeral(text: str) -> float:
     """Return the number that a level stands for; NaN if it is none."""
     try:
-        return float(text) if math.isfinite(float(text)) else math.nan
+        number = float(text)
     except ValueError:
         return math.nan
+    return number if math.isfinite(number) else math.nan
+
+
+def first_few(levels: Sequence[str], most: int) -> str:
+    """Return levels for a message, with an ellipsis for all but the first `most`."""
+    listed = ", ".join(levels[:most])
+    return f"{listed}, ..." if len(levels) > most else listed
 
 
 @dataclass(frozen=True)
@@ -54,13 +63,15 @@ class Column:
 
     def recoded(self, by_level: Sequence[float]) -> Array:
         """Return for each row of a category its level's entry in `by_level`; NaN stays."""
-        return np.asarray(np.array([*by_level, math.nan], float)[np.nan_to_num(self.values, nan=-1).astype(int)])
+        entries = np.array([*by_level, math.nan], float)
+        positions = np.nan_to_num(self.values, nan=-1).astype(int)  # A missing value takes the last entry.
+        return np.asarray(entries[positions])
 
     def numbers(self) -> Array:
         """Return the numbers, also of a category whose levels are numerals.
 
         Raises:
-            InvalidConfig: it has other levels.
+            InvalidConfig: the category has other levels.
         """
         if not self.levels:
             return self.values
@@ -82,16 +93,23 @@ class Column:
             InvalidConfig: there is no such level, or no way to tell.
         """
         levels = self.levels[:-1]
-        found = [each for each in levels if (each == positive if positive else each.casefold() in EVENTS)]
-        is_coded = not positive and any(numeral(each) not in (0, 1) for each in levels if not math.isnan(numeral(each)))
-        if len(found) != 1 or is_coded or (len(levels) > 2 and not positive):
-            wanted = f"has no value {positive!r}" if positive else "is not 0 or 1, or no or yes"
-            listed = f"{', '.join(levels[:5])}{', ...' * (len(levels) > 5)}"
-            advice = "name the event with --positive"
-            if len(levels) > 2:  # 0/1 at one member and 1/2 at another: any --positive would give a wrong answer.
-                advice = f"check that all members code it alike, then {advice}"
-            raise InvalidConfig(f"outcome {self.name!r} {wanted}: the members' tables have {listed}; {advice}")
-        return found[0]
+        if positive:
+            events = [level for level in levels if level == positive]
+            problem = f"has no value {positive!r}"
+            is_clear = len(events) == 1
+        else:
+            events = [level for level in levels if level.casefold() in EVENTS]
+            problem = "is not 0 or 1, or no or yes"
+            # Of the codes 1 and 2, either may be the event.
+            has_other_code = any(code not in (0, 1) for code in map(numeral, levels) if not math.isnan(code))
+            is_clear = len(events) == 1 and len(levels) <= 2 and not has_other_code
+        if is_clear:
+            return events[0]
+        advice = "name the event with --positive"
+        if len(levels) > 2:  # 0/1 at one member and 1/2 at another: any --positive would give a wrong answer.
+            advice = f"check that all members code it alike, then {advice}"
+        listed = first_few(levels, 5)
+        raise InvalidConfig(f"outcome {self.name!r} {problem}: the members' tables have {listed}; {advice}")
 
     def labels(self, positive: str) -> Array:
         """Return 1 for each row with the `event`, and 0 for the others."""
@@ -122,21 +140,22 @@ def take(rows: Rows, chosen: Array) -> Rows:
 def verify_rows(is_wrong: Array, what: str, advice: str) -> None:
     """Raise one line if any of a member's own rows is wrong. It stays with that member."""
     if wrong := int(is_wrong.sum()):
-        raise InvalidConfig(f"{what} in {wrong:,} row{'s' * (wrong > 1)}; {advice}")
+        noun = "rows" if wrong > 1 else "row"
+        raise InvalidConfig(f"{what} in {wrong:,} {noun}; {advice}")
 
 
 def verify_size(name: str, values: Array) -> None:
     """Check that the squares of a column fit the words of a sum."""
     largest = float(np.nanmax(np.abs(values), initial=0))
-    if largest and not 1e-22 <= largest <= LARGEST:
+    if largest and not SMALLEST <= largest <= LARGEST:
         raise InvalidConfig(f"{name} has values of about {largest:.0e}; choose a unit that gives 1e-22 to 1e30")
 
 
 def mixed(words: Array) -> Array:
     """Return a hash of each uint64, by the last step of SplitMix64. It is not cryptographic."""
-    words = (words ^ words >> 30) * np.uint64(0xBF58476D1CE4E5B9)
-    words = (words ^ words >> 27) * np.uint64(0x94D049BB133111EB)
-    return np.asarray(words ^ words >> 31)
+    words = (words ^ (words >> 30)) * np.uint64(0xBF58476D1CE4E5B9)
+    words = (words ^ (words >> 27)) * np.uint64(0x94D049BB133111EB)
+    return np.asarray(words ^ (words >> 31))
 
 
 def bits_of(values: Array) -> Array:
@@ -147,9 +166,10 @@ def bits_of(values: Array) -> Array:
 def held_out(columns: Sequence[Array], share: float) -> Array:
     """Return which rows are held out. That follows from their values, so it does not depend on who has them."""
     keys = np.zeros(len(columns[0]), np.uint64)
-    for values in columns if share else ():
-        keys = mixed(keys + bits_of(values) + np.uint64(0x9E3779B97F4A7C15))
+    for values in columns:
+        keys = mixed(keys + bits_of(values) + np.uint64(0x9E3779B97F4A7C15))  # the increment of SplitMix64
     order = np.argsort(keys, kind="stable")
     # Equal rows are numbered. Otherwise a table with few different rows would lose whole cells.
     keys[order] += (np.arange(len(keys)) - np.searchsorted(keys[order], keys[order])).astype(np.uint64)
-    return np.asarray(mixed(keys) >> 11 < share * 2**53)
+    draws = mixed(keys) >> 11  # uniform below 2^53, and so exact as floats
+    return np.asarray(draws < share * 2**53)

@@ -57,7 +57,8 @@ class Layout:
     def __init__(self, sizes: Sequence[int], categories: Sequence[bool]) -> None:
         self.starts = np.r_[0, np.cumsum(sizes)].astype(np.int64)
         self.column_of = np.repeat(np.arange(len(sizes)), sizes)
-        self.is_category, self.has_categories = np.repeat(categories, sizes), any(categories)
+        self.is_category = np.repeat(categories, sizes)
+        self.has_categories = any(categories)
         self.is_missing = np.isin(np.arange(self.starts[-1]), self.starts[1:] - 1)
 
 
@@ -77,7 +78,8 @@ class Binned:
         sizes = [each + 1 if isinstance(each, int) else len(each) + 2 for each in cuts]
         if max(sizes) > MAX_BINS + 1:
             raise ValueError(f"a column may have at most {MAX_BINS} bins or levels")
-        self.cuts, self.layout = cuts, Layout(sizes, [isinstance(each, int) for each in cuts])
+        self.cuts = cuts
+        self.layout = Layout(sizes, [isinstance(each, int) for each in cuts])
         self.by_column = np.empty((len(columns), len(columns[0])), np.uint8)
         for out, values, each in zip(self.by_column, columns, cuts, strict=True):
             out[:] = np.nan_to_num(values, nan=each) if isinstance(each, int) else slots_of(values, each)
@@ -88,7 +90,8 @@ class Binned:
 
         `slopes` [all rows, 2] holds each row's gradient and hessian as integers below 2^36.
         """
-        starts, size = self.layout.starts[:-1], int(self.layout.starts[-1])
+        starts = self.layout.starts[:-1]
+        size = int(self.layout.starts[-1])
         out = np.zeros((size + MAX_BINS + 1, 3), np.int64)  # So the compiled loop need not check each byte.
         if compiled is not None:
             pairs, listed = np.ascontiguousarray(slopes, np.int64), np.ascontiguousarray(rows, np.int32)

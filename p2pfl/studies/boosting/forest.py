@@ -35,7 +35,10 @@ class Node:
 
     def divide(self, split: Split, cuts: Array | int, left: int) -> None:
         """Turn this leaf into `split`, whose column has `cuts` as in `Binned`. The caller adds the children."""
-        self.left, self.column, self.gain, self.missing_left = left, split.column, split.gain, bool(split.goes_left[-1])
+        self.left = left
+        self.column = split.column
+        self.gain = split.gain
+        self.missing_left = bool(split.goes_left[-1])
         if isinstance(cuts, int):
             self.cut = split.bin
         else:  # After the last bin, only missing values go right.
@@ -46,8 +49,9 @@ def _paths(tree: list[Node], columns: Array, categories: tuple[bool, ...]) -> It
     """Yield the place of each node that rows reach, the column that its parent splits, and these rows."""
     waiting = [(0, 0, np.arange(columns.shape[1]))]
     while waiting:
-        yield (reached := waiting.pop())
-        node, rows = tree[reached[0]], reached[2]
+        place, parent_column, rows = waiting.pop()
+        yield place, parent_column, rows
+        node = tree[place]
         if node.left >= 0 and len(rows):
             values = columns[node.column].take(rows)
             is_left = values != node.cut if categories[node.column] else values < np.float32(node.cut)
@@ -94,7 +98,8 @@ class Forest:
 
     def margins(self, x: Array) -> Array:
         """Return float64 [rows, width]: numbers, log odds, or logits. `x` is [rows, columns], NaN where missing."""
-        columns, out = np.ascontiguousarray(x.T, np.float32), np.full((self.width, len(x)), self.start)
+        columns = np.ascontiguousarray(x.T, np.float32)
+        out = np.full((self.width, len(x)), self.start)
         for number, tree in enumerate(self.trees):
             out[number % self.width] += outputs(tree, columns, self.categories)
         return out.T
@@ -104,13 +109,10 @@ class Forest:
 
         A split's column gets the change of the expected output on the row's path: XGBoost's `approx_contribs`.
         """
-        columns, out = np.ascontiguousarray(x.T, np.float32), np.zeros((self.width, len(self.names), len(x)))
+        columns = np.ascontiguousarray(x.T, np.float32)
+        out = np.zeros((self.width, len(self.names), len(x)))
         for number, tree in enumerate(self.trees):
-            means, changes = [node.value for node in tree], [0.0] * len(tree)
-            for at, node in reversed([*enumerate(tree)]):
-                if children := (node.left, node.left + 1) if node.left >= 0 else ():
-                    means[at] = sum(means[each] * tree[each].hessian for each in children) / (node.hessian or 1.0)
-                    changes[children[0]], changes[children[1]] = (means[each] - means[at] for each in children)
+            changes = _changes_of_mean(tree)
             for place, column, rows in _paths(tree, columns, self.categories):
                 out[number % self.width, column, rows] += changes[place]
         return out.T
@@ -180,8 +182,11 @@ class Forest:
         """
         try:
             learner = document["learner"]
-            sizes, names = learner["learner_model_param"], tuple(map(str, learner["feature_names"]))
-            classes = int(sizes["num_class"]) or 2 * (learner["objective"]["name"] == "binary:logistic")
+            sizes = learner["learner_model_param"]
+            names = tuple(map(str, learner["feature_names"]))
+            classes = int(sizes["num_class"])
+            if not classes and learner["objective"]["name"] == "binary:logistic":
+                classes = 2
             keys = "base_weights", "sum_hessian", "left_children", "split_indices", "split_conditions", "default_left"
             trees = [
                 [
@@ -204,6 +209,20 @@ class Forest:
         except (KeyError, IndexError, TypeError, ValueError, OverflowError):
             pass
         raise InvalidConfig("the trees are damaged, or were not written by p2pfl; use the file as p2pfl saved it")
+
+
+def _changes_of_mean(tree: list[Node]) -> list[float]:
+    """Return for each node by how much the expected output there differs from that at its parent."""
+    means = [node.value for node in tree]
+    changes = [0.0] * len(tree)
+    for at in reversed(range(len(tree))):  # Children come after their parent, and so are done first.
+        node = tree[at]
+        if node.left >= 0:
+            children = (node.left, node.left + 1)
+            means[at] = sum(means[child] * tree[child].hessian for child in children) / (node.hessian or 1.0)
+            for child in children:
+                changes[child] = means[child] - means[at]
+    return changes
 
 
 def _is_tree(tree: list[Node], columns: int) -> bool:

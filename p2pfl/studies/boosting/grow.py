@@ -48,7 +48,8 @@ def grow(
     leaves = [leaf(kind, everybody, each[: data.layout.starts[1]].sum(0), FREE) for kind, each in enumerate(roots)]
     histograms: Sequence[Array] = [*roots]
     for level in range(depth):
-        children, parents = list[_Leaf](), []
+        children: list[_Leaf] = []
+        parents = []
         for (kind, node, rows, total, bounds), histogram in zip(leaves, histograms, strict=True):
             if (split := best_split(data.layout, histogram, rules, bounds)) is None:
                 margins[kind][rows] += node.value

@@ -1,7 +1,7 @@
 """The loss that trees lower, and its gradients as integers: log loss for classes, and squared error for a number.
 
-A row has one margin, or with more than two classes one for each. Powers of two keep the integers in range for any unit of
-the target and the weights, and change no digit.
+A row has one margin, or with more than two classes one for each. Powers of two keep the integers in range for any
+unit of the target and the weights, and change no digit.
 """
 
 import math

@@ -80,42 +80,67 @@ def best_split(
         bounds: the node's; see `Bounds`.
         allowed: bool [bins], the bins at which a split may be. None for all.
     """
-    parts, sizes = np.ascontiguousarray(sums.T), np.diff(layout.starts)  # Each kind of sum in one piece of memory.
-    total, missing = parts[:, : layout.starts[1]].sum(1), parts[:, layout.starts[1:] - 1]
-    left = parts.cumsum(1)
-    left -= (left[:, layout.starts[:-1]] - parts[:, layout.starts[:-1]]).repeat(sizes, 1)
-    if layout.has_categories:
-        left = np.where(layout.is_category, (total[:, None] - missing).repeat(sizes, 1) - parts, left)
-    left = np.stack([left, left + missing.repeat(sizes, 1)], 1) if missing.any() else left[:, None]
-    right = total[:, None, None] - left
-    is_allowed = (np.minimum(left[2], right[2]) >= rules.leaf_rows) & ~layout.is_missing
-    is_allowed &= np.minimum(left[1], right[1]) >= rules.leaf_weight * rules.unit
-    left, right = left.transpose(1, 2, 0), right.transpose(1, 2, 0)  # [missing values right or left, bins, 3]
-
-    def worth(part: Array) -> Array:
-        gradient = part[..., 0] / rules.unit
-        if bounds == FREE:
-            return np.asarray(gradient * gradient / _curvature(part, rules))
-        best = weight(part, rules, bounds)
-        return np.asarray(-best * (2 * gradient + _curvature(part, rules) * best))
-
+    total, left, right = _sides(layout, sums)
+    is_allowed = (np.minimum(left[..., 2], right[..., 2]) >= rules.leaf_rows) & ~layout.is_missing
+    is_allowed &= np.minimum(left[..., 1], right[..., 1]) >= rules.leaf_weight * rules.unit
     if allowed is not None:
         is_allowed &= allowed
     if any(rules.monotone):
         rise = weight(right, rules, bounds) - weight(left, rules, bounds)
+        directions = np.repeat(rules.monotone, np.diff(layout.starts))
         # After a column's last bin only its missing values go right, and they have no order.
-        is_allowed &= (np.repeat(rules.monotone, sizes) * rise >= 0) | np.roll(layout.is_missing, -1)
-    gains = np.where(is_allowed, worth(left) + worth(right) - worth(total), 0)
+        is_allowed &= (directions * rise >= 0) | np.roll(layout.is_missing, -1)
+    gains = _worth(left, rules, bounds) + _worth(right, rules, bounds) - _worth(total, rules, bounds)
+    gains = np.where(is_allowed, gains, 0)
     missing_left, at = divmod(int(gains.argmax()), len(sums))
-    if gains[missing_left, at] <= rules.least_gain:
+    best = (missing_left, at)
+    if gains[best] <= rules.least_gain:
         return None
+
     column = int(layout.column_of[at])
     bins = np.arange(layout.starts[column], layout.starts[column + 1])
     goes_left = bins != at if layout.is_category[at] else bins <= at
     goes_left[-1] = missing_left
-    children = bounds, bounds
-    if rules.monotone and rules.monotone[column]:
-        one, other = (float(weight(side[missing_left, at], rules, bounds)) for side in (left, right))
-        lower, upper = (bounds[0], (one + other) / 2), ((one + other) / 2, bounds[1])
-        children = (lower, upper) if (other - one or rules.monotone[column]) > 0 else (upper, lower)
-    return Split(float(gains[missing_left, at]), column, int(at - bins[0]), goes_left, left[missing_left, at], children)
+    children = _bounds_of_children(left[best], right[best], column, rules, bounds)
+    return Split(float(gains[best]), column, int(at - bins[0]), goes_left, left[best], children)
+
+
+def _sides(layout: Layout, sums: Array) -> tuple[Array, Array, Array]:
+    """Return the node's total [3], and the sums left and right of a split at each bin, each [ways, bins, 3].
+
+    In the first way, missing values go right. If the node has any, they go left in a second.
+    """
+    by_kind = np.ascontiguousarray(sums.T)  # Each kind of sum in one piece of memory.
+    sizes = np.diff(layout.starts)
+    firsts = layout.starts[:-1]
+    total = by_kind[:, : layout.starts[1]].sum(1)
+    missing = by_kind[:, layout.starts[1:] - 1]
+    left = by_kind.cumsum(1)
+    of_earlier_columns = left[:, firsts] - by_kind[:, firsts]
+    left -= of_earlier_columns.repeat(sizes, 1)
+    if layout.has_categories:  # One level goes right, and all others left.
+        left = np.where(layout.is_category, (total[:, None] - missing).repeat(sizes, 1) - by_kind, left)
+    left = np.stack([left, left + missing.repeat(sizes, 1)], 1) if missing.any() else left[:, None]
+    right = total[:, None, None] - left
+    return total, left.transpose(1, 2, 0), right.transpose(1, 2, 0)
+
+
+def _worth(sums: Array, rules: Rules, bounds: Bounds) -> Array:
+    """Return twice the amount by which a leaf with these sums [..., 3] lowers the loss."""
+    gradient = sums[..., 0] / rules.unit
+    if bounds == FREE:
+        return np.asarray(gradient * gradient / _curvature(sums, rules))
+    best = weight(sums, rules, bounds)
+    return np.asarray(-best * (2 * gradient + _curvature(sums, rules) * best))
+
+
+def _bounds_of_children(left: Array, right: Array, column: int, rules: Rules, bounds: Bounds) -> tuple[Bounds, Bounds]:
+    """Return the bounds of both children. After a split of a monotone column, they meet between the two weights."""
+    if not rules.monotone or not rules.monotone[column]:
+        return bounds, bounds
+    left_weight = float(weight(left, rules, bounds))
+    right_weight = float(weight(right, rules, bounds))
+    middle = (left_weight + right_weight) / 2
+    lower, upper = (bounds[0], middle), (middle, bounds[1])
+    rises = rules.monotone[column] > 0 if left_weight == right_weight else right_weight > left_weight
+    return (lower, upper) if rises else (upper, lower)

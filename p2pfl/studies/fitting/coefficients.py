@@ -17,7 +17,7 @@ INTERCEPT = "Intercept"
 
 
 def standard_errors(to_coefficients: Array, covariance: Array) -> Array:
-    """Return the standard errors of `to_coefficients` [coefficients, parameters] times parameters of this covariance."""
+    """Return standard errors, given `to_coefficients` [coefficients, parameters] and the latter's covariance."""
     with np.errstate(all="ignore"):
         return np.asarray(np.sqrt((times(to_coefficients, covariance) * to_coefficients).sum(1)))
 

@@ -1,7 +1,7 @@
 """The rules of disclosure for models. Each refuses a model whose sums would be about one row, or a few.
 
-A rule runs before the sum that it protects, and all raise `NoAnswer`. With `min_rows` = 1 the members have agreed to hide
-nothing, and no rule refuses. Small levels and small cells of interactions are refused in `design.py`.
+A rule runs before the sum that it protects, and all raise `NoAnswer`. With `min_rows` = 1 the members have agreed to
+hide nothing, and no rule refuses. Small levels and small cells of interactions are refused in `design.py`.
 """
 
 import itertools
@@ -41,7 +41,7 @@ def verify_both_sides(member: StudyMember, names: Sequence[str], columns: Sequen
         for column, mean in zip(columns, means, strict=True)
     ]
     is_small = yield from small_cells(member, np.array(sides, np.int64))
-    _refuse_columns(names, is_small.any(1))
+    _refuse_columns(names, np.asarray(is_small.any(1)))
 
 
 def _refuse_columns(names: Sequence[str], is_refused: Array) -> None:
@@ -84,7 +84,7 @@ def verify_outcome(member: StudyMember, name: str, squares: Array, rows: int, va
 
 
 def verify_leverage(member: StudyMember, names: Sequence[str], z: Array, rows: int) -> Sums[None]:
-    """Refuse columns that together single out a row, such as two that differ only there. The fit would show its outcome.
+    """Refuse columns that together single out a row, as two do that differ only there. Its outcome would show.
 
     Args:
         member: this member.

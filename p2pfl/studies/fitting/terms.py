@@ -99,5 +99,6 @@ def _verify_width(formula: Formula, levels: dict[Factor, int]) -> None:
 
     widths = {term: math.prod(width_of(factor) for factor in term) for term in formula.terms}
     if sum(widths.values()) > MAX_WIDTH:
-        widest = term_name(max(widths, key=lambda term: widths[term]))
+        widest_term = max(widths, key=lambda term: widths[term])
+        widest = term_name(widest_term)
         raise InvalidConfig(f"the model has more than {MAX_WIDTH} columns, most from {widest}; leave terms out")

@@ -81,7 +81,7 @@ def _own_counts(down: Column, across: Column) -> Array:
 
 
 def _counts_table(corner: str, down: list[str], across: list[str], counts: Array) -> Table:
-    """Return the counts. They have margins only if no cell is hidden: a margin less the open cells would be that one."""
+    """Return the counts, with margins only if no cell is hidden: a margin less the open cells would be that one."""
     if (counts != HIDDEN_COUNT).all():
         counts = np.c_[counts, counts.sum(1)]
         counts = np.r_[counts, counts.sum(0)[None]]

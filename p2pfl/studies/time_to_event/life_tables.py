@@ -14,7 +14,7 @@ MAX_INTERVALS = 50
 
 
 class FollowUp(NamedTuple):
-    """A member's rows of one group: how long each was observed, float64, and whether that ended with the event, bool."""
+    """A member's rows of one group: how long each was observed, and whether that ended with the event."""
 
     time: Array
     has_event: Array
