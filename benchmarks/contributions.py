@@ -18,7 +18,7 @@ from sklearn.datasets import load_digits
 from p2pfl.core.contribution_terms import settle
 from p2pfl.learning.credit import SEGMENTS, draw_credits
 from p2pfl.studies.contributions import above_chance, made_up_rows, pooled_products
-from p2pfl.studies.rehearsal import run_together, seats
+from p2pfl.studies.rehearsal import rehearsal_members, run_together
 
 ROUNDS, STEPS, BATCH, HIDDEN, TARGET = 60, 2, 32, 16, 0.12
 
@@ -78,8 +78,8 @@ class Federation:
         return [weights[sets[s].sum(1)] @ (worth[s + 2**member] - worth[s]) for member, s in enumerate(without)]
 
     def estimated(self):
-        all_seats = seats([f"member-{each}" for each in range(self.members)], min_rows=5)
-        sums = [pooled_products(seat, *held, self.classes) for seat, held in zip(all_seats, self.held, strict=True)]
+        members = rehearsal_members([f"member-{each}" for each in range(self.members)], min_rows=5)
+        sums = [pooled_products(member, *held, self.classes) for member, held in zip(members, self.held, strict=True)]
         return self.worth(np.eye(self.members, dtype=bool), 1, *made_up_rows(run_together(sums)[0], self.classes))
 
 

@@ -13,8 +13,8 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.models.table_model import Array, Inputs, LabelledRows, NoOwnRows
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.studies.files import rows_of
+from p2pfl.studies.filters import matches, parse_filter
 from p2pfl.studies.fitted import Additive, Fitted, load_fitted
-from p2pfl.studies.formula import matches, parse_filter
 from p2pfl.studies.rows import held_out
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, options_of
 from p2pfl.tables.table import Table, read_table

@@ -12,7 +12,7 @@ from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
 from p2pfl.studies.answer import Answer
-from p2pfl.studies.rows import OTHER, Rows
+from p2pfl.studies.rows import OTHER, Rows, first_few
 from p2pfl.studies.study import Study
 
 Result = TypeVar("Result")
@@ -23,8 +23,8 @@ def _silent(text: str, done: int, total: int) -> None:
     """Show no progress."""
 
 
-def seats(names: Sequence[str], min_rows: int, tell: Tell = _silent) -> list[StudyMember]:
-    """Return a seat for each member of a rehearsal. Only the first shows progress."""
+def rehearsal_members(names: Sequence[str], min_rows: int, tell: Tell = _silent) -> list[StudyMember]:
+    """Return the members of a rehearsal. Only the first shows progress."""
 
     def expand(secret: bytes, length: int) -> bytes:
         return hashlib.shake_256(secret).digest(length)
@@ -39,22 +39,25 @@ def run_together(running: Sequence[Sums[Result]], see: Callable[[str, Array], No
     """Run each member's part of a study, and return their results. `see` gets the label and the total of each sum."""
     total: Array | None = None
     while True:
-        asks: list[SumRequest] = []
+        requests: list[SumRequest] = []
         results: list[Result] = []
         for each in running:
             try:
-                asks.append(next(each) if total is None else each.send(total.copy()))
+                requests.append(next(each) if total is None else each.send(total.copy()))
             except StopIteration as end:
                 results.append(end.value)
-        if not asks:
+        if not requests:
             return results
-        if results or len({(ask.label, ask.values.shape, ask.values.dtype.kind) for ask in asks}) > 1:
-            raise OutOfTurn(f"members differ at the sum {asks[0].label!r}: the study has branched on their own rows")
-        total = asks[0].values
+        forms = {(request.label, request.values.shape, request.values.dtype.kind) for request in requests}
+        if results or len(forms) > 1:
+            raise OutOfTurn(
+                f"members differ at the sum {requests[0].label!r}: the study has branched on their own rows"
+            )
+        total = requests[0].values
         if total.size:
-            first, *others = (to_words(ask.values, os.urandom) for ask in asks)
-            total = from_words(add_words(first, others), total, len(asks))
-            see(asks[0].label, total)
+            first, *others = (to_words(request.values, os.urandom) for request in requests)
+            total = from_words(add_words(first, others), total, len(requests))
+            see(requests[0].label, total)
 
 
 def rehearse_rows(study: Study, tables: Mapping[str, Rows], tell: Tell = _silent) -> Answer:
@@ -67,7 +70,7 @@ def rehearse_rows(study: Study, tables: Mapping[str, Rows], tell: Tell = _silent
         except InvalidConfig as error:
             raise InvalidConfig(f"{name}: {error}") from error
     labels: list[str] = []
-    running = [*map(study.run, seats([*tables], study.min_rows, tell), prepared)]
+    running = [*map(study.run, rehearsal_members([*tables], study.min_rows, tell), prepared)]
     answers = run_together(running, lambda label, _: labels.append(label))
     shared = [
         replace(table, rows=[row for each in answers for row in each[table.name].rows]) if table.is_own else table
@@ -132,16 +135,18 @@ def rehearse(
 
 def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
     """Return a note for each table that lacks a value of the outcome, as if it had 1 and 2 for another's 0 and 1."""
-    return [
-        f"{table} has no row with {name} = {rows[name].levels[lacking[0]]}; check that all tables code it alike."
-        for name in study.needs().outcomes
-        for table, rows in tables.items()
-        if (lacking := [at for at, found in enumerate(rows[name].counts()[:-1]) if not found])
-    ]
+    notes = []
+    for name in study.needs().outcomes:
+        for table, rows in tables.items():
+            outcome = rows[name]
+            listed = zip(outcome.levels[:-1], outcome.counts()[:-1], strict=True)
+            if lacking := [level for level, count in listed if not count]:
+                notes.append(f"{table} has no row with {name} = {lacking[0]}; check that all tables code it alike.")
+    return notes
 
 
 def _rare_note(name: str, values: Sequence[str], min_rows: int) -> str:
-    listed = f"{', '.join(values[:8])}{', ...' * (len(values) > 8)}"
+    listed = first_few(values, 8)
     return f"{name}[{OTHER}] is {listed}: no table has such a value in {min_rows} rows. --levels can name them."
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from p2pfl.studies import NoAnswer
-from p2pfl.studies.rehearsal import rehearse_rows, run_together, seats
+from p2pfl.studies.rehearsal import rehearsal_members, rehearse_rows, run_together
 from p2pfl.studies.rows import Column, category
 
 
@@ -67,7 +67,7 @@ def answer_of(study, table, members=4):
 def totals_of(study, parts):
     """Return every total that the members see, with its label, also if the study ends without an answer."""
     tables, seen = members_of(study, parts), []
-    running = [*map(study.run, seats([*tables], study.min_rows), map(study.prepare, tables.values()))]
+    running = [*map(study.run, rehearsal_members([*tables], study.min_rows), map(study.prepare, tables.values()))]
     with suppress(NoAnswer):
         run_together(running, lambda label, total: seen.append((label, total)))
     return seen

@@ -22,12 +22,12 @@ from p2pfl.node.jobs.training.contributions.record import FOLDER, note
 from p2pfl.node.jobs.training.contributions.statement import statement_of
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.studies.contributions import above_chance, made_up_rows, pooled_products
-from p2pfl.studies.rehearsal import run_together, seats
+from p2pfl.studies.rehearsal import rehearsal_members, run_together
 from tests.living import BANKS, make_consortium
 
 
 def pooled(inputs, targets, classes):
-    parts = zip(seats(BANKS, 5), np.array_split(inputs, 4), np.array_split(targets, 4), strict=True)
+    parts = zip(rehearsal_members(BANKS, 5), np.array_split(inputs, 4), np.array_split(targets, 4), strict=True)
     return run_together([pooled_products(*each, classes) for each in parts])[0]
 
 

@@ -11,7 +11,7 @@ from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies import HIDDEN, NoAnswer
 from p2pfl.studies.disclosure import merged_groups
 from p2pfl.studies.overlap import closest, digest_of, sketch_of
-from p2pfl.studies.rehearsal import run_together, seats
+from p2pfl.studies.rehearsal import rehearsal_members, run_together
 from tests.studies.tables import answer_of, members_of, shares, totals_of
 
 
@@ -32,7 +32,10 @@ def test_a_cell_is_small_if_any_member_would_see_few_rows_of_others(members):
     counts = np.random.default_rng(members).geometric(0.5 if members > 3 else 0.25, (members, 300)) - 1
     others = counts.sum(0) - counts * (members > 1)
     found = run_together(
-        [small_cells(member, own) for member, own in zip(seats("abcdefg"[:members], 5), counts, strict=True)]
+        [
+            small_cells(member, own)
+            for member, own in zip(rehearsal_members("abcdefg"[:members], 5), counts, strict=True)
+        ]
     )
     assert all((each == ((others > 0) & (others < 5)).any(0)).all() for each in found)
     assert 0 < found[0].sum() < 300
@@ -151,7 +154,7 @@ def test_bins_join_by_their_rows_before_any_label_is_tested():
     def tested(classes):
         own = [np.array([[9, 9], classes if place == 0 else [0, 0], [9, 9]]) for place in range(3)]
         seen = []
-        running = [merged_groups(member, [each]) for member, each in zip(seats("abc", 5), own, strict=True)]
+        running = [merged_groups(member, [each]) for member, each in zip(rehearsal_members("abc", 5), own, strict=True)]
         run_together(running, lambda label, _: seen.append(label))
         return seen
 

@@ -371,9 +371,9 @@ def _machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine:
     charter, study = job.charter, _at(job.charter.study, job.files)
     prepared, _ = _prepared(job, charter.study, charter.columns)
 
-    def answer(seat: StudyMember) -> Sums[bytes]:
+    def answer(member: StudyMember) -> Sums[bytes]:
         try:
-            found: dict[str, Any] = (yield from study.run(seat, prepared)).to_json(models=True)
+            found: dict[str, Any] = (yield from study.run(member, prepared)).to_json(models=True)
         except NoAnswer as error:  # All members find it, and end in the usual way.
             found = {"no_answer": str(error)}
         return json.dumps(found, allow_nan=False).encode()
