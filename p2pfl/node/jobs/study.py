@@ -147,15 +147,7 @@ class StudyKind(kind.Kind[StudyCharter]):
         opened = ""
         if job.min_members < study.colluders + 2:
             opened = f"With {job.min_members} members, the others can work out this member's own sums. "
-        defaults = {
-            name: field.get_default(call_default_factory=True) for name, field in type(study).model_fields.items()
-        }
-        named = {"formula", "columns", "where", "by", "min_rows", "model"}
-        shown = {key: value for key, value in study if key not in named and value != defaults[key]}
-        for key in ("values", "notation"):  # All that a proposer can choose of a column's terms.
-            chosen = {name: getattr(each, key) for name, each in job.charter.columns.items()}
-            if chosen := {name: value for name, value in chosen.items() if value and name not in study.levels}:
-                shown[key] = chosen
+        shown = _further_terms(job.charter)
         further = [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in shown.items()]
         return kind.Summary(
             reads=f"The columns {', '.join(job.charter.columns)}, for: {'; '.join([study.title(), *further])}.",
@@ -322,6 +314,21 @@ def _nearness(near: Mapping[str, int]) -> list[str]:
     ]
 
 
+def _further_terms(charter: StudyCharter) -> dict[str, Any]:
+    """Return what the proposer has chosen beyond the defaults, unless the summary says it elsewhere."""
+    study = charter.study
+    said_elsewhere = {"formula", "columns", "where", "by", "min_rows", "model"}
+    defaults = {name: field.get_default(call_default_factory=True) for name, field in type(study).model_fields.items()}
+    further = {key: value for key, value in study if key not in said_elsewhere and value != defaults[key]}
+    columns = {name: terms for name, terms in charter.columns.items() if name not in study.levels}
+    # These two are all that a proposer can choose of a column's terms.
+    if values := {name: terms.values for name, terms in columns.items() if terms.values}:
+        further["values"] = values
+    if notations := {name: terms.notation for name, terms in columns.items() if terms.notation}:
+        further["notation"] = notations
+    return further
+
+
 def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
     study.verify_members(job.min_members)
     study.verify_members(len(job.charter.members))
@@ -373,10 +380,10 @@ def _machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine:
 
     def answer(member: StudyMember) -> Sums[bytes]:
         try:
-            found: dict[str, Any] = (yield from study.run(member, prepared)).to_json(models=True)
+            ending: dict[str, Any] = (yield from study.run(member, prepared)).to_json(models=True)
         except NoAnswer as error:  # All members find it, and end in the usual way.
-            found = {"no_answer": str(error)}
-        return json.dumps(found, allow_nan=False).encode()
+            ending = {"no_answer": str(error)}
+        return json.dumps(ending, allow_nan=False).encode()
 
     names = dict(zip(charter.roster(), charter.names(), strict=True))
     me = charter.roster()[charter.names().index(job.member)]
