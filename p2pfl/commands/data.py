@@ -95,8 +95,9 @@ def data_reading(
     These answers are guessed once and kept, so that no row changes how another one is read.
     """
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.kept_answers import guess_again, kept_answers, misfit_warnings, tables_of
+    from p2pfl.node.disk.kept_answers import guess_again, kept_answers, tables_of
     from p2pfl.tables.answers import described
+    from p2pfl.tables.guess import misfit_warnings
     from p2pfl.tables.read_options import options_of
 
     home = open_home(folder)
@@ -112,7 +113,7 @@ def data_reading(
             say(f"  {line}")
         for line in _overruled(options):
             say(f"  overruled by {line}")
-        for warning in misfit_warnings(home.path, table, options):
+        for warning in misfit_warnings(table, answers, options):
             say(f"warning: {warning}")
 
 
@@ -142,16 +143,14 @@ def _show_check(path: Path, terms: "TableTerms", options: "ReadOptions") -> None
 def _show_translation(path: Path, terms: "TableTerms", options: "ReadOptions", config: Path | None) -> None:
     """Show a table as version 3 of the task reads it; with a member's folder, by the answers that are kept there."""
     from p2pfl.node.disk.home import open_home
-    from p2pfl.node.disk.kept_answers import kept_answers, misfit_warnings
+    from p2pfl.node.disk.kept_answers import kept_answers
     from p2pfl.tables.translate import translate_table
 
-    warnings = []
     if config is not None:
         folder = open_home(config).path
-        warnings = misfit_warnings(folder, path, options)
         options = options.model_copy(update={"kept": {str(path): kept_answers(folder, path, options)}})
     table = translate_table(path, terms, options)
-    warnings += [note for note in table.notes if note.is_warning]
+    warnings = [note for note in table.notes if note.is_warning]
     _show(table.profiles, [note for note in table.notes if not note.is_warning], warnings, (), table.unread)
     if not len(table.targets):
         raise InvalidConfig(f"{path}: no row has a usable target; see the warnings")

@@ -70,7 +70,8 @@ def rows_to_score(data: Path | None, cells: dict[str, list[str]]) -> Iterator[Pa
         try:
             yield path
         except InvalidConfig as error:
-            raise InvalidConfig(str(error).replace(str(path), "--applicant")) from None
+            error.rename(str(path), "--applicant")
+            raise
 
 
 def write_passport(job: "JobHandle", output: Path) -> None:

@@ -82,6 +82,7 @@ class FileAnswers(Settings):
         decimal: the decimal mark of columns that have none of their own.
         columns: by name, those whose numbers are not plain.
         no_rows: what marks a line as no row of the table, such as totals: some of its cells, by column.
+        stamp: of kept answers, what `stamp_of` gave for the file at the time of the guess.
     """
 
     format: str
@@ -92,6 +93,7 @@ class FileAnswers(Settings):
     decimal: Decimal | None = None
     columns: dict[str, ColumnAnswers] = Field(default_factory=dict)
     no_rows: Annotated[tuple[dict[str, str], ...], Field(strict=False)] = ()
+    stamp: str | None = None
 
 
 def described(answers: FileAnswers) -> list[str]:

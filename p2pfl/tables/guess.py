@@ -12,17 +12,20 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.answers import ColumnAnswers, DateOrder, Decimal, FileAnswers
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.answers import ColumnAnswers, DateOrder, Decimal, FileAnswers, described
 from p2pfl.tables.arrow import is_numeric, matches
 from p2pfl.tables.columns import Columns, columns_of, columns_of_named
+from p2pfl.tables.database import QUERY
 from p2pfl.tables.dates import read_dates
 from p2pfl.tables.delimited import layout_of, read_head
 from p2pfl.tables.encoding import usual_encoding
 from p2pfl.tables.formats import Source, opened, verify_width
-from p2pfl.tables.kept_reading import cell_texts, columns_of_lines, json_rows, read_source, shown_texts
+from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts, columns_of_lines, json_rows, read_source, shown_texts
 from p2pfl.tables.lines import read_lines
 from p2pfl.tables.missing import ALL_MISSING, FIGURES, TOTALS
 from p2pfl.tables.no_rows import as_word, units_and_totals
+from p2pfl.tables.notes import Note
 from p2pfl.tables.numerals import ANSWERS, NO, YES, read_numerals
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.spreadsheet import read_sheet
@@ -60,6 +63,34 @@ def guess_answers(path: Path, options: ReadOptions) -> FileAnswers:
             "no_rows": _no_rows(columns, options.skip),
         }
     )
+
+
+def stamp_of(path: Path) -> str:
+    """Return a file's size and time; nothing where these do not show a change, as for a query or a folder."""
+    if not path.is_file() or path.suffix.lower() == QUERY:
+        return ""
+    status = path.stat()
+    return f"{status.st_size} {status.st_mtime_ns}"
+
+
+def misfit_warnings(path: Path, kept: FileAnswers, options: ReadOptions) -> list[Note]:
+    """Return a warning if the file has changed so that a new guess would differ from the kept answers."""
+    if kept.stamp is None or (kept.stamp and kept.stamp == stamp_of(path)):
+        return []
+    try:
+        now = guess_answers(path, options)
+    except Exception as error:  # noqa: BLE001 - a guess depends on all rows, so it must never end a job
+        reason = error.problem if isinstance(error, InvalidConfig) else type(error).__name__
+        return [Note("misfit", f"cannot be compared with the kept answers on how it is read: {reason}")]
+    before, after = described(kept), described(now)
+    changes = [f"now {line}" for line in after if line not in before]
+    changes += [f"no longer {line}" for line in before if line not in after]
+    if now.names != kept.names:
+        changes.append("other columns")
+    if not changes:
+        return []
+    problem = f"the file no longer fits the kept answers on how it is read ({', '.join(changes)})"
+    return [Note("misfit", f"{problem}; {GUESS_AGAIN}")]
 
 
 def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileAnswers, Columns]:

@@ -23,7 +23,7 @@ from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, places_among, un
 from p2pfl.tables.check import targets_of
 from p2pfl.tables.columns import Columns, TextColumn, matched_names
 from p2pfl.tables.faults import listed, rows_text
-from p2pfl.tables.guess import guess_answers
+from p2pfl.tables.guess import guess_answers, misfit_warnings
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
 from p2pfl.tables.kept_reading import GUESS_AGAIN, header_names, read_kept, shown_texts
 from p2pfl.tables.labels import category_labels
@@ -78,7 +78,7 @@ def translate_table(
     columns = read_kept(path, answers, frozenset(wanted), options)
     if fault := next(name_faults(columns.names, wanted), None):
         raise InvalidConfig(f"{path}: {fault.problem}", advice=f"{fault.advice} ({GUESS_AGAIN})")
-    notes = list(columns.notes)
+    notes = [*misfit_warnings(path, answers, options), *columns.notes]
     if columns.ragged:
         problem = f"cells do not fit the header in {rows_text(columns.ragged)}, which is left out"
         notes.append(Note("row_left_out", f"{problem}; correct it, or {GUESS_AGAIN}"))

@@ -9,9 +9,11 @@ from typer.testing import CliRunner
 from p2pfl.commands.data import data_app
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import TableTerms
 from p2pfl.node.disk.home import open_home, render_config
 from p2pfl.node.disk.kept_answers import FOLDER, notes_on_answers, with_kept_answers
 from p2pfl.tables.read_options import options_of
+from p2pfl.tables.translate import translate_table
 
 COMMAS, POINTS = "x;y\n1,5;a\n1.234;b\nTotal;\n", "x;y\n1.5;a\n1.234;b\nTotal;\n"
 
@@ -30,14 +32,22 @@ def answers_in(folder, **more):
     return options_of(data).kept[str(folder / "a.csv")]
 
 
+def misfits_in(folder):
+    column = {"kind": "number", "low": 0.0, "high": 2000.0}
+    terms = TableTerms.model_validate({"target": {"column": "y", "classes": ["a", "b"]}, "columns": {"x": column}})
+    options = options_of(with_kept_answers(folder, open_home(folder).data))
+    return [note for note in translate_table(folder / "a.csv", terms, options).notes if note.kind == "misfit"]
+
+
 def test_the_answers_stay_until_the_operator_guesses_again(folder):
     assert answers_in(folder).decimal == ","
     (folder / "a.csv").write_text(POINTS + "\n")
     assert answers_in(folder).decimal == ","
-    told, warning = notes_on_answers(folder, open_home(folder).data)
-    assert ("decimal mark: ','" in told, told.is_warning, warning.kind) == (True, False, "misfit")
+    (told,) = notes_on_answers(folder, open_home(folder).data)
+    assert "decimal mark: ','" in told
+    (warning,) = misfits_in(folder)
     assert "now decimal mark: '.'" in warning
-    assert "warning: a.csv no longer fits" in CliRunner().invoke(data_app, ["reading", str(folder)]).output
+    assert "warning: the file no longer fits" in CliRunner().invoke(data_app, ["reading", str(folder)]).output
 
     said = CliRunner().invoke(data_app, ["reading", str(folder), "--again"]).output
     assert ("decimal mark: '.'" in said, "warning" in said) == (True, False)
@@ -47,7 +57,7 @@ def test_the_answers_stay_until_the_operator_guesses_again(folder):
 def test_more_rows_of_the_same_kind_are_no_reason_for_a_warning(folder):
     answers_in(folder)
     (folder / "a.csv").write_text(COMMAS.replace("Total", "2,5;a\nTotal"))
-    assert not any(note.is_warning for note in notes_on_answers(folder, open_home(folder).data))
+    assert not misfits_in(folder)
 
 
 def test_reading_overrules_the_guess(folder):

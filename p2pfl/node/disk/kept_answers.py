@@ -23,10 +23,9 @@ FOLDER = "reading"
 
 
 class _Record(Settings):
-    """A file of kept answers. `stamp` tells cheaply that the table is still the one that they were guessed from."""
+    """A file of kept answers."""
 
     version: Literal[1]
-    stamp: str
     answers: FileAnswers
 
 
@@ -43,7 +42,7 @@ def with_kept_answers(folder: Path, data: Mapping[str, Any]) -> dict[str, Any]:
     for table in tables_of(data):
         file = _file_of(folder, table, options)
         if str(table) not in kept and (file.exists() or table.exists()):
-            kept[str(table)] = _record(folder, table, options).answers
+            kept[str(table)] = kept_answers(folder, table, options)
     if not kept:
         return dict(data)
     values = {table: answers.model_dump(mode="json", exclude_defaults=True) for table, answers in kept.items()}
@@ -51,19 +50,13 @@ def with_kept_answers(folder: Path, data: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def notes_on_answers(folder: Path, data: Mapping[str, Any]) -> tuple[Note, ...]:
-    """Return the kept answers about each table of a data set in one line, and a warning if it no longer fits them.
-
-    This reads a table that has changed as a whole. So it is for the operator, and never for a policy.
+    """Return the kept answers about each table of a data set in one line, for its operator.
 
     Raises:
         InvalidConfig: as `with_kept_answers`.
     """
-    notes = []
-    for table in tables_of(data):
-        answers = "; ".join(described(kept_answers(folder, table, options_of(data))))
-        notes.append(Note("layout", f"{table.name}: {answers}"))
-        notes += misfit_warnings(folder, table, options_of(data))
-    return tuple(notes)
+    kept = options_of(with_kept_answers(folder, data)).kept
+    return tuple(Note("layout", f"{Path(table).name}: {'; '.join(described(each))}") for table, each in kept.items())
 
 
 def kept_answers(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
@@ -72,7 +65,14 @@ def kept_answers(folder: Path, table: Path, options: ReadOptions) -> FileAnswers
     Raises:
         InvalidConfig: as `with_kept_answers`.
     """
-    return _record(folder, table, options).answers
+    file = _file_of(folder, table, options)
+    if not file.exists():
+        return guess_again(folder, table, options)
+    try:
+        return _Record.model_validate_json(read_text(file, "the kept answers")).answers
+    except ValidationError as error:
+        advice = f"run p2pfl data reading {folder} --again"
+        raise InvalidConfig(f"{file}: is no record of how {table.name} is read", advice=advice) from error
 
 
 def guess_again(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
@@ -81,8 +81,10 @@ def guess_again(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
     Raises:
         InvalidConfig: the table cannot be read, or the answers cannot be written.
     """
-    stamp = _stamp(table)
-    record = _Record(version=1, stamp=stamp, answers=_guess(table, options))
+    from p2pfl.tables.guess import guess_answers, stamp_of  # noqa: PLC0415 - a standing peer reads no tables
+
+    stamp = stamp_of(table)  # first, so that a change during the guess is noticed later
+    record = _Record(version=1, answers=guess_answers(table, options).model_copy(update={"stamp": stamp}))
     file = _file_of(folder, table, options)
     try:
         file.parent.mkdir(exist_ok=True)
@@ -92,50 +94,9 @@ def guess_again(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
     return record.answers
 
 
-def misfit_warnings(folder: Path, table: Path, options: ReadOptions) -> list[Note]:
-    """Return a warning if a new guess about a table would differ from the kept answers.
-
-    Raises:
-        InvalidConfig: as `with_kept_answers`.
-    """
-    record = _record(folder, table, options)
-    if record.stamp and record.stamp == _stamp(table):
-        return []
-    try:
-        now = _guess(table, options)
-    except InvalidConfig as error:
-        return [Note("misfit", str(error))]
-    before, after = described(record.answers), described(now)
-    changes = [f"now {line}" for line in after if line not in before]
-    changes += [f"no longer {line}" for line in before if line not in after]
-    if now.names != record.answers.names:
-        changes.append("other columns")
-    if not changes:
-        return []
-    problem = f"{table.name} no longer fits the kept answers on how it is read ({', '.join(changes)})"
-    return [Note("misfit", f"{problem}; if it is meant so, run p2pfl data reading {folder} --again")]
-
-
 def tables_of(data: Mapping[str, Any]) -> list[Path]:
     """Return the tables that a data set's settings name."""
     return [Path(data[key]) for key in ("path", "test_path") if isinstance(data.get(key), str) and data[key]]
-
-
-def _guess(table: Path, options: ReadOptions) -> FileAnswers:
-    from p2pfl.tables.guess import guess_answers  # noqa: PLC0415 - a standing peer reads no tables
-
-    return guess_answers(table, options)
-
-
-def _record(folder: Path, table: Path, options: ReadOptions) -> _Record:
-    file = _file_of(folder, table, options)
-    if not file.exists():
-        guess_again(folder, table, options)
-    try:
-        return _Record.model_validate_json(read_text(file, "the kept answers"))
-    except ValidationError as error:
-        advice = f"run p2pfl data reading {folder} --again"
-        raise InvalidConfig(f"{file}: is no record of how {table.name} is read", advice=advice) from error
 
 
 def _file_of(folder: Path, table: Path, options: ReadOptions) -> Path:
@@ -146,11 +107,3 @@ def _file_of(folder: Path, table: Path, options: ReadOptions) -> Path:
     reading = options.model_dump_json(exclude_defaults=True, exclude={KEPT})
     digest = hashlib.sha256(os.fsencode(name) + b"\0" + reading.encode()).hexdigest()
     return folder / FOLDER / f"{digest[:16]}.json"
-
-
-def _stamp(table: Path) -> str:
-    """Return a file's size and time; nothing where these do not show a change, as for a query or a folder."""
-    if not table.is_file() or table.suffix.lower() == ".sql":
-        return ""
-    status = table.stat()
-    return f"{status.st_size} {status.st_mtime_ns}"

@@ -39,7 +39,7 @@ from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.disk.count_file import kept_count
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.kept_answers import with_kept_answers
+from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers
 from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.jobs.training.script_task import with_script
@@ -214,7 +214,10 @@ def data_of(home: Home, charter: Charter, task: Task) -> Data:
     Raises:
         InvalidConfig: see `read_data`.
     """
-    return read_data(task, with_kept_answers(home.path, home.data) if charter.task.is_tabular_3 else home.data)
+    if not charter.task.is_tabular_3:
+        return read_data(task, home.data)
+    data = read_data(task, with_kept_answers(home.path, home.data))
+    return replace(data, notes=(*notes_on_answers(home.path, home.data), *data.notes))
 
 
 def member_weight(charter: Charter, count: int) -> int:
