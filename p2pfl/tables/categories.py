@@ -69,7 +69,8 @@ def places_among(columns: Columns, column: TextColumn, terms: ColumnTerms) -> tu
 
 def _codes(texts: tuple[str, ...], terms: ColumnTerms) -> tuple[list[int], dict[str, str]]:
     """Return the position of each text, and the value that is meant by each that is written differently."""
-    values, codes = terms.values or (), frozenset(terms.missing_codes or ())
+    values = terms.values or ()
+    codes = frozenset(terms.missing_codes or ())
     same = same_texts(texts, values) | _same_answers(texts, values)
     same = {text: value for text, value in same.items() if text not in codes}
     places = {value: place for place, value in enumerate(values)}
@@ -87,7 +88,8 @@ def _codes(texts: tuple[str, ...], terms: ColumnTerms) -> tuple[list[int], dict[
 
 def code_patterns(terms: ColumnTerms) -> dict[int, str]:
     """Return what `read_codes` does as a regular expression of RE2 for each position; other texts match none."""
-    values, codes = terms.values or (), terms.missing_codes or ()
+    values = terms.values or ()
+    codes = terms.missing_codes or ()
     answers = _same_answers(tuple(sorted(YES | NO | {"0", "1"})), values)
     alike = Counter(map(folded, {*values, *codes}))
     texts = (*values, *answers, *codes, *ALL_MISSING)

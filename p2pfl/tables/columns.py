@@ -222,7 +222,8 @@ class Columns:
 
     def _cells_for_numbers(self, name: str, span: Span | None, options: ColumnOptions) -> Any:
         """Return a column with labels in place of codes, where these are no numbers of their own."""
-        cells, labels = self.cells(name), self.labels_of(name)
+        cells = self.cells(name)
+        labels = self.labels_of(name)
         if not labels:
             return cells
         texts = as_text(cells)

@@ -60,7 +60,7 @@ def are_persons(name: str, texts: Sequence[str], many: int) -> bool:
     some = texts[:1000]
     if len(texts) <= FEW:  # A column `customer` may also hold yes and no, or new and old.
         return _PERSON_NAME.search(name) is not None and all(map(_FULL_NAME.fullmatch, some))
-    stems = {found[1] if (found := _NUMBERED.fullmatch(text)) else None for text in some}
+    stems = {numbered and numbered[1] for numbered in map(_NUMBERED.fullmatch, some)}
     is_numbered = len(stems) == 1 and None not in stems  # P-0017
     has_words = len(texts) > many and 2 * sum(bool(_FULL_NAME.fullmatch(text)) for text in some) > len(some)
     return is_numbered or has_words or any(names.search(name) for names in (_KEY_NAME, _PERSON_NAME))

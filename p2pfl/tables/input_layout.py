@@ -43,12 +43,18 @@ class InputLayout:
 
 def inputs_of(column: ColumnTerms) -> int:
     """Return how many inputs a category has."""
-    return len(column.values or ()) + bool(column.other) + (column.missing == "zero")
+    inputs = len(column.values or ())
+    if column.other:
+        inputs += 1
+    if column.missing == "zero":
+        inputs += 1
+    return inputs
 
 
 def places_of(terms: TableTerms | Mapping[str, ColumnTerms]) -> dict[str, NDArray[np.int64]]:
     """Return the positions of each column's inputs, by the column's name."""
-    columns, layout = terms.columns if isinstance(terms, TableTerms) else terms, InputLayout.of(terms)
+    columns = terms.columns if isinstance(terms, TableTerms) else terms
+    layout = InputLayout.of(terms)
     places = {name: [place] for place, name in enumerate(layout.numbers)}
     start = len(layout.numbers)
     for number, place in enumerate(layout.absent):

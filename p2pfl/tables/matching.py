@@ -29,10 +29,10 @@ def folded(text: str) -> str:
     return number[1] if number else text
 
 
-def same_texts(found: Collection[str], known: Collection[str]) -> dict[str, str]:
+def same_texts(texts: Collection[str], known: Collection[str]) -> dict[str, str]:
     """Return the known text for each unknown one that is the same when `folded`, if there is just one."""
     exact = set(known)
-    unknown = [text for text in found if text not in exact]
+    unknown = [text for text in texts if text not in exact]
     if not unknown:
         return {}
     alike: dict[str, list[str]] = {}
@@ -48,7 +48,8 @@ def exact_pattern(texts: Collection[str]) -> str:
 
 def folded_pattern(text: str) -> str:
     """Return a regular expression of RE2 for the texts that are the same as this one when `folded`."""
-    text, parts = folded(text), []
+    text = folded(text)
+    parts = []
     for letters in re.findall("ss|.", text):
         forms = [_letter(letters[0]) * len(letters), *("\xdf\u1e9e" if letters == "ss" else "")]
         if (apart := unicodedata.normalize("NFD", letters)) != letters:
@@ -72,8 +73,9 @@ def _letter(letter: str) -> str:
 
 @cache
 def _unfolded() -> dict[str, str]:
-    found: dict[str, str] = {}
+    """Return the letters that are folded to each text."""
+    letters: dict[str, str] = {}
     for letter in map(chr, range(0x10000)):
         if (same := unicodedata.normalize("NFKC", letter).casefold().translate(_TYPESET)) != letter:
-            found[same] = found.get(same, "") + letter
-    return found
+            letters[same] = letters.get(same, "") + letter
+    return letters

@@ -310,7 +310,8 @@ def _few_values(columns: Columns, name: str, number: NumberColumn, *, is_target:
 
 
 def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool) -> tuple[ColumnSummary, list[Note]]:
-    text, own = columns.text(name), columns.options.of(name)
+    text = columns.text(name)
+    own = columns.options.of(name)
     counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
     common = {value for value, count in zip(text.values, counts.tolist(), strict=True) if count >= MIN_COUNT}
     marks = ALL_MISSING.difference(own.values, _WORDS & common).union(own.missing)

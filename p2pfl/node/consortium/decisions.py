@@ -336,9 +336,8 @@ def charge_own_training(file: LedgerFile) -> None:
         try:
             _verify_budget(file, file.home.dataset(), cost, but=file.ledger.present)
         except InvalidConfig as error:
-            reason = str(error).partition(";")[0].replace("this job", "this training")
             raise InvalidConfig(
-                f"version {charter.version} does not train here: {reason}; agree on more noise"
+                f"version {charter.version} does not train here: {error.problem}", advice="agree on more noise"
             ) from error
     with file.locked():
         remember_datasets(file)

@@ -1,6 +1,6 @@
 """The doctor's checks of this member: its machine, its folder, the charter, its addresses, its data, and a local step.
 
-They change nothing, and need no other member.
+They need no other member, and change nothing but that they keep how a table is read, if that is not kept yet.
 """
 
 import errno
@@ -39,6 +39,7 @@ from p2pfl.node.disk.addresses import is_unspecified
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.checkpoints import KEEP
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.node.disk.store import is_held
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.start_checks import folder_fault, trainer_findings
@@ -50,7 +51,8 @@ from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 from p2pfl.node.network.addresses import Address, parse
 from p2pfl.tables.check import check_table
 from p2pfl.tables.notes import Note
-from p2pfl.tables.read_options import reading_of
+from p2pfl.tables.read_options import options_of, reading_of
+from p2pfl.tables.translate import translate_table
 
 SPARE_BYTES = 64 << 20
 """Disk space for the trace and the logs; a trace grows by about 500 bytes per round. A guess."""
@@ -281,8 +283,7 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield Finding("training", Level.OK, "a script of this member trains, with p2pfl.join; it was not tried")
         return
     table = charter.task.table
-    # Version 3 of `tabular` refuses no cell. What it has to translate is among the notes of its data.
-    found = [] if table is None or charter.task.is_tabular_3 else list(_table_findings(home, table))
+    found = [] if table is None else list(_table_findings(home, table, translates=charter.task.is_tabular_3))
     yield from found
     if any(finding.level is Level.FAIL for finding in found):
         return
@@ -294,8 +295,8 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield failed("data", error)
         return
     for note in data.notes:
-        is_warning = isinstance(note, Note) and note.is_warning
-        yield Finding("data", Level.WARN if is_warning else Level.OK, f"read: {note}")
+        if not (isinstance(note, Note) and note.is_warning):  # warnings are among the table's findings
+            yield Finding("data", Level.OK, f"read: {note}")
     columns = "; the columns match the charter" if table is not None else ""
     what = f"{len(data.train)} training examples, {len(data.test)} held out{columns}"
     if isinstance(task, LoopTask):
@@ -317,11 +318,13 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield failed("training", error)
 
 
-def _table_findings(home: Home, table: TableTerms) -> Iterator[Finding]:
+def _table_findings(home: Home, table: TableTerms, *, translates: bool) -> Iterator[Finding]:
     """Compare this member's tables with the columns in the charter."""
     for key in ("path", "test_path"):
         file = home.data.get(key)
-        if isinstance(file, str):
+        if isinstance(file, str) and translates:
+            yield from _translation_findings(home, Path(file), table)
+        elif isinstance(file, str):
             with reading_of(home.data):
                 found = check_table(Path(file), table, with_inputs=False)
             for fault in found.problems:
@@ -332,6 +335,22 @@ def _table_findings(home: Home, table: TableTerms) -> Iterator[Finding]:
         elif key == "path":
             todo = 'write path = "TABLE.csv" under [data]'
             yield Finding("data", Level.FAIL, f"{home.path / home.file}: [data] names no file", todo)
+
+
+def _translation_findings(home: Home, file: Path, table: TableTerms) -> Iterator[Finding]:
+    """Warn of what version 3 of `tabular` translates or leaves out. It refuses no cell."""
+    try:
+        translated = translate_table(file, table, options_of(with_kept_answers(home.path, home.data)))
+    except InvalidConfig as error:
+        yield failed("data", error)
+        return
+    for note in translated.notes:
+        if note.is_warning:
+            what, todo = problem_and_advice(note)
+            yield Finding("data", Level.WARN, f"{file.name}: {what}", todo or "correct the table, unless it is right")
+    if not len(translated.targets):
+        what = f"{file.name}: target {table.target.column!r} is usable in no row"
+        yield Finding("data", Level.FAIL, what, "correct that column")
 
 
 def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environment: Environment) -> Finding:

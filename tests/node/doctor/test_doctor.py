@@ -269,16 +269,18 @@ def test_a_charter_that_was_changed_after_it_was_signed(banks: Banks) -> None:
 
 
 @pytest.mark.parametrize(
-    ("columns", "words"),
+    ("columns", "level", "words"),
     [
-        ({"age": [300] * 40}, "column 'age': outside"),
-        ({"job": ["sailor"] * 40}, "unknown 'sailor'"),
-        ({"default": ["perhaps"] * 40}, "target 'default'"),
+        ({"age": [300] * 40}, Level.WARN, "'age': outside"),
+        ({"job": ["sailor"] * 40}, Level.WARN, "unknown 'sailor'"),
+        ({"default": ["perhaps"] * 40}, Level.FAIL, "target 'default'"),
     ],
 )
-def test_a_table_that_is_not_the_charters(banks: Banks, columns: dict[str, list[object]], words: str) -> None:
+def test_a_table_that_is_not_the_charters(
+    banks: Banks, columns: dict[str, list[object]], level: Level, words: str
+) -> None:
     write_table(banks.path / "ant.csv", **columns)
-    assert words in only_fault(banks.findings(), "data").what
+    assert any(words in each.what and each.todo for each in banks.findings().findings if each.level is level)
 
 
 def test_how_a_table_is_read_is_told_and_what_looks_wrong_there(banks: Banks) -> None:
@@ -286,7 +288,8 @@ def test_how_a_table_is_read_is_told_and_what_looks_wrong_there(banks: Banks) ->
     report = banks.findings()
     assert "target 'default': no row is 'yes'" in only_fault(report, "data", Level.WARN).what
     read = [finding.what for finding in report.findings if finding.what.startswith("read: ")]
-    assert read == ["read: ant.csv: 'default': 'No' differs from 'no' in letter case only, and is read as that"]
+    assert read[0].startswith("read: ant.csv: format: text; encoding: utf-8; delimiter: ','")
+    assert read[1:] == ["read: ant.csv: 'default': 'No' differs from 'no' in letter case only, and is read as that"]
 
 
 def test_a_table_that_is_named_nowhere(banks: Banks) -> None:
