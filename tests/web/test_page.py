@@ -254,6 +254,13 @@ def test_each_form_makes_a_job_whose_six_lines_are_in_chinese(page, kind, form):
     assert not re.search(r"[a-z]+ [a-z]+ [a-z]+", "".join(judged)), "add this clause to zh.toml"
 
 
+def test_the_overview_says_what_policies_have_used(page):
+    with (page.bank.file.home.path / "peer.toml").open("a") as settings:
+        settings.write('[[approve]]\nkinds = ["training"]\nproposers = ["b"]\nmembers = ["b"]\ndataset = "loans"\n')
+    assert "Policies have used 0% of their ε 8" in page.ask("en/").text
+    assert "策略已用去" in page.ask("zh/").text
+
+
 def test_every_text_of_the_page_has_a_translation():
     templates = "".join(each.read_text("utf-8") for each in files("p2pfl.web").joinpath("templates").iterdir())
     fields = [*forms.COMMON, *forms.approval_fields("vertical"), *forms.approval_fields("describe")]

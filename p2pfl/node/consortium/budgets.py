@@ -117,10 +117,11 @@ def remember_datasets(file: LedgerFile) -> None:
 
 
 def _known_tables(file: LedgerFile) -> dict[str, set[str]]:
-    tables = _remembered_tables(file)
-    for name in file.home.dataset_names():
-        if isinstance(path := file.home.dataset(name).data.get("path"), str):
-            tables.setdefault(name, set()).add(_digest_of(path, file.home))
+    tables, home = _remembered_tables(file), file.home
+    settings = {DEFAULT_DATASET: home.data} | {name: home.dataset(name).data for name in home.config.datasets}
+    for name, data in settings.items():
+        if isinstance(path := data.get("path"), str):
+            tables.setdefault(name, set()).add(_digest_of(path, home))
     return tables
 
 

@@ -38,7 +38,8 @@ def verify_policies(home: Home) -> None:
     Raises:
         InvalidConfig: one is wrong.
     """
-    for name in home.dataset_names():
+    # Without a policy for it, `[data]` may be only a task's, whose keys can have any meaning.
+    for name in (*home.config.datasets, *(policy.dataset for policy in home.config.approve)):
         home.dataset(name)
     if unknown := {kind for policy in home.config.approve for kind in policy.kinds} - KINDS.keys():
         raise InvalidConfig(

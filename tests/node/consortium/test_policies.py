@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from types import SimpleNamespace
 
 import pandas as pd
 import pytest
@@ -9,14 +10,14 @@ import pytest
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ledger import Approve, End
+from p2pfl.core.ledger import TERMS_FILE, Approve, End
 from p2pfl.gossip.consortium.ledger import Version
 from p2pfl.node.consortium import decisions, process
 from p2pfl.node.consortium.budgets import PolicyTotal, policy_total
 from p2pfl.node.consortium.policies import _against_job, apply_policies, verify_policies
 from p2pfl.node.doctor.policy_checks import policy_findings
-from p2pfl.node.jobs.kind import Job, JobFailed
-from p2pfl.node.jobs.training.job import KIND
+from p2pfl.node.jobs.kind import EarlierJob, Job, JobFailed
+from p2pfl.node.jobs.training.job import KIND, _start_without_noise
 from tests.node.test_verdict import BOUNDED, NOISY_SUMS, PLAIN, SAFE, outside
 
 OTHERS = ("bank-b", "bank-c")
@@ -244,6 +245,22 @@ def test_a_key_that_a_job_would_ignore_stops_every_approval(banks, key):
     for approve in (lambda: answer(banks, job), banks["bank-b"].job(job.id).approve):
         with pytest.raises(InvalidConfig, match=f"has the key '{key}'"):
             approve()
+
+
+def test_a_tasks_own_keys_under_data_are_no_limits_of_a_charters_training(banks):
+    banks.configure("bank-b", lambda values: values.update(data={"epsilon": [0.1, 0.2]}))
+    verify_policies(banks["bank-b"].file.home)
+    decisions.charge_own_training(banks["bank-b"].file)
+    assert (banks.folders["bank-b"] / "ledger" / "datasets.json").exists()
+
+
+@pytest.mark.parametrize(("terms", "warnings"), [(PLAIN, 1), (SAFE, 0)])
+def test_a_continued_training_says_if_the_earlier_model_had_no_noise(tmp_path, terms, warnings):
+    (tmp_path / "files").mkdir()
+    (tmp_path / "files" / TERMS_FILE).write_text(json.dumps({"terms": terms}))
+    earlier = EarlierJob("1" * 64, "training", {}, True, tmp_path)
+    job = SimpleNamespace(continues=earlier.id, charter=Charter.model_validate(SAFE), earlier=lambda: (earlier,))
+    assert len(_start_without_noise(job)) == warnings
 
 
 def rename(banks, **datasets):
