@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from p2pfl.core.config import DEFAULT_DATASET
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.node.consortium.budgets import dataset_budgets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policies import verify_policies
@@ -19,7 +19,7 @@ def policy_findings(home: Home) -> Iterator[Finding]:
         yield failed("settings", error)
         return
     for warning in (*_of_policies(home), *_of_datasets(home)):
-        what, _, todo = warning.partition("; ")
+        what, todo = problem_and_advice(warning)
         yield Finding("settings", Level.WARN, what, todo)
 
 
