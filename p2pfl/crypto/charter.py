@@ -113,7 +113,7 @@ def seats(secret: bytes) -> frozenset[PeerId]:
 # How members sign a charter, and what keeps a charter from being in force.
 #
 # A signature covers the charter's hash. Beside it, each member reveals the salt to which its entry commits; see
-# `p2pfl.crypto.charter`.
+# `beacon_of`.
 
 SALT_BYTES = 32
 CHARTER_DOMAIN = "p2pfl/charter-signature/1"

@@ -207,7 +207,7 @@ def _reduced_x(public: bytes) -> int:
 
 # SM2 signatures with SM3 (GB/T 32918.2-2016), and the key files for them.
 #
-# GmSSL signs. The arithmetic of `p2pfl.crypto.sm2`, which is not constant time, touches a signing key only when
+# GmSSL signs. The arithmetic above, which is not constant time, touches a signing key only when
 # its public key is computed: when the key is made or read.
 #
 # Verifying involves no secrets, so it is done here. GmSSL would write a line to stderr for each invalid signature, and

@@ -83,6 +83,10 @@ class DenseRun:
         self._memories = exchange.memories
         self._bills = [exchange.bill(seed.schedule) for seed in self._seeds]
         honest = scenario.peers - setup.attackers
+
+        def working(round: int) -> torch.Tensor:
+            return torch.from_numpy(np.concatenate([each.working(round) for each in presence]))
+
         self._engine = Engine(
             Experiment(
                 task=setup.task,
@@ -102,9 +106,7 @@ class DenseRun:
                 sampled=min(scenario.evaluation.peers, honest),
                 variants=len(self._seeds),
                 judged=honest,
-                working=None if all(each.complete for each in presence) else lambda round: torch.from_numpy(
-                    np.concatenate([each.working(round) for each in presence])
-                ),
+                working=None if all(each.complete for each in presence) else working,
                 device=device,
                 seeds=tuple(scenario.seeds),
             ),
@@ -245,5 +247,9 @@ class DenseRun:
 
 def _values_to_check(row: Mapping[str, float]) -> list[float]:
     """Return the values of a row that are finite unless the models have diverged."""
-    losses = [] if not row["working"] else [row["train_loss"]]
-    return [*losses, *((row["loss"], row["consensus"]) if "loss" in row else ())]
+    values = []
+    if row["working"]:
+        values.append(row["train_loss"])
+    if "loss" in row:  # only in evaluated rounds
+        values += [row["loss"], row["consensus"]]
+    return values

@@ -26,13 +26,13 @@ from p2pfl.learning.space import Space
 class Bounded:
     """An exchange whose averages of models are within bounds.
 
-    See `p2pfl.gossip.norm_bound` and `p2pfl.gossip.norm_bound`.
+    The bounds are those of `p2pfl.gossip.norm_bound`, for each round and for the whole run.
 
     Real peers also suspend members after far averages. Only the engine `simnet` shows that.
 
     Args:
         exchange: makes the averages.
-        reaches: the reach in each seed.
+        total_bounds: the bound for the whole run, in each seed.
         graph: the mixing matrices, if peers see their neighbors' vectors and take the mean; else None.
 
     Attributes:
@@ -52,23 +52,20 @@ class Bounded:
         rows = space.rows(reply.vectors[0]).cpu().numpy()
         before, ages = self.kept or (sent, np.ones(len(rows), np.float32))
         if round == 0 and self._graph is None:  # The members of a group measure from the same model.
-            before = np.repeat(
-                [total_bound.initial for total_bound in self._total_bounds],
-                len(rows) // len(self._total_bounds),
-                axis=0,
-            )
+            initial = [total_bound.initial for total_bound in self._total_bounds]
+            before = np.repeat(initial, len(rows) // len(initial), axis=0)
         limited = rows.copy()
         is_alone = (rows == sent).all(axis=1)
         for part, total_bound in zip(seed_slices(len(rows), len(self._total_bounds)), self._total_bounds, strict=True):
             size = rows.shape[1]
-            radii = ages * NormBound(
-                total_bound.step + (total_bound.noise + total_bound.rounding) * size**0.5, size
-            ).radius(1)
+            step = total_bound.step + (total_bound.noise + total_bound.rounding) * size**0.5
+            radii = ages * NormBound(step, size).radius(1)
             for peer in part.start + np.flatnonzero(np.linalg.norm(rows[part] - before[part], axis=1) > radii[part]):
                 limited[peer] = self._step(peer, rows[peer], before[peer], float(radii[peer]), sent, round)
             ways = np.linalg.norm(limited[part] - total_bound.initial, axis=1)
             for peer in part.start + np.flatnonzero(ways > 0.99 * total_bound.radius(Round(round))):
                 limited[peer] = total_bound.limit(limited[peer], Round(round))
+        # The last average of a peer that averaged with nobody is one round older.
         self.kept = [limited.copy(), ages * is_alone + np.float32(1)]
         if np.array_equal(limited, rows):
             return reply
@@ -88,10 +85,10 @@ class Bounded:
 def total_bounds_of(
     scenario: Scenario, initial: NDArray[np.float32], *, grouped: bool, median: bool
 ) -> list[TotalBound]:
-    """Return the reach in each seed, with the numbers that real peers take from their charter.
+    """Return each seed's bound for the whole run, with the numbers that real peers take from their charter.
 
     Args:
-        scenario: with `training.clip_norm`.
+        scenario: a scenario with `training.clip_norm`.
         initial: the initial model of each seed, [seeds, P].
         grouped: whether the topology has groups.
         median: whether peers take the median over the groups' averages.

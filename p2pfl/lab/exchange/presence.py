@@ -81,6 +81,7 @@ class Presence:
         """
         there = self.reached(round)
         sides = self.sides(round)
+        # Each part has a negative label, and each peer that is away its own number.
         labels = np.where(there, -1 if sides is None else -1 - sides, np.arange(self.peers))
         return [np.flatnonzero(labels == label) for label in np.unique(labels)]
 
@@ -89,7 +90,8 @@ class Presence:
         if not self._leave:
             return self._here
         if round < self._round:
-            self._round, self._here = -1, np.ones(self.peers, bool)
+            self._round = -1
+            self._here = np.ones(self.peers, bool)
         while self._round < round:
             self._round += 1
             draw = self._draw("churn", self._round)

@@ -163,12 +163,11 @@ def draw_plan(seed: int, members: int) -> Plan:
     draw = stream(seed, f"matrix/{members}")
     strikes: list[Strike] = []
     for stage in _COMBINATIONS[seed % len(_COMBINATIONS)]:
-        no_session_yet = stage in ("Advert", "Enrollment")
-        roles = [
-            role
-            for role in ROLES
-            if not (no_session_yet and role in NEED_SESSION) and not (not strikes and role in ("deputy", "charge"))
-        ]
+        roles = list(ROLES)
+        if stage in ("Advert", "Enrollment"):  # There is no session yet.
+            roles = [role for role in roles if role not in NEED_SESSION]
+        if not strikes:  # These two roles refer to an earlier victim.
+            roles = [role for role in roles if role not in ("deputy", "charge")]
         fate = draw.choices(list(FATES), list(FATES.values()))[0]
         strikes.append(
             Strike(

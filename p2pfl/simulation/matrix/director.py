@@ -119,8 +119,10 @@ def _find_stage(stage: str, place: int, round: int, effects: Sequence[Effect]) -
 def stage_of(effect: Effect, place: int) -> tuple[str, int] | None:
     """Return the stage and the round to which an effect of the peer at `place` belongs; None if it has no stage."""
     if isinstance(effect, Persist) and not isinstance(record := effect.record, NewEntries):
-        ended = type(record).__name__ == "Checkpoint"  # A checkpoint names the round that follows.
-        return type(record).__name__, record.round - ended
+        name = type(record).__name__
+        if name == "Checkpoint":  # It names the round that follows.
+            return name, record.round - 1
+        return name, record.round
     if isinstance(effect, SendBulk) and isinstance(effect.message, Chunk):
         return {Part.UPLOAD: "chunk", Part.RESULT: "average"}.get(effect.message.part, ""), effect.message.round
     if isinstance(effect, Send) and isinstance(effect.message, StatementMessage):

@@ -147,16 +147,17 @@ def kills(seed: int, members: int, place: int) -> list[Plan]:
     """Return a case for a crash after each effect of a member's first round; two where the effect writes a record."""
     network, _ = matrix_network(Plan(seed, members, 0), log=True)
     network.run(PATIENCE)
-    stages = [
-        stage
-        for _, *entry in network.log or ()
-        if len(entry) == 3 and entry[0] == place and not isinstance(entry[1], int)
-        for effect in entry[2]
-        if (stage := stage_of(effect, place)) is not None and stage[1] == 0
-    ]
+    stages = []
+    for _, *entry in network.log or ():
+        match entry:
+            case [int(), int(), _]:  # a lost message
+                pass
+            case [int(who), _, effects] if who == place:
+                reached = (stage_of(effect, place) for effect in effects)
+                stages += [stage for stage, round in filter(None, reached) if round == 0]
     return [
         Plan(seed, members, 0, kill=Kill(place, number, kept))
-        for number, (stage, _) in enumerate(stages, 1)
+        for number, stage in enumerate(stages, 1)
         for kept in ((False, True) if stage in RECORDS else (False,))
     ]
 
