@@ -95,9 +95,17 @@ def _command(study: "type[Study]") -> Callable[..., None]:
     return command
 
 
+def _type_of(field: "FieldInfo") -> Any:
+    """Return the type of a term's value, without None and without constraints."""
+    kind: Any = field.annotation
+    if type(None) in get_args(kind):
+        kind = get_args(kind)[0]
+    return get_args(kind)[0] if get_origin(kind) is Annotated else kind
+
+
 def _option(name: str, field: "FieldInfo") -> Any:
     """Return the annotation from which typer makes the option for a term."""
-    kind = field.annotation
+    kind = _type_of(field)
     origin = get_origin(kind)
     text = field.description or ""
     if origin is Literal:
@@ -125,7 +133,7 @@ def _value(name: str, field: "FieldInfo", given: Any) -> Any:
         except ValueError:
             raise InvalidConfig(f"--{name}: needs numbers, separated by commas; got {text!r}") from None
 
-    if given and get_origin(field.annotation) is dict:
+    if given and get_origin(_type_of(field)) is dict:
         pairs = [each.partition("=") for each in given]
         if not all(sign for _, sign, _ in pairs) or len({key for key, *_ in pairs}) < len(pairs):
             raise InvalidConfig(f"--{name}: needs COLUMN=A,B,..., once for each column")

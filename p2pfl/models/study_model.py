@@ -125,7 +125,9 @@ class StudyModel:
             raise NoOwnRows("a study's folder has no rows; name a table with the target, or use --job")
         from p2pfl.node.jobs.study import table_path  # noqa: PLC0415 - a model from a file needs no jobs
 
-        table = read_table(table_path(self.job.dataset), self.job.charter.columns, self.options, every_row=True)
+        keys = self.job.charter.study.all_needs().keys
+        columns = {name: terms for name, terms in self.job.charter.columns.items() if name not in keys}
+        table = read_table(table_path(self.job.dataset), columns, self.options, every_row=True)
         share = self.fitted.about.held_out
         source = "held-out rows" if share else "rows that it was trained on"
         return self._usable_rows(table, source, self.job.charter.study.where, share)

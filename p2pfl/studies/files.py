@@ -4,6 +4,7 @@ Other members see the levels that a member names. So it names only values that i
 those of an outcome. All other values count as "(other)".
 """
 
+import hashlib
 import math
 from collections.abc import Sequence
 from difflib import get_close_matches
@@ -44,12 +45,13 @@ def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[St
     if unused := sorted(set(study.levels) - set(needs.names())):
         raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
     files = [_opened(path, needs.names(), options) for path in paths]
-    described = [describe_table(path, None, options, needs.names()) for path in paths]
+    names = [name for name in needs.names() if name not in needs.keys]
+    described = [describe_table(path, None, options, names) for path in paths]
     # Of the notes, only those matter here that say how to have a column read otherwise.
     advice = (note for each in described for note in each.notes if note.setting and note.column)
     notes += dict.fromkeys(note for note in advice if note.kind != "maybe_no_key")  # a study may name a key
-    schema = {}
-    for name in needs.names():
+    schema = dict.fromkeys(needs.names(), NUMBER)
+    for name in names:
         seen = [each.summary.columns[name] for each in described]
         is_text = any(_is_text(file, name, each) for file, each in zip(files, seen, strict=True))
         if name in study.levels:
@@ -94,7 +96,8 @@ def _drafted(study: Study, name: str, files: Sequence[Columns], common: set[str]
     """Return a category with the values that any of the files may name. A `common` word such as None is a value."""
     levels = sorted(common & ALL_MISSING)
     for file in files:
-        levels = united(levels, _unlisted(study, file, name, listing(name, levels) if levels else None))
+        more = _unlisted(study, file, name, listing(name, levels) if levels else None)
+        levels = united(levels, more, is_outcome=name in study.needs().outcome_names())
     if not levels:
         raise InvalidConfig(
             f"column {name!r} has no value in {study.min_rows} rows of a file; is it a key or free text?"
@@ -121,8 +124,7 @@ def _unlisted(study: Study, file: Columns, name: str, terms: ColumnTerms | None)
             key = folded(value)
             spelled.setdefault(key, value if math.isnan(numeral(key)) else key)  # 1.0 is written 1
             counts[key] = counts.get(key, 0) + int(own[at])
-    needs = study.needs()
-    is_outcome = name in (*needs.outcomes, needs.target)
+    is_outcome = name in study.needs().outcome_names()
     if is_outcome and len(counts) > MAX_LEVELS:
         raise InvalidConfig(f"the outcome {name!r} has {len(counts):,} different values; choose one with classes")
     return [spelled[key] for key, rows in counts.items() if is_outcome or rows >= study.min_rows]
@@ -148,11 +150,25 @@ def rows_of(table: Table) -> Rows:
     return rows
 
 
-def read_rows(path: Path, schema: Schema, options: ReadOptions) -> tuple[Rows, tuple[Note, ...]]:
-    """Return a member's rows, and how its file was read.
+def read_rows(
+    path: Path, schema: Schema, options: ReadOptions, keys: Sequence[str] = ()
+) -> tuple[Rows, tuple[Note, ...]]:
+    """Return a member's rows, and how its file was read. See `Needs` for `keys`.
 
     Raises:
         InvalidConfig: the file does not fit the columns.
     """
-    table = read_table(path, schema, options)
-    return rows_of(table), table.notes
+    table = read_table(path, {name: terms for name, terms in schema.items() if name not in keys}, options, texts=keys)
+    key_columns = {name: _key_column(name, table.texts[name], options) for name in keys}
+    return {**rows_of(table), **key_columns}, table.notes
+
+
+def _key_column(name: str, texts: Sequence[str], options: ReadOptions) -> Column:
+    """Return a column of ids as numbers that are equal where the ids are: 53 bits of a hash, which a float holds."""
+    marks = {"", *ALL_MISSING, *options.of(name).missing}
+    numbers = {}
+    for text in set(texts):
+        key = (text or "").strip()
+        digest = hashlib.blake2b(key.encode(errors="replace"), digest_size=8).digest()
+        numbers[text] = math.nan if key in marks else int.from_bytes(digest, "big") >> 11
+    return Column(name, np.array([numbers[text] for text in texts], float))

@@ -21,22 +21,23 @@ def listing(name: str, levels: Sequence[str]) -> ColumnTerms:
     return category(levels)
 
 
-def united(levels: Iterable[str], more: Iterable[str]) -> list[str]:
-    """Return the levels of both, each once: numerals by their size, then texts, and a word for yes last of two."""
+def united(levels: Iterable[str], more: Iterable[str], *, is_outcome: bool) -> list[str]:
+    """Return the levels of both, each once: numerals by their size, then texts. Of an outcome's two, yes is last."""
     spellings: dict[str, str] = {}
     for level in (*levels, *more):
         spellings.setdefault(folded(level), level)
 
     def sort_key(level: str) -> tuple[bool, float, str]:
-        is_event = len(spellings) == 2 and level.casefold() in EVENTS
+        is_event = is_outcome and len(spellings) == 2 and level.casefold() in EVENTS
         number = numeral(level)
         return is_event, math.inf if math.isnan(number) else number, level
 
     return sorted(spellings.values(), key=sort_key)
 
 
-def extended(schema: Schema, more: Mapping[str, Iterable[str]]) -> Schema:
-    """Return the columns with further levels."""
+def extended(schema: Schema, more: Mapping[str, Iterable[str]], outcomes: Sequence[str]) -> Schema:
+    """Return the columns with further levels. See `united` for the order in `outcomes`."""
     if wrong := [name for name in more if name not in schema or not schema[name].values]:
         raise InvalidConfig(f"an approval names values of {wrong[0]!r}, which is no category of the study")
-    return schema | {name: listing(name, united(schema[name].values or (), each)) for name, each in more.items()}
+    levels = {name: united(schema[name].values or (), each, is_outcome=name in outcomes) for name, each in more.items()}
+    return schema | {name: listing(name, each) for name, each in levels.items()}

@@ -107,7 +107,8 @@ def rehearse(
         names = [path.stem if path.parent == Path(folder) else str(path) for path in paths]
         try:
             study, schema, notes = draft(study, paths, options)
-            read = {name: read_rows(path, schema, options) for name, path in zip(names, paths, strict=True)}
+            keys = study.all_needs().keys
+            read = {name: read_rows(path, schema, options, keys) for name, path in zip(names, paths, strict=True)}
             rare_notes = {}
             for name, terms in schema.items():
                 if (

@@ -57,6 +57,8 @@ class Needs(NamedTuple):
         categories: those that are read as categories even if they hold numbers.
         outcomes: categories of which the proposal lists even rare values.
         target: an outcome if it has few values, and else a number.
+        keys: those of `complete` that only say which of a member's rows belong together, such as a patient's id. They
+            may hold text, and their values are never listed. A row has a number that stands for its value.
     """
 
     columns: tuple[str, ...] = ()
@@ -64,10 +66,15 @@ class Needs(NamedTuple):
     categories: tuple[str, ...] = ()
     outcomes: tuple[str, ...] = ()
     target: str = ""
+    keys: tuple[str, ...] = ()
 
     def names(self) -> tuple[str, ...]:
         """Return all columns, each once."""
         return tuple(dict.fromkeys([*self.columns, *self.complete]))
+
+    def outcome_names(self) -> tuple[str, ...]:
+        """Return the columns that may hold an event."""
+        return (*self.outcomes, self.target)
 
 
 @dataclass(frozen=True)
@@ -178,8 +185,8 @@ class Study(Settings):
         return type(self)(**self.model_dump(exclude_unset=True) | terms)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the terms as a proposal or a job's file has them."""
-        return {"kind": self.kind, **self.model_dump(mode="json")}
+        """Return the terms as a proposal or a job's file has them. Older members refuse a key that they do not know."""
+        return {"kind": self.kind, **self.model_dump(mode="json", exclude_none=True)}
 
     def as_job(self) -> dict[str, Any]:
         """Return the terms that were given, for `p2pfl.Consortium.propose`. A data set may have a higher `min_rows`."""
@@ -194,6 +201,7 @@ class Study(Settings):
             columns=(*own.columns, *filtered),
             complete=(*own.complete, *by),
             categories=(*own.categories, *own.outcomes, *by, *self.levels),
+            keys=tuple(name for name in own.keys if name not in (*filtered, *self.levels)),
         )
 
     def title(self) -> str:
@@ -298,6 +306,6 @@ class Study(Settings):
             categories = [name for name in needs.names() if rows[name].levels]
             rows, rare_levels = yield from without_rare_levels(member, rows, categories)
         if not self.needs_person():
-            numbers = [name for name in needs.names() if not rows[name].levels]
+            numbers = [name for name in needs.names() if not rows[name].levels and name not in needs.keys]
             rows, rare_numbers = yield from without_rare_numbers(member, rows, numbers, required=needs.complete)
         return rows, [*rare_levels, *rare_numbers]

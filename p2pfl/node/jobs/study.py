@@ -115,9 +115,8 @@ class StudyKind(kind.Kind[StudyCharter]):
         }
         columns = charter.columns
         for each in given.values():
-            columns = extended(
-                columns, {name: more for name, more in each.levels.items() if name not in charter.study.levels}
-            )
+            more = {name: levels for name, levels in each.levels.items() if name not in charter.study.levels}
+            columns = extended(columns, more, charter.study.needs().outcome_names())
         study = charter.study.changed(
             min_rows=max([charter.study.min_rows, *(each.min_rows for each in given.values())])
         )
@@ -179,7 +178,7 @@ class StudyKind(kind.Kind[StudyCharter]):
     def check(self, job: OwnJob[StudyCharter]) -> Checked:
         """See `Kind`."""
         of_terms, study, more = self.check_terms(job), _with_own_floor(job), _unlisted_levels(job)
-        prepared, notes = _prepared(job, study, extended(job.charter.columns, more))
+        prepared, notes = _prepared(job, study, extended(job.charter.columns, more, study.needs().outcome_names()))
         conditions = _conditions(job, more)
         warnings = [
             f"approving tells all members that {name} has the values {', '.join(each)} here"
@@ -349,7 +348,7 @@ def _prepared(job: OwnJob[StudyCharter], study: Study, columns: Schema) -> tuple
     from p2pfl.studies.files import read_rows  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
-    rows, notes = read_rows(table_path(job.dataset), columns, options_of(job.dataset.data))
+    rows, notes = read_rows(table_path(job.dataset), columns, options_of(job.dataset.data), study.all_needs().keys)
     try:
         return _at(study, job.files).prepare(rows), notes
     except InvalidConfig as error:
