@@ -1,6 +1,7 @@
 """The studies by name, and the charter of a study among members."""
 
-from typing import Annotated, Any, Self
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_serializer, field_validator, model_validator
 
@@ -36,6 +37,11 @@ def study_of(values: Any) -> Study:
     return STUDIES[values["kind"]](**{str(key): value for key, value in values.items() if key != "kind"})
 
 
+def fits_release_0_2(study: Study, columns: Mapping[str, ColumnTerms]) -> bool:
+    """Return whether members with release 0.2 may take part. With a filter, they lack the sums that count members."""
+    return not study.where and study.has_sums_of_0_2(columns)
+
+
 class StudyCharter(BaseCharter):
     """A study among members.
 
@@ -43,11 +49,18 @@ class StudyCharter(BaseCharter):
         columns: what each column holds at every member.
         exposed: the members that agree that their own sums follow from this study and earlier ones. None
             before the start, when nobody knows yet.
+        needs_p2pfl_0_3: set if release 0.2 would compute other sums. That release refuses a key that it does not know,
+            and prints its name.
     """
 
     study: Study
     columns: Annotated[dict[Name, ColumnTerms], Field(min_length=1)]
     exposed: Names | None = None
+    needs_p2pfl_0_3: Literal[True] | None = None
+
+    def is_outdated(self) -> bool:
+        """Return whether the terms ask for the sums of release 0.2, and this release would compute others."""
+        return not self.needs_p2pfl_0_3 and not fits_release_0_2(self.study, self.columns)
 
     @field_validator("study", mode="plain")
     @classmethod

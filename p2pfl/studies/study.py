@@ -164,6 +164,14 @@ class Study(Settings):
         """Return which small cells the study shows; empty if it hides them."""
         return ""
 
+    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
+        """Return whether release 0.2 has the same sums and answer for these terms, so that its members may take part.
+
+        Args:
+            columns: as proposed. Approvers may add further levels.
+        """
+        return False
+
     def expressions(self) -> tuple[str, ...]:
         """Return what selects rows, word for word. A policy must list all of it."""
         levels = (f"{name}={','.join(values)}" for name, values in self.levels.items())

@@ -44,6 +44,19 @@ def test_the_six_lines_say_what_the_study_reveals_and_when_its_rules_hold(banks)
     assert "hold only while all members run this program" in summary.others_learn
 
 
+def test_a_study_with_corrected_sums_says_so_and_is_refused_from_release_0_2(banks):
+    plain, _ = proposed(banks, studies.Regression("debt ~ age + region"))
+    assert "needs_p2pfl_0_3" not in plain.charter.terms()
+    for study in (studies.Describe(columns=["age"]), studies.Regression("debt ~ age", where="age > 30")):
+        job, _ = proposed(banks, study)
+        terms = job.charter.terms()
+        assert terms.pop("needs_p2pfl_0_3")
+        old = replace(job, charter=KIND.charter(terms, "bank-a", {}))
+        for check in (KIND.check_terms, KIND.check, KIND.verify_members):
+            with pytest.raises(InvalidConfig, match=r"bank-a proposed this study with p2pfl 0\.2.*must upgrade"):
+                check(old)
+
+
 def test_a_proposal_names_no_rare_value_and_an_approver_is_warned_of_what_it_adds(banks):
     path = banks.folders["bank-a"] / "loans.csv"
     pd.read_csv(path).assign(region=["east"] * 4 + ["north"] * 196).to_csv(path, index=False)

@@ -30,7 +30,7 @@ from p2pfl.node.jobs.study_history import (
     read_own_rows,
 )
 from p2pfl.studies.answer import ANSWER_FILE, MODEL_FILE, Answer
-from p2pfl.studies.catalog import StudyCharter, study_of
+from p2pfl.studies.catalog import StudyCharter, fits_release_0_2, study_of
 from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.levels import Schema, extended
 from p2pfl.studies.overlap import as_listed, digest_of, sketch_of
@@ -102,10 +102,10 @@ class StudyKind(kind.Kind[StudyCharter]):
             request.tell(note)
         terms = {name: each.model_dump(mode="json", exclude_none=True) for name, each in columns.items()}
         title = " ".join(study.title().split())
-        return title if len(title) <= 100 else f"{title[:97]}...", {
-            "study": _at(study, Path()).to_json(),
-            "columns": terms,
-        }
+        values: dict[str, Any] = {"study": _at(study, Path()).to_json(), "columns": terms}
+        if not fits_release_0_2(study, columns):
+            values["needs_p2pfl_0_3"] = True
+        return title if len(title) <= 100 else f"{title[:97]}...", values
 
     def charter(self, values: Values, proposer: str, conditions: Mapping[str, Values]) -> StudyCharter:
         """See `Kind`."""
@@ -329,6 +329,11 @@ def _further_terms(charter: StudyCharter) -> dict[str, Any]:
 
 
 def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
+    if job.charter.is_outdated():
+        raise InvalidConfig(
+            f"{job.proposer} proposed this study with p2pfl 0.2, whose sums for it have been corrected since; "
+            "all its members must upgrade, and then it must be proposed anew"
+        )
     study.verify_members(job.min_members)
     study.verify_members(len(job.charter.members))
     if study.min_rows < (floor := job.dataset.limits.min_rows):

@@ -1,6 +1,7 @@
 """The study "correlation": Pearson's correlations, and their principal components."""
 
 import itertools
+from collections.abc import Mapping
 from typing import Annotated, Self
 
 import numpy as np
@@ -8,6 +9,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.answer import Answer, Table, table_of_columns
 from p2pfl.studies.fitting.terms import MAX_WIDTH
 from p2pfl.studies.fitting.whitening import is_constant, rows_and_means
@@ -45,6 +47,10 @@ class Correlation(Study):
             rows[name].numbers()
         if len(self.columns) < 2:
             raise InvalidConfig("a correlation needs at least two numbers; name them with --columns")
+
+    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
+        """Return that members with release 0.2 may take part."""
+        return True
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the correlations, and the variances and loadings of the principal components."""

@@ -1,6 +1,7 @@
 """The study "crosstab": the counts of two categories against each other, with Pearson's test."""
 
 import itertools
+from collections.abc import Mapping
 from typing import Annotated
 
 import numpy as np
@@ -8,6 +9,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.answer import Answer, Table, shown, table_of_figures
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, small_cells_of
 from p2pfl.studies.distributions import chi_squared_p
@@ -39,6 +41,10 @@ class Crosstab(Study):
         """Check the number of cells."""
         if len(rows[self.columns[0]].levels) * len(rows[self.columns[1]].levels) > MAX_CELLS:
             raise InvalidConfig(f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; merge values")
+
+    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
+        """Return that members with release 0.2 may take part."""
+        return True
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the counts, and the test if no cell of it is hidden."""

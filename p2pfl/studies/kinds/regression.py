@@ -1,5 +1,6 @@
 """The study "regression": its terms, its checks and its model's file. `fitting/glm.py` computes the fit."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Literal
 
@@ -7,6 +8,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.answer import MODEL_FILE, Answer
 from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
 from p2pfl.studies.fitting import rules
@@ -60,6 +62,10 @@ class Regression(FormulaStudy):
             self.check_exponent(rows)
         if self.parsed().offset:
             verify_size(f"{name} without its offset", FAMILIES[self.family].net_outcome(y, self.offset_of(rows)))
+
+    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
+        """Return that members with release 0.2 may take part."""
+        return True
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the coefficients, the figures of the fit, and the model."""
