@@ -33,6 +33,10 @@ MANY_INPUTS = 500
 STEPS, BATCH = 4, 256
 """Local steps in a round, and their rows. So 60 rounds suffice for the tables of `benchmarks/real_tables.py`."""
 _APART = "reading.columns.NAME.values keeps them apart"
+TAIL = 0.1
+"""The share of an input's numbers at each end that do not widen its deviation. A long tail would squeeze all other rows
+together, and the few steps of a training with noise could not tell them apart. On the thyroid table of
+`benchmarks/real_tables.py`, that cost 0.07 AUC with the seeds 100 to 102; up to 0.25 did no better on average."""
 PATIENCE = 30
 """Rounds without a lower held-out loss, after which training ends. Waiting costs little, because the best model stays.
 Measured on members' held-out rows of six tables: with 10, the noise of the steps ends training up to 0.02 AUC early."""
@@ -73,7 +77,9 @@ def with_scales(table: Mapping[str, Any], path: Path | None, options: ReadOption
     scales = {name: _scale_of_range(terms) for name, terms in unscaled.items()}
     if path is not None and unscaled:
         file = read_columns(path, set(unscaled), options).named_as(unscaled)
-        scales |= dict(read_each(file, unscaled, lambda read: (read.name, _rounded_scale(read.column))))
+        for read in read_each(file, unscaled, lambda read: read):
+            # The loss counts a target's errors in deviations, and its large ones must not all be clipped.
+            scales[read.name] = _rounded_scale(read.column, 0.0 if read.name == target.column else TAIL)
     target_scale = scales.pop(target.column, {})
     return merged({"target": target_scale, "columns": scales}, table) | {"scaling": "charter"}
 
@@ -87,15 +93,21 @@ def _scale_of_range(terms: ColumnTerms) -> dict[str, float]:
     return {"mean": (low + high) / 2, "deviation": (high - low) / 4}
 
 
-def _rounded_scale(column: Column) -> dict[str, float]:
-    """Return a number's deviation to one digit, and its mean to a quarter of that."""
+def _rounded_scale(column: Column, tail: float) -> dict[str, float]:
+    """Return a number's deviation to one digit, and its mean to a quarter of that.
+
+    Args:
+        column: the numbers.
+        tail: the share of the numbers at each end that count as the nearest of the others (winsorizing).
+    """
     numbers = column.clipped()
     numbers = numbers[np.isfinite(numbers)]
     if len(numbers) < MIN_COUNT:
         return _scale_of_range(column.terms)
+    numbers = np.clip(numbers, *np.quantile(numbers, [tail, 1 - tail]))
     usual = float(np.median(numbers))
     if np.count_nonzero(numbers != usual) < MIN_COUNT:
-        # The deviation would tell what these few rows hold.
+        # Nearly all rows have one value. The deviation would be none, or tell what the few others hold.
         deviation, mean = _scale_of_range(column.terms)["deviation"], usual
     else:
         deviation, mean = float(numbers.std()), float(numbers.mean())

@@ -14,7 +14,6 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.example_privacy import least_noise
 from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.terms import MAX_EPSILON, MAX_WITH_PATIENCE, TABULAR_3, ExampleTerms, TrainingTerms, can_stop
-from p2pfl.tables.draft import training_for
 
 Epsilon = float | Literal["none"]
 """What a user asks for: a budget, or no noise."""
@@ -175,6 +174,8 @@ def plain_training(charter: Charter) -> TrainingTerms:
 
 def _usual_training(charter: Charter) -> dict[str, Any]:
     """Return the settings that a draft without noise gets in the place of `TRAINING`."""
+    from p2pfl.tables.draft import training_for  # noqa: PLC0415 - a standing peer needs no reader of tables
+
     if charter.task.table is None:
         return TrainingTerms().model_dump(include=set(TRAINING))
     return training_for(charter.task.table)

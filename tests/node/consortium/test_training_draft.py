@@ -1,6 +1,9 @@
 """The terms that a proposer gets: noise for each row by default, and what changes or excludes it."""
 
+import runpy
 import shutil
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -185,8 +188,9 @@ def test_a_column_that_few_rows_fill_gets_a_scale_that_does_not_show_them(banks)
 
 
 def test_a_member_with_few_rows_is_told_what_to_expect(banks):
-    charter = terms(banks, target="default")
-    assert "200 rows are few" in few_rows_notes(charter, 200)[0]
+    told = []
+    charter = terms(banks, target="default", told=told)
+    assert any("200 rows are few" in line for line in told)
     assert few_rows_notes(charter, 5000) == ()
 
 
@@ -196,3 +200,24 @@ def test_several_groups_get_cohorts_that_work_for_each_number_of_members(tmp_pat
     assert terms(banks, **small).averaging.regroup == "never"
     assert terms(banks, **small, min_members=8).averaging.regroup == "each-round"
     assert terms(banks, target="default").averaging.regroup == "each-round"
+
+
+@pytest.mark.parametrize("proposer", ["bank-a", "bank-b", "bank-c"])
+def test_any_bank_can_propose_the_training_of_the_tutorial(banks, proposer, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["loans.py", str(tmp_path)])
+    runpy.run_path(str(Path(__file__).parents[3] / "examples/loans.py"))
+    for name, folder in banks.folders.items():
+        shutil.copy(tmp_path / f"{name[-1]}.csv", folder / "loans.csv")
+    columns = ["age", "income", "amount", "months", "late_payments", "job", "purpose"]
+    job = banks[proposer].propose(target="default", columns=columns, tell=print)
+    banks.carry()
+    for name in banks.folders.keys() - {proposer}:
+        assert name in banks[name].job(job.id).approve(tell=print).approved
+
+
+def test_a_long_tail_widens_the_deviation_of_a_target_but_not_of_an_input(banks):
+    amounts = [1000 if number % 20 == 0 else number % 23 for number in range(400)]
+    rows = "".join(f"{amount},{amount}\n" for amount in amounts)
+    (banks.folders["bank-a"] / "loans.csv").write_text("amount,loss\n" + rows)
+    table = terms(banks, target="loss").task.table
+    assert (table.columns["amount"].deviation, table.target.deviation) == (7, 200)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
+from p2pfl.node.charter.noise_terms import few_rows_notes
 from p2pfl.node.jobs.kind import OwnJob
 from p2pfl.node.jobs.training.summary import SCRIPT
 
@@ -71,7 +72,7 @@ def _task_report(job: OwnJob[Charter]) -> DataReport:
     charter, dataset = job.charter, job.dataset
     task = task_of_member(load_agreed_task(charter, job.files).task, charter, dataset.data)
     examples = len(read_data(task, dataset.data).train)
-    notes = [f"the data set {dataset.name} has {examples} training examples"]
+    notes = [f"the data set {dataset.name} has {examples} training examples", *few_rows_notes(charter, examples)]
     if not examples:  # a task with its own loop need not tell
         notes = [f"the task has opened the data set {dataset.name}"]
     if keys := dataset.task_keys():
@@ -90,7 +91,6 @@ def _training_rows(rows: list[int]) -> int:
 
 def _translated_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
     """Read a table as version 3 of `tabular` does, for which no cell is a fault."""
-    from p2pfl.node.charter.noise_terms import few_rows_notes  # noqa: PLC0415 - loads Arrow
     from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
     from p2pfl.tables.translate import translate_table  # noqa: PLC0415
