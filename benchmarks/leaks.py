@@ -16,15 +16,15 @@ It never sends a longer update than its honest ones, so no norm bound would noti
 categories are right, and all its numbers within 0.05 deviations. The control counts rows that nobody has trained on
 in the same way. Finding no row proves nothing about better attacks; only the epsilon does.
 
-The real tables are those of `real_tables.py`, which says how to install them. To measure another job, write a
-function like `trainings` and list it in `JOBS`.
+The real tables are those of `real_tables.py`, which says how to install them; else they are left out. To measure
+another job, write a function like `trainings` and list it in `JOBS`.
 """
 
 import argparse
 import shutil
 import statistics
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -288,7 +288,9 @@ def leak_of(members: list[Consortium], job: str, outside: Path, way: type[Single
     return Leak(rebuilt(network, moves, theirs), rebuilt(network, moves, others), auc)
 
 
-def leaks_of(table: pd.DataFrame, proposal: Mapping[str, Any], members: int, seed: int) -> dict[str, Leak]:
+def leaks_of(
+    table: pd.DataFrame, proposal: Mapping[str, Any], members: int, seed: int, ways: Iterable[str] = WAYS
+) -> dict[str, Leak]:
     """Deal four fifths of a table to members at random, and return what each way shows of the proposed training."""
     shuffled = table.sample(frac=1, random_state=seed)
     nobodys, dealt = shuffled[: len(table) // 5], shuffled[len(table) // 5 :]
@@ -297,7 +299,7 @@ def leaks_of(table: pd.DataFrame, proposal: Mapping[str, Any], members: int, see
         nobodys.to_csv(folder / "nobodys.csv", index=False)
         consortium = founded(folder, [dealt[number::members] for number in range(members)])
         job = agreed(consortium, {**proposal, "seed": seed})
-        return {name: leak_of(consortium, job, folder / "nobodys.csv", way, seed) for name, way in WAYS.items()}
+        return {name: leak_of(consortium, job, folder / "nobodys.csv", WAYS[name], seed) for name in ways}
 
 
 def trainings(given: argparse.Namespace) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -308,7 +310,12 @@ def trainings(given: argparse.Namespace) -> tuple[dict[str, Any], dict[str, Any]
     figures: dict[str, Any] = {}
     for name in given.only or TABLES:
         make, target = TABLES[name]
-        table, by_terms = make()[: given.rows], {}
+        try:
+            table = make()[: given.rows]
+        except SystemExit as missing_package:
+            print(f"{name:9}left out: {missing_package}")
+            continue
+        by_terms = {}
         for terms, keys in TERMS.items():
             proposal = {"target": target, **keys, **shorter}
             runs = [leaks_of(table, proposal, given.members, seed) for seed in range(given.seeds)]

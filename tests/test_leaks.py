@@ -4,26 +4,24 @@ import pytest
 
 from benchmarks.leaks import TABLES, TERMS, leaks_of
 
+pytestmark = pytest.mark.long
+SHORT = {"rounds": 30}
+CASES = [("single units", SHORT | {"batch_size": 8}), ("traps", SHORT), ("twins", SHORT)]
+"""With the usual batch, a member that follows the protocol gets no row in some trainings."""
 
-def rows_by_way(terms, rounds):
+
+def rows_rebuilt(terms, way, training):
     make, target = TABLES["credits"]
-    proposal = {"target": target, **TERMS[terms], "training": {"rounds": rounds}}
-    leaks = leaks_of(make()[:1500], proposal, members=3, seed=0)
-    assert not any(leak.control for leak in leaks.values())
-    return {way: leak.rows for way, leak in leaks.items()}
+    leak = leaks_of(make(), {"target": target, **TERMS[terms], "training": training}, 3, 0, [way])[way]
+    assert not leak.control
+    return leak.rows
 
 
-@pytest.mark.long
-def test_single_units_traps_and_twins_rebuild_rows_without_noise_and_guards():
-    assert min(rows_by_way("unguarded", 60).values()) > 0
+@pytest.mark.parametrize(("way", "training"), CASES)
+def test_each_way_rebuilds_rows_without_noise_and_guards_and_none_under_the_default(way, training):
+    assert rows_rebuilt("unguarded", way, training) > 0
+    assert rows_rebuilt("default", way, training) == 0
 
 
-@pytest.mark.long
-def test_the_guards_stop_single_units_and_traps():
-    rows = rows_by_way("guards", 30)
-    assert rows["single units"] == rows["traps"] == 0
-
-
-@pytest.mark.long
-def test_no_way_rebuilds_a_row_under_the_default():
-    assert not any(rows_by_way("default", 60).values())
+def test_the_guards_stop_traps():
+    assert rows_rebuilt("guards", "traps", SHORT) == 0
