@@ -215,6 +215,15 @@ def test_without_a_bound_nothing_says_no_rows(setting):
     assert "some rows, which they can rebuild" in summary_of(charter).others_learn
 
 
+def test_the_exact_number_of_rows_voids_the_bound_of_a_table_whose_rows_the_proposer_selects():
+    counted = {"privacy": {"examples": EXAMPLES | {"rate": None, "samples_min": 2000}}}
+    for terms in (PLAIN, NOISY_SUMS):
+        assert judge_training(Charter.model_validate(merged(terms, counted))).verdict is Verdict.PEOPLE
+    own = judge_training(Charter.model_validate(merged(PLAIN, counted | {"task": {"source": "own.py:Task"}})))
+    assert "whether any one of your rows was used" in own.reason, "other values in a row would count twice"
+    assert_translated(own)
+
+
 def test_under_noise_the_proposer_may_choose_the_model_and_the_batch():
     chosen = settings_from(["training.batch_size=1", "training.local_steps=1", "task.table.hidden=[512]"])
     assert not judge_training(Charter.model_validate(merged(SAFE, chosen | {"model": {"seed": None}}))).weaker

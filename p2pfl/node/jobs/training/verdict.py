@@ -53,12 +53,22 @@ def _mixes_rows(charter: Charter) -> bool:
     return charter.task.source == "tabular" and not charter.task.is_tabular_3
 
 
+def _bypasses_noise(charter: Charter) -> bool:
+    """Return whether a proposer can learn a cell of a table in a way that the noise does not cover.
+
+    Under `samples_min`, others learn how many rows are trained on. The proposer chooses the target and its classes, and
+    so which rows these are: perhaps one person's.
+    """
+    shows_count = charter.example_budget is not None and not charter.hides_examples
+    return _mixes_rows(charter) or (charter.task.is_tabular_3 and shows_count)
+
+
 def _claim_for_rows(charter: Charter) -> str:
     """Return what the noise in local steps guarantees; empty if it gives no bound."""
     terms = None if charter.privacy is None else charter.privacy.examples
-    if terms is None or not _is_bound(terms.epsilon, terms.delta) or _mixes_rows(charter):
+    if terms is None or not _is_bound(terms.epsilon, terms.delta) or _bypasses_noise(charter):
         return ""
-    secret = "the values of any one row" if terms.rate is None else "whether any one row is in your table"
+    secret = "whether any one of your rows was used" if terms.rate is None else "whether any one row is in your table"
     claim = (
         "Whatever the other members do, what you send in this job reveals at most "
         f"epsilon {terms.epsilon:g} (delta {terms.delta:g}) about {secret}."
@@ -71,7 +81,7 @@ def _claim_for_rows(charter: Charter) -> str:
 def _claim_for_members(charter: Charter) -> str:
     """Return what the noise in sums guarantees; empty if it gives no bound."""
     budget = charter.budget
-    if budget is None or not _is_bound(budget.epsilon, budget.delta) or _mixes_rows(charter):
+    if budget is None or not _is_bound(budget.epsilon, budget.delta) or _bypasses_noise(charter):
         return ""
     claim = (
         f"Unless {charter.averaging.colluders + 1} or more members cooperate, the averages reveal at most "
