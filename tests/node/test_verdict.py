@@ -47,6 +47,7 @@ BOUNDED = {
     "privacy.examples.epsilon": (SAFE, 8.01),
     "privacy.examples.delta": (SAFE, 1.1e-5),
     "privacy.examples.samples_min": (SAFE, 2000),
+    "training.window": (SAFE, 0.001),
     "task.sha256": (SAFE, [*BUILT_IN["tabular"]][1]),
     "averaging.masks": (SAFE, "off"),
     "averaging.colluders": (SAFE, 0),
@@ -71,7 +72,7 @@ HARMLESS = {
     # The accountant covers them, and without noise the verdict is the worst one already.
     "privacy": "noise survivors",
     "privacy.examples": "noise clip rate",
-    "training": "algorithm options window clip_norm patience",
+    "training": "algorithm options clip_norm patience",
     "model": "file sha256 parameters averaged constant",
     "averaging": "edges topology_seed weights samples_max clip bits change_clip random_parts parts defense "
     "combine_groups tolerance settle_rounds",

@@ -106,6 +106,9 @@ def _weak_noise(charter: Charter) -> Iterator[Weakness]:
             yield _without_noise(f"{key}.delta", f"above delta {SAFE_DELTA:g}, the bound may fail for some rows")
     if privacy.examples is not None and privacy.examples.rate is None:
         yield _without_noise("privacy.examples.samples_min", "others can learn your exact number of rows")
+    if privacy.examples is not None and charter.training.window:
+        consequence = "your update shows how many steps fit into that time, which can depend on a row"
+        yield _without_noise("training.window", consequence)
     if _mixes_rows(charter):
         yield _without_noise("task.sha256", "in this version of tabular, one row can change how others are used")
 
