@@ -308,6 +308,11 @@ class Charter(BaseCharter):
         return examples is not None and examples.rate is not None
 
     @property
+    def hides_failures(self) -> bool:
+        """Whether no example may end the training: the others would see that, and no noise covers it."""
+        return self.hides_examples or (self.task.is_tabular_3 and self.budget is not None)
+
+    @property
     def rounds(self) -> int:
         """How many rounds have local steps: `training.rounds`, or fewer if a privacy budget allows fewer.
 

@@ -236,6 +236,13 @@ def test_the_bound_of_foreign_code_says_what_it_rests_on():
     assert_translated(judge_training(charter))
 
 
+def test_noise_in_sums_says_so_if_a_row_can_end_the_training():
+    assert "fails" not in judge_training(Charter.model_validate(NOISY_SUMS)).reason
+    own = judge_training(Charter.model_validate(merged(NOISY_SUMS, {"task": {"source": "own.py:Task"}})))
+    assert "whether your training fails" in own.reason
+    assert_translated(own)
+
+
 def test_with_several_groups_the_six_lines_promise_only_a_cohort():
     assert "over your cohort of 3 or more" in summary_of(Charter.model_validate(SIXTEEN)).others_learn
     assert "only if" not in summary_of(outside("averaging.regroup")).others_learn

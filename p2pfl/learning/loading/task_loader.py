@@ -91,7 +91,7 @@ def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
     loaded = load_task(charter.task.source, base, charter.task.sha256, charter.task.table)
     start_from(loaded.task, base / charter.model.file)
     evaluate_in_batches(loaded.task, charter.training.batch_size)
-    if charter.hides_examples:  # To refuse the data would tell the others something about it.
+    if charter.hides_failures:  # To refuse the data would tell the others something about it.
         vars(loaded.task)[_TAKES_ANY_EXAMPLES] = True
     return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
 
@@ -149,7 +149,7 @@ def read_data(task: Task, settings: Mapping[str, object]) -> Data:
 
     Raises:
         InvalidConfig: the task fails, or its data is empty or not finite. `load_agreed_task` allows both under
-            `privacy.examples.rate`.
+            `Charter.hides_failures`.
     """
     if isinstance(task, LoopTask):
         opened, count = open_loop(task, settings)

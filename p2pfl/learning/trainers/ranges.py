@@ -30,6 +30,7 @@ _SMALLEST, _LARGEST = 2.0**-16, 2.0**40
 """The sizes of statistics for which a place has a suitable step."""
 _ROOM = 0.25
 """The share of the range that a value takes at its place. The rest is for members whose values are larger."""
+NO_UPDATE = "this member sends only noise in rounds whose steps fail, as they do without usable rows: {reason}"
 
 
 def places_for(averaging: AveragingTerms) -> NDArray[np.float64]:
@@ -121,20 +122,30 @@ class MaskedTrainer:
             members send the trainer's vectors as they are.
         measures_once: whether the task may write statistics only into the initial model, as under a table's `session`
             scaling; see `p2pfl.gossip.group.first_statistics`.
+        hides_failures: whether a round that fails gives the update 0, and an evaluation that fails no metrics. Noise in
+            sums needs that: it comes after the local steps, so whether these fail follows exactly from the examples.
     """
 
     def __init__(
-        self, trainer: Trainer, averaging: AveragingTerms, own_ranges: bool, measures_once: bool = False
+        self,
+        trainer: Trainer,
+        averaging: AveragingTerms,
+        own_ranges: bool,
+        measures_once: bool = False,
+        *,
+        hides_failures: bool = False,
     ) -> None:
         self._trainer, self._averaging, self._own_ranges = trainer, averaging, own_ranges
         self._ranges: Ranges | None = None
         self._has_noted, self._measures_once = False, measures_once
+        self._hides_failures = hides_failures
+        self._has_failed = False
         self._initial: Vector | None = None
         self.places: tuple[NDArray[np.int64], NDArray[np.float64]] | None = None
         """See `Ranges.places`; known after `begin`, and None without statistics."""
         self.ranges = 0
         """How many ranges of changes are at the end of what is sent; known after `begin`."""
-        self.size, self.evaluate = trainer.size, trainer.evaluate
+        self.size = trainer.size
         self.state, self.begin_state, self.restore = trainer.state, trainer.begin_state, trainer.restore
 
     @property
@@ -176,13 +187,32 @@ class MaskedTrainer:
         """See `Trainer.model_after`."""
         return self._trainer.model_after(self._received(vector), mixed)
 
+    def evaluate(self, vector: Vector) -> dict[str, float]:
+        """See `Trainer.evaluate`."""
+        try:
+            return self._trainer.evaluate(vector)
+        except Exception:
+            if not self._hides_failures:
+                raise
+            return {}
+
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
         """See `Trainer.train`.
 
         Raises:
             RoundFailed: also if the steps of the first round lead a parameter out of the range. Later that can be the
-                work of a dishonest member, whose false average led the model away.
+                work of a dishonest member, whose false average led the model away. Never with `hides_failures`.
         """
+        try:
+            return self._train(vector, round, seconds, mixed)
+        except RoundFailed as error:
+            if not self._hides_failures:
+                raise
+            note = "" if self._has_failed else NO_UPDATE.format(reason=error)
+            self._has_failed = True
+            return Trained(vector.copy(), math.nan, 0.0, clipped=False, steps=0, note=note)
+
+    def _train(self, vector: Vector, round: int, seconds: float, mixed: bool) -> Trained:
         if self._initial is not None:
             self._trainer.may_measure = np.array_equal(vector[: len(self._initial)], self._initial)
         trained = self._trainer.train(self._received(vector), round, seconds, mixed)
@@ -225,7 +255,12 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
     """Return a trainer whose vectors suit the sums of a charter."""
     if charter.averaging.masks == "off":
         return trainer
-    return MaskedTrainer(trainer, charter.averaging, charter.has_own_ranges, charter.task.all_member_rounds > 0)
+    measures_once = charter.task.all_member_rounds > 0
+    # With noise in each step, the trainer copes with any example, and what fails after that has seen only noisy sums.
+    hides_failures = charter.hides_failures and not charter.hides_examples
+    return MaskedTrainer(
+        trainer, charter.averaging, charter.has_own_ranges, measures_once, hides_failures=hides_failures
+    )
 
 
 def _marks(model: nn.Module) -> Vector:

@@ -1,10 +1,11 @@
-"""Peers under `privacy.examples.rate`: one count serves all starts, and no row ends a training or is told."""
+"""Peers under noise: one count serves all starts, and no row ends a training or is told."""
 
 import numpy as np
 import pandas as pd
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import merged
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.bounds import Bounds
@@ -23,12 +24,16 @@ from tests.node.jobs.peers import Peers, found
 
 def noisy(folder, sizes, rounds=3, **averaging):
     """Return the folders of members with so many rows, under the default noise."""
+    terms = with_noise({"training": {"rounds": 60}, "averaging": averaging}, 3.0)
+    terms["training"]["rounds"] = rounds
+    return with_tables(folder, sizes, terms)
+
+
+def with_tables(folder, sizes, terms):
     random, data = np.random.RandomState(0), []
     for place, rows in enumerate(sizes):
         draw_credits(random.randint(4, size=rows), random).to_csv(folder / f"{place}.csv", index=False)
         data.append({"path": str(folder / f"{place}.csv")})
-    terms = with_noise({"training": {"rounds": 60}, "averaging": averaging}, 3.0)
-    terms["training"]["rounds"] = rounds
     table = TableTerms.model_validate(with_scales(TABLE.model_dump(exclude_none=True), folder / "0.csv"))
     return found(folder, len(sizes), "tabular", terms, table, data)
 
@@ -84,6 +89,26 @@ def test_members_with_no_row_and_with_one_end_like_the_others_and_nobody_tells_a
         assert {(each.loss, each.group_loss) for each in node.rounds} == {(None, None)}
         assert (pump.model(place) == pump.model(0)).all()
     assert "sends only noise" in pump.notes(1)[0]
+
+
+NOISY_SUMS = {"training": {"rounds": 2, "clip_norm": 1.0}, "privacy": {"noise": 1.0, "epsilon": 8.0}}
+
+
+def test_under_noise_in_sums_members_with_no_row_and_with_one_end_like_the_others(tmp_path):
+    pump = Peers(with_tables(tmp_path, [300, 0, 1], NOISY_SUMS), judges=True).finish()
+    for node in pump.nodes.values():
+        assert (node.events[-1].outcome, node.events[-1].agreed) == ("done", True)
+        assert node.rounds[0].outcome == "full"
+    assert sum("sends only noise" in note for note in pump.notes(1)) == 1
+
+
+def test_under_noise_in_sums_a_failure_does_not_tell_whether_an_exact_update_is_beyond_the_clip(tmp_path):
+    terms = merged(NOISY_SUMS, {"training": {"clip_norm": 100.0, "learning_rate": 1000.0}, "averaging": {"clip": 2.0}})
+    peer = Peer.prepare(with_tables(tmp_path, [300, 50, 50], terms)[0])
+    start = peer.initial.take()
+    trained = peer.trainer.train(start, 0)
+    assert (trained.vector == start).all()
+    assert "beyond averaging.clip" in trained.note
 
 
 def test_a_failure_in_the_own_best_average_is_a_warning(tmp_path, monkeypatch):

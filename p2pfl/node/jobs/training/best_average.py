@@ -97,7 +97,7 @@ class OwnBest:
         try:
             yield
         except Exception as error:
-            if not self._peer.federation.charter.hides_examples:
+            if not self._peer.federation.charter.hides_failures:
                 raise
             self._failures = (NOT_JUDGED.format(reason=printable(str(error))),)
 

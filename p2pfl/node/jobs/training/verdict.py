@@ -88,6 +88,8 @@ def _claim_for_members(charter: Charter) -> str:
         f"epsilon {budget.epsilon:g} (delta {budget.delta:g}) about whether your data was used. "
         "One row can turn an update around, so its epsilon is more than twice that."
     )
+    if not charter.hides_failures:
+        claim += " Others also see whether your training fails, which can depend on one row."
     if charter.task.source in BUILT_IN:
         return claim
     return f"{claim} That holds as far as the task's code is honest."
