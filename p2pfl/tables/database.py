@@ -24,13 +24,16 @@ LONGEST_REASON = 200
 _EXAMPLE = "postgresql+psycopg://USER:PASSWORD@HOST/DATABASE"
 
 
-def read_query(path: Path, max_bytes: int, encoding: str | None) -> tuple[tuple[str, ...], Any]:
+def read_query(
+    path: Path, max_bytes: int, encoding: str | None, *, takes_any_text: bool = False
+) -> tuple[tuple[str, ...], Any]:
     """Run the query in a file, in a transaction that is rolled back. SQLite refuses all that writes.
 
     Args:
         path: the file.
         max_bytes: the largest result.
         encoding: of the file, if the member named one.
+        takes_any_text: whether bytes in SQLite's texts that are not UTF-8 are replaced. Otherwise they fail the query.
 
     Returns:
         The names of the columns; and an Arrow table of numbers and text, whose columns are named by their position.
@@ -52,7 +55,10 @@ def read_query(path: Path, max_bytes: int, encoding: str | None) -> tuple[tuple[
     try:
         with closing(engine.connect()) as connection:
             if engine.dialect.name == "sqlite":
-                connection.connection.driver_connection.set_authorizer(_only_reads)
+                sqlite = connection.connection.driver_connection
+                sqlite.set_authorizer(_only_reads)
+                if takes_any_text:
+                    sqlite.text_factory = lambda text: text.decode(errors="replace")
             # Without parameters, drivers leave percent signs in the query as they are.
             options = {"no_parameters": True, "stream_results": True}
             result = connection.exec_driver_sql(query, execution_options=options)

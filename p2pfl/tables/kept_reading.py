@@ -84,7 +84,7 @@ def read_source(
     if source.format == "JSON":
         return _read_json(file, encoding, answers.names, choose(answers.names))
     if source.format == "query":
-        return columns_of(*read_query(file, MAX_BYTES, options.encoding))
+        return columns_of(*read_query(file, MAX_BYTES, options.encoding, takes_any_text=True))
     if source.format in READERS:
         content = read_statistics(file, source.format, None, encoding)
         return columns_of_named(content.table, content.labels, content.notes)
@@ -181,9 +181,20 @@ def _read_json(path: Path, encoding: str, names: Sequence[str], places: Sequence
     return Columns(tuple(names), tuple(broken), row_numbers(len(table), broken), (), None, table)
 
 
+def _whole_number(digits: str) -> int | float:
+    try:
+        return int(digits)
+    except ValueError:  # Python refuses thousands of digits.
+        return float(digits)
+
+
+_DECODER = json.JSONDecoder(parse_int=_whole_number, strict=False)
+"""Takes any number and any text, because in a list one cell that fails would take all rows with it."""
+
+
 def _parsed(text: str) -> Any:
     try:
-        return json.loads(text)
+        return _DECODER.decode(text)
     except (ValueError, RecursionError):
         return None
 

@@ -20,6 +20,8 @@ CHUNK_CELLS = 1_000_000
 """Cells that are held as Python objects at once."""
 UNCALCULATED = "#NOT CALCULATED"
 """Stands for a formula without a result. It is neither a number nor missing."""
+UNREADABLE = "#NOT READABLE"
+"""Stands for each cell of a row that calamine cannot hand over. It is neither a number nor missing."""
 Row = tuple[int, list[Any]]
 """A row's place in the sheet from 0, and its cells."""
 
@@ -165,7 +167,7 @@ def _as_seen(sheet: Any, uncalculated: Iterable[Cell], merged: Mapping[int, list
     for row, column in uncalculated:
         formulas.setdefault(row, []).append(column - sheet.start[1])
     held: dict[int, tuple[int, Any]] = {}
-    for place, cells in enumerate(sheet.iter_rows()):  # from the sheet's first row, but the first filled column
+    for place, cells in enumerate(_rows(sheet)):
         for column in formulas.get(place, ()):
             if 0 <= column < len(cells):
                 cells[column] = UNCALCULATED
@@ -174,3 +176,17 @@ def _as_seen(sheet: Any, uncalculated: Iterable[Cell], merged: Mapping[int, list
                 cells[column] = value
         held |= {column: (bottom, cells[column]) for column, bottom in merged.get(place, ())}
         yield place, cells
+
+
+def _rows(sheet: Any) -> Iterator[list[Any]]:
+    """Yield the cells of each row, from the sheet's first row but its first filled column."""
+    rows = sheet.iter_rows()
+    for _ in range(sheet.start[0] + sheet.height):
+        try:
+            cells = next(rows)
+        except BaseException as error:
+            # A duration beyond Python's range, or beyond Rust's. The class of a panic cannot be imported.
+            if not isinstance(error, OverflowError) and type(error).__name__ != "PanicException":
+                raise
+            cells = [UNREADABLE] * sheet.width
+        yield cells

@@ -11,6 +11,7 @@ from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.check import check_table
 from p2pfl.tables.columns import read_columns
 from p2pfl.tables.database import VARIABLE
+from p2pfl.tables.translate import translate_table
 
 TERMS = TableTerms(
     target=TargetTerms(column="lapsed", classes=("no", "yes")),
@@ -99,3 +100,12 @@ def test_bytes_are_bits_text_or_digits(query: Path) -> None:
     query.write_text("SELECT x'01' AS bit, CAST('Köln' AS BLOB) AS city, x'ff00aa' AS id, value FROM json_each('[5]')")
     columns = read_columns(query)
     assert [columns.text(name).values for name in columns.names] == [("1",), ("Köln",), ("0xff00aa",), ("5",)]
+
+
+def test_text_that_is_not_utf_8_changes_no_other_row_that_is_translated(query: Path) -> None:
+    query.write_text("SELECT 'Köln' AS city, 1 AS y UNION ALL SELECT CAST(x'4bf66c6e' AS TEXT), 0")
+    city = ColumnTerms(kind="category", values=("Köln",), other=True)
+    terms = TableTerms(target=TargetTerms(column="y", classes=("0", "1")), columns={"city": city})
+    assert translate_table(query, terms).inputs.tolist() == [[1, 0], [0, 1]]
+    with pytest.raises(InvalidConfig, match="the database refuses the query"):
+        read_columns(query)

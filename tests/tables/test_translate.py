@@ -165,6 +165,21 @@ def test_a_cell_far_from_the_table_does_not_make_a_workbook_unreadable(tmp_path)
     assert rows_of(path, options) == expected
 
 
+@pytest.mark.parametrize("days", [1e20, -1e20])
+def test_a_duration_that_python_cannot_hold_costs_a_workbook_only_its_row(tmp_path, days):
+    path = tmp_path / "a.xlsx"
+    write_workbook(path, TYPED)
+    options = kept_for(path)
+    expected = rows_of(path, options)
+    with xlsxwriter.Workbook(path) as book:
+        sheet = book.add_worksheet()
+        for place, row in enumerate([NAMES, TYPED[0], *TYPED]):
+            sheet.write_row(place, 0, row)
+        sheet.write(1, 0, days, book.add_format({"num_format": "[h]:mm:ss"}))
+    assert rows_of(path, options) == expected
+    assert any(note.kind == "row_left_out" for note in translate_table(path, TERMS, options).notes)
+
+
 def test_a_merged_cell_counts_for_other_rows_only_if_the_answers_say_so(tmp_path):
     path = tmp_path / "a.xlsx"
     write_workbook(path, TYPED)
@@ -182,6 +197,15 @@ def test_a_merged_cell_counts_for_other_rows_only_if_the_answers_say_so(tmp_path
 def test_a_line_of_json_changes_no_other(tmp_path):
     broken = ['{"amount": ', "[1, 2]", "PAR1", '{"town": "\\ud800", "amount": [1], "y": "no"}', "[" * 5000, "<html>"]
     verify_sum(tmp_path / "a.jsonl", write_json, TYPED, [*ODD, *broken], (0, 3))
+
+
+def test_a_long_number_or_a_bare_tab_changes_no_other_row_of_a_json_list(tmp_path):
+    def write_list(path, rows):
+        write_json(path, rows)
+        path.write_text("[" + path.read_text().replace("\n", ",\n") + "]")
+
+    odd = ['{"amount": ' + "9" * 5000 + ', "y": "no"}', '{"town": "Bad\tEms", "y": "no"}']
+    verify_sum(tmp_path / "a.json", write_list, TYPED, odd, (0, 3))
 
 
 def test_a_cell_of_parquet_that_is_no_text_changes_no_other(tmp_path):
