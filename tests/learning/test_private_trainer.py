@@ -191,6 +191,19 @@ def test_what_is_frozen_stays_and_dropout_is_drawn_for_each_example() -> None:
     assert torch.equal(one.model[0].weight, before)
 
 
+def test_no_single_seed_of_torch_gives_the_dropout_of_a_whole_step():
+    seeds = []
+
+    class Noting(Linear):
+        def loss(self, outputs, targets):
+            seeds.append(torch.initial_seed())
+            return super().loss(outputs, targets)
+
+    one = trainer(Noting(), batch_size=len(EXAMPLES), local_steps=1)
+    one.train(one.start(), 0)
+    assert len(set(seeds)) >= 5, "four batches or more, beside the trial on zeros"
+
+
 # The noisy count
 
 

@@ -4,10 +4,14 @@
 
 But libraries round an example's gradient differently with the shape of its batch and its place there, and a member that
 steers the model could magnify that. So every batch has the same shape, and each example draws its own place.
+
+Places and dropout must be secret: with a known seed, an example's would follow from its position, and so from the other
+examples. Torch uses only 32 bits of a seed, which could all be tried. So each batch has a seed of its own.
 """
 
 import math
-from collections.abc import Sequence
+import os
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -21,6 +25,7 @@ from p2pfl.crypto.masking.gaussian import Integers
 from p2pfl.learning.copies import send
 from p2pfl.learning.examples import Examples
 from p2pfl.learning.nested import Nested, call, on_tensors
+from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Task, blame
 from p2pfl.learning.trainers.noisy_sum import SAFE_LENGTH
 
@@ -43,14 +48,23 @@ class ExampleGradients:
         examples: the training examples.
         clip: the largest L2 norm of an example's gradient.
         expected: about how many examples a step has. It must not depend on their exact number.
+        entropy: returns the given number of unpredictable bytes.
 
     Attributes:
         fault: why an example last counted as zero, for the operator; empty if none has.
     """
 
     def __init__(
-        self, task: Task, model: nn.Module, parameters: Sequence[Tensor], examples: Examples, clip: float, expected: int
+        self,
+        task: Task,
+        model: nn.Module,
+        parameters: Sequence[Tensor],
+        examples: Examples,
+        clip: float,
+        expected: int,
+        entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
+        self._entropy = entropy
         self._task, self._model = task, model
         self._examples, self._clip = examples, clip
         names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
@@ -79,11 +93,13 @@ class ExampleGradients:
             filled[place] += 1
         total = np.zeros(self._size, np.int64)
         for batch in batches:
-            total += self._sum_of_batch(batch)
+            with seeded(int.from_bytes(self._entropy(7)), self._device):
+                total += self._sum_of_batch(batch)
         return total
 
     def _draw_places(self, chosen: Tensor) -> list[int]:
-        return torch.randint(self._batch_size, chosen.shape).tolist()
+        random = np.random.default_rng(int.from_bytes(self._entropy(32)))
+        return [int(place) for place in random.integers(self._batch_size, size=len(chosen))]
 
     def _verify_task(self) -> None:
         """Try the task on zeros in the shapes of some examples, so that no value of an example ends a training."""

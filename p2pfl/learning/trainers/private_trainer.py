@@ -28,7 +28,6 @@ from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.devices import CPU
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.nested import call, on_tensors
-from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers.example_gradients import ExampleGradients, verify_layers
@@ -159,7 +158,9 @@ class PrivateTrainer(Trainer):
             self._gradients = TableGradients(self._model, data.train, clip)
             self._comparisons = 0
         else:
-            self._gradients = ExampleGradients(task, self._model, self._parameters, data.train, clip, expected)
+            self._gradients = ExampleGradients(
+                task, self._model, self._parameters, data.train, clip, expected, example_noise.entropy
+            )
             self._comparisons = _COMPARISONS
         self.notes: dict[str, str] = {} if len(data.train) else {NO_EXAMPLES: NO_EXAMPLES}
         """What the operator should know, by its template. `train` reports each kind once."""
@@ -234,13 +235,11 @@ class PrivateTrainer(Trainer):
         gaussian = noise.gaussian(DEVIATION)
         self._model.train()
         steps = 0
-        # With a known seed, an example's dropout would follow from its place, and so from the other examples.
-        with seeded(int.from_bytes(noise.entropy(7)), self._device):
-            while steps < self._local_steps and (steps == 0 or self._clock() < until):
-                chosen = torch.from_numpy(np.flatnonzero(coins.take(len(self._data.train))))
-                noisy_sum = with_noise(self._gradients.sum(chosen), noise.terms, gaussian)
-                self._step(number, torch.from_numpy(noisy_sum / self._divisor))
-                steps += 1
+        while steps < self._local_steps and (steps == 0 or self._clock() < until):
+            chosen = torch.from_numpy(np.flatnonzero(coins.take(len(self._data.train))))
+            noisy_sum = with_noise(self._gradients.sum(chosen), noise.terms, gaussian)
+            self._step(number, torch.from_numpy(noisy_sum / self._divisor))
+            steps += 1
         return math.nan, steps
 
     def _step(self, number: int, gradient: torch.Tensor) -> None:
