@@ -1,5 +1,10 @@
 """Peers under noise: one count serves all starts, and no row ends a training or is told."""
 
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -8,11 +13,15 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.demo.launcher import create_federation
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.learning.credit import TABLE, draw_credits
 from p2pfl.node.charter.noise_terms import with_noise
+from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.count_file import COUNT_FILE
-from p2pfl.node.disk.run_files import STATE_FOLDER
+from p2pfl.node.disk.run_files import AVERAGE_FILE, STATE_FOLDER
+from p2pfl.node.disk.spending import spendings
+from p2pfl.node.disk.tensor_file import tensors_digest
 from p2pfl.node.disk.warnings_file import read_warnings
 from p2pfl.node.jobs.training import best_average, run
 from p2pfl.node.jobs.training.best_average import OwnBest
@@ -29,12 +38,17 @@ def noisy(folder, sizes, rounds=3, **averaging):
     return with_tables(folder, sizes, terms)
 
 
-def with_tables(folder, sizes, terms):
+def tables(folder, sizes):
+    """Write tables with so many rows; return their terms, and each one's `[data]`."""
     random, data = np.random.RandomState(0), []
     for place, rows in enumerate(sizes):
         draw_credits(random.randint(4, size=rows), random).to_csv(folder / f"{place}.csv", index=False)
         data.append({"path": str(folder / f"{place}.csv")})
-    table = TableTerms.model_validate(with_scales(TABLE.model_dump(exclude_none=True), folder / "0.csv"))
+    return TableTerms.model_validate(with_scales(TABLE.model_dump(exclude_none=True), folder / "0.csv")), data
+
+
+def with_tables(folder, sizes, terms):
+    table, data = tables(folder, sizes)
     return found(folder, len(sizes), "tabular", terms, table, data)
 
 
@@ -70,6 +84,56 @@ def test_the_first_count_serves_all_starts_and_gives_the_weight(tmp_path, monkey
     (home.run_path / STATE_FOLDER / COUNT_FILE).unlink()
     with pytest.raises(InvalidConfig, match="a second one would exceed the privacy budget"):
         Peer.prepare(home)
+
+
+WATCHED_PEER = """
+import os, signal, sys
+from pathlib import Path
+from p2pfl.learning.trainers.private_trainer import PrivateTrainer
+from p2pfl.node.disk.home import open_home
+from p2pfl.node.jobs.training.run import run_peer
+from p2pfl.node.jobs.training.setup import Peer
+
+home, step = Path(sys.argv[1]), PrivateTrainer._step
+
+def noted(trainer, *arguments):
+    step(trainer, *arguments)
+    with (home / "divisors").open("a") as file:
+        print(trainer._divisor, file=file)
+    if len((home / "divisors").read_text().split()) == 7:  # within a round
+        os.kill(os.getpid(), signal.SIGKILL)
+
+PrivateTrainer._step = noted
+run_peer(Peer.prepare(open_home(home)))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_a_real_peer_that_is_killed_keeps_its_count_and_pays_for_every_step(tmp_path):
+    table, data = tables(tmp_path, [2000, 300, 300])
+    terms = with_noise({"training": {"rounds": 8}}, 3.0)
+    home, *others = create_federation(tmp_path, "tabular", terms, data, 0, table=table).homes
+    with ExitStack() as running:
+
+        def start(*arguments):
+            process = running.enter_context(subprocess.Popen([sys.executable, *map(str, arguments)]))
+            running.callback(process.kill)
+            return process
+
+        peers = [start("-m", "p2pfl", "peer", "--quiet", "--config", other.path) for other in others]
+        assert start("-c", WATCHED_PEER, home.path).wait() == -signal.SIGKILL
+        count = int((home.run_path / STATE_FOLDER / COUNT_FILE).read_text())
+        pd.read_csv(tmp_path / "0.csv").head(10).to_csv(tmp_path / "0.csv", index=False)
+        peers.append(start("-c", WATCHED_PEER, home.path))
+        assert [peer.wait() for peer in peers] == [0, 0, 0]
+    divisors = [float(line) for line in (home.path / "divisors").read_text().split()]
+    assert set(divisors) == {count / 4}
+    spent = spendings(home, load_charter(home.charter_path)).example
+    assert 7 < len(divisors) == spent.steps - 1, "the round in which it was killed is paid in full"
+    assert spent.epsilon <= 3
+    assert len({tensors_digest(each.run_path / AVERAGE_FILE) for each in (home, *others)}) == 1
 
 
 def test_a_count_above_the_largest_allowed_is_cut_off(tmp_path):
