@@ -12,7 +12,7 @@ from onnx import TensorProto
 
 from p2pfl.models.onnx_graph import ML_DOMAIN, Graph, add_cells, add_class_outputs, add_number_output
 from p2pfl.studies.boosting.forest import Forest, Node
-from p2pfl.studies.fitted import Additive, Fitted, Part
+from p2pfl.studies.fitted import Additive, Fitted, Part, Spline
 from p2pfl.tables.read_options import ReadOptions
 
 Columns = Mapping[str, str]
@@ -75,6 +75,8 @@ def _part(graph: Graph, part: Part, columns: Columns) -> str:
         if part.missing:
             flags.append(graph.add("IsNaN", values))
         return graph.add("Cast", graph.fold("Or", flags), to=TensorProto.DOUBLE)
+    if part.spline:
+        return _spline(graph, part.spline, values)
     if part.function == "log":
         return graph.add("Log", values)
     if part.function == "log1p":
@@ -84,6 +86,17 @@ def _part(graph: Graph, part: Part, columns: Columns) -> str:
     if part.function.startswith("^"):
         return graph.add("Pow", values, graph.double(int(part.function[1:])))
     return values
+
+
+def _spline(graph: Graph, spline: Spline, values: str) -> str:
+    """Return `Spline.of` the values, double [rows, 1]."""
+    is_reached = graph.add("GreaterOrEqual", values, graph.double([spline.knots]))
+    piece = graph.add("ReduceSum", graph.add("Cast", is_reached, to=TensorProto.INT64), graph.int64([1]))
+    t = graph.add("Sub", values, graph.add("Gather", graph.double(spline.origins), piece))
+    *lower_factors, total = (graph.add("Gather", graph.double(each), piece) for each in np.array(spline.pieces).T)
+    for factor in reversed(lower_factors):
+        total = graph.add("Add", graph.add("Mul", total, t), factor)
+    return total
 
 
 def _problems(graph: Graph, body: Additive, columns: Columns, margins: str) -> list[str]:

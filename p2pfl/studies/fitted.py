@@ -9,10 +9,10 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 import numpy as np
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
@@ -20,13 +20,43 @@ from p2pfl.core.study import Array
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.answer import MODEL_FILE
 from p2pfl.studies.boosting.forest import Forest
-from p2pfl.studies.formula import FUNCTIONS, MAX_ORDER
+from p2pfl.studies.formula import FUNCTIONS, MAX_KNOTS, MAX_ORDER
 from p2pfl.studies.rows import OTHER, Column, Rows, count
 
 ENDLESS = 1e300
 """Stands for an open end of a range, because JSON has no infinity."""
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Range = Annotated[tuple[Finite, Finite], Field(strict=False)]
+Cubic = Annotated[tuple[Finite, Finite, Finite, Finite], Field(strict=False)]
+
+
+class Spline(Settings):
+    """A cubic polynomial below the first of the ascending `knots`, and another from each knot on.
+
+    Attributes:
+        pieces: their factors of 1, t, t² and t³. t is the distance from the piece's knot; in the first, from the first.
+    """
+
+    knots: Annotated[tuple[Finite, ...], Field(strict=False, min_length=2, max_length=MAX_KNOTS + 2)]
+    pieces: Annotated[tuple[Cubic, ...], Field(strict=False)]
+
+    @model_validator(mode="after")
+    def _check_pieces(self) -> Self:
+        if len(self.pieces) != len(self.knots) + 1 or list(self.knots) != sorted(self.knots):
+            raise ValueError("a spline needs ascending knots, and one piece more than knots")
+        return self
+
+    @property
+    def origins(self) -> tuple[float, ...]:
+        """Where t is 0 in each piece."""
+        return (self.knots[0], *self.knots)
+
+    def of(self, values: Array) -> Array:
+        """Return the spline at each value."""
+        piece = np.searchsorted(self.knots, values, "right")
+        t = values - np.array(self.origins)[piece]
+        constant, linear, square, cube = np.array(self.pieces).T
+        return np.asarray(((cube[piece] * t + square[piece]) * t + linear[piece]) * t + constant[piece])
 
 
 class Part(Settings):
@@ -35,18 +65,20 @@ class Part(Settings):
     Attributes:
         ranges: if given, the part is 1 for values in one of them, and else 0. A range includes only its lower end.
         missing: whether such a part is also 1 for a missing value.
+        spline: if given, the part is this function.
     """
 
     column: str
     function: Literal["", "log", "log1p", "sqrt", "^2", "^3"] = ""
     ranges: Annotated[tuple[Range, ...], Field(strict=False, max_length=256)] | None = None
     missing: bool = False
+    spline: Spline | None = None
 
     def of(self, values: Array) -> Array:
         """Return the part for each value. It is not finite where the function is not defined."""
         if self.ranges is None:
             with np.errstate(all="ignore"):
-                return FUNCTIONS[self.function](values)
+                return self.spline.of(values) if self.spline else FUNCTIONS[self.function](values)
         is_inside = np.isnan(values) & self.missing
         for low, high in self.ranges:
             is_inside |= (values >= low) & (values < high)

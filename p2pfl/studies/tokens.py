@@ -8,19 +8,37 @@ from p2pfl.core.errors import InvalidConfig
 MAX_TEXT = 20_000
 NUMBER_PATTERN = r"-?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d{1,2})?"
 NAME_PATTERN = r"`[^`]{1,200}`|[^\W\d][\w.]*"
-CALLS = ("log", "log1p", "sqrt", "C", "cut")
+CALLS = ("log", "log1p", "sqrt", "C", "cut", "ns", "bs")
 """The functions that a formula can apply to a column."""
 
 _TOKEN = re.compile(rf"""{NAME_PATTERN}|{NUMBER_PATTERN}|'[^']*'|"[^"]*"|[<>=!]=|\S""")
 _END = ""
 _INSTEAD = {
-    "Surv": "write time + event ~ ... in a Cox model",
-    **dict.fromkeys(("factor", "as.factor"), "write C(column)"),
-    **dict.fromkeys(("I", "poly"), "write a power as x^2, or add the column to the tables"),
+    "Surv": "write it alone before '~'",
+    "poly": "write x + x^2, or ns(x, df = 3)",
+    "cluster": "name the column with --cluster",
+    "relevel": "give the values with --levels, the reference first",
+    **dict.fromkeys(("rcs", "s", "pspline"), "write ns(x, df = 3)"),
+    **dict.fromkeys(("offset", "strata"), "join it to the other terms by +"),
 }
 """What to write for the functions that users of R bring along."""
 _MAX_QUOTED = 40
 """An error quotes so many characters of a token."""
+
+
+def tokens_of(text: str) -> list[str]:
+    """Return the names, numbers, quoted values and signs of a text."""
+    return _TOKEN.findall(text)
+
+
+def column_text(name: str) -> str:
+    """Return the name of a column as a formula or a filter has it."""
+    return name if re.fullmatch(r"[^\W\d][\w.]*", name) else f"`{name}`"
+
+
+def with_token_replaced(text: str, token: str, replacement: str) -> str:
+    """Return a text with a replacement for each such token. Names that contain it stay as they are."""
+    return _TOKEN.sub(lambda match: replacement if match[0] == token else match[0], text)
 
 
 class Tokens:
@@ -35,7 +53,7 @@ class Tokens:
         if len(text) > MAX_TEXT:
             raise InvalidConfig(f"{subject} has more than {MAX_TEXT:,} characters; shorten it")
         self._subject = subject
-        self._tokens: list[str] = [*_TOKEN.findall(text), _END]
+        self._tokens: list[str] = [*tokens_of(text), _END]
         self._at = 0
 
     def take(self, *wanted: str) -> bool:

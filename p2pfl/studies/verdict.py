@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from p2pfl.core.verdict import Judgment, Verdict, Weakness
+from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.study import Study
 
 SAFE_MIN_ROWS = 5
@@ -29,3 +30,7 @@ def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
         yield Weakness("study.min_rows", f"a cell with only {study.min_rows} of the others' rows is shown")
     if members < study.colluders + 2:
         yield Weakness("study.open_sums", f"with {members} members, the others can work out your own sums")
+    # Sums within members, beside the pooled ones, are a second equation for the two members that are not colluders.
+    if isinstance(study, Regression) and study.member_intercepts and members == study.colluders + 2:
+        consequence = f"with {members} members, one that knows your number of rows can work out your means"
+        yield Weakness("study.member_intercepts", consequence)

@@ -91,6 +91,7 @@ BOUNDED_IN_STUDIES = {
     "min_rows": ({"kind": "describe", "min_rows": 4}, 3),
     "open_sums": ({"kind": "describe", "open_sums": True}, 2),
     "colluders": ({"kind": "describe", "open_sums": True, "colluders": 2}, 3),
+    "regression.member_intercepts": ({"kind": "regression", "formula": "y ~ x", "member_intercepts": True}, 3),
 }
 """For a setting of all studies: terms just outside its range, and the number of members."""
 SHOWING_PEOPLE = {
@@ -105,9 +106,9 @@ HARMLESS_IN_STUDIES = {
     "crosstab": "columns",
     "compare": "columns",
     "correlation": "columns",
-    "regression": "formula positive merge_rare family robust",
+    "regression": "formula positive merge_rare contrasts family robust weights cluster",
     "survival": "time event positive",
-    "cox": "formula positive merge_rare ties",
+    "cox": "formula positive merge_rare contrasts ties",
     "iv": "target positive columns bins cuts",
     "scorecard": "target positive columns bins cuts min_iv points odds pdo",
     "evaluate": "score target positive all_rows columns",

@@ -14,10 +14,18 @@ from tests.studies.test_rules import people
     ("formula", "words"),
     [
         ("y ~ __import__('os').getcwd()", "cannot use __import__"),
-        ("y ~ I(age > 97)", "cannot use I"),
-        ("y ~ factor(job)", r"write C\(column\)"),
-        ("Surv(days, y) ~ age", r"write time \+ event ~"),
-        ("y ~ age - 1", "needs '\\+' where it has '-'"),
+        ("y ~ I(age > 97)", "takes only a power"),
+        ("y ~ poly(age, 2)", r"write x \+ x\^2"),
+        ("y ~ age + (1 | site)", "--cluster, or --member-intercepts"),
+        ("y ~ age + (1 + age | site)", "random slope"),
+        ("y ~ age + strata(site)", "only in a Cox model"),
+        ("y ~ ns(age, df = 30)", "df = 1 to 21"),
+        ("y ~ ns(age, 2) + ns(age, 3)", "two splines of one column"),
+        ("y ~ bs(age, knots = 9, Boundary.knots = c(20, 80))", "below and above all other knots"),
+        ("y ~ " + "(" * 11 + "age" + ")" * 11, "more than 10 brackets"),
+        ("y ~ 0 + job", "cannot leave out the intercept.*--contrasts"),
+        ("Surv(days, y) ~ age", "is for the study cox"),
+        ("y ~ age - 1", "cannot leave out the intercept"),
         ("y ~ age^4", "the power 2 or 3"),
         ("y ~ cut(age)", "a cut"),
         ("y ~ log(log(age))", "cannot use log"),
@@ -98,7 +106,7 @@ def test_a_curve_says_why_it_has_no_median_and_what_its_groups_are():
 def test_a_collinear_column_is_named_and_changes_no_other_estimate(copy):
     table = people().eval(f"copied = {copy}")
     answer, without = (answer_of(studies.Regression(f"y ~ age + income{more}"), table) for more in (" + copied", ""))
-    assert answer.notes == ["No estimate for copied: constant, or collinear with earlier columns."]
+    assert answer.notes[0] == "No estimate for copied: constant, or collinear with earlier columns."
     assert answer["coefficients"]["estimate"] == [*map(pytest.approx, without["coefficients"]["estimate"]), None]
 
 

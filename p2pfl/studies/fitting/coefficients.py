@@ -1,25 +1,27 @@
-"""The table of a model's coefficients, with Wald's tests and intervals, and their forest plot."""
+"""What an answer says of a model's coefficients: Wald's tests and intervals for each, for terms, and for contrasts."""
 
 import itertools
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from p2pfl.core.study import Array
-from p2pfl.studies.algebra import times
-from p2pfl.studies.answer import Table, table_of_columns
-from p2pfl.studies.distributions import critical_value, two_sided_p
+from p2pfl.studies.algebra import times, whitening_basis
+from p2pfl.studies.answer import Answer, Table, table_of_columns
+from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_sided_p
 from p2pfl.studies.plots import Plot, Series
 
 INTERCEPT = "Intercept"
+_SIGN_AND_FACTOR = re.compile(r"^\s*([-+]?)\s*(?:((?:\d{1,15}\.?|\.\d)\d{0,15})\s*\*\s*)?")
 
 
-def standard_errors(to_coefficients: Array, covariance: Array) -> Array:
-    """Return standard errors, given `to_coefficients` [coefficients, parameters] and the latter's covariance."""
+def covariance_of(to_coefficients: Array, covariance: Array) -> Array:
+    """Return the coefficients' covariance, given `to_coefficients` [coefficients, parameters] and the parameters'."""
     with np.errstate(all="ignore"):
-        return np.asarray(np.sqrt((times(to_coefficients, covariance) * to_coefficients).sum(1)))
+        return np.asarray(to_coefficients @ covariance @ to_coefficients.T)
 
 
 @dataclass(frozen=True)
@@ -28,7 +30,7 @@ class Coefficients:
 
     Attributes:
         is_estimated: false for a column that is constant or collinear. Its estimate and error are 0, and not shown.
-        errors: standard errors.
+        covariance: of the estimates, [names, names].
         df: the degrees of freedom of Student's t; infinite for normal statistics.
         ratio: the name of exp(coefficient), such as "odds ratio"; empty if that has no meaning.
     """
@@ -36,9 +38,40 @@ class Coefficients:
     names: Sequence[str]
     is_estimated: Array
     estimates: Array
-    errors: Array
+    covariance: Array
     df: float = math.inf
     ratio: str = ""
+
+    @property
+    def errors(self) -> Array:
+        """The standard errors."""
+        with np.errstate(all="ignore"):
+            return np.asarray(np.sqrt(np.diag(self.covariance)))
+
+    def answer(
+        self,
+        terms: Mapping[str, Sequence[str]] | None = None,
+        contrasts: Sequence[str] | None = None,
+        references: Collection[str] = (),
+    ) -> Answer:
+        """Return the tables "coefficients", "covariance", "tests" and "contrasts", their notes, and the forest plot.
+
+        Args:
+            terms: the names of each term's coefficients. Without any, there is no table "tests".
+            contrasts: sums of coefficients, such as "job[nurse] - job[clerk]". Without any, there is no such table.
+            references: further names that a contrast may use, and that count as 0.
+        """
+        tables = [self.table(), self._covariance_table()]
+        notes = self.notes()
+        if terms:
+            tables.append(self._tests_table(terms))
+        if contrasts:
+            combined = self._combined(contrasts, references)
+            table = combined.table()
+            tables.append(Table("contrasts", "Contrasts", ["contrast", *table.columns[1:]], table.rows))
+            if unread := ", ".join(itertools.compress(contrasts, ~combined.is_estimated)):
+                notes.append(f"No estimate for the contrast {unread}: join terms that have one, as in 2 * a - b.")
+        return Answer(tables, notes, [self.plot()])
 
     def table(self) -> Table:
         """Return the table "coefficients"."""
@@ -75,9 +108,64 @@ class Coefficients:
         left_out = ", ".join(itertools.compress(self.names, ~self.is_estimated))
         return [f"No estimate for {left_out}: constant, or collinear with earlier columns."]
 
+    def joint_test(self, names: Collection[str]) -> tuple[float, int, float]:
+        """Return the statistic, df and p of Wald's test that all these coefficients are 0; NaN if it has no value.
+
+        The statistic is F where single coefficients have t, and else chi-squared.
+        """
+        is_tested = np.array([name in names for name in self.names]) & self.is_estimated
+        df = int(is_tested.sum())
+        root, is_used = whitening_basis(self.covariance[np.ix_(is_tested, is_tested)])
+        if not df or not is_used.all():
+            return math.nan, df, math.nan
+        statistic = math.fsum(times(self.estimates[is_tested], root) ** 2)
+        if self.df == math.inf:
+            return statistic, df, chi_squared_p(statistic, df)
+        return statistic / df, df, f_p(statistic / df, df, self.df)
+
+    def _tests_table(self, terms: Mapping[str, Sequence[str]]) -> Table:
+        """Return the joint test of each term. People see it only if it says more than the single coefficients."""
+        rows = [[term, *self.joint_test(set(names))] for term, names in terms.items()]
+        columns = ["term", "chi-squared" if self.df == math.inf else "F", "df", "p"]
+        is_shown = any(len(names) > 1 for names in terms.values())
+        return Table("tests", "Joint tests (Wald)", columns, rows, is_shown=is_shown)
+
+    def _covariance_table(self) -> Table:
+        covariance = np.where(self.is_estimated[:, None] & self.is_estimated, self.covariance, np.nan)
+        rows = [[name, *row] for name, row in zip(self.names, covariance.tolist(), strict=True)]
+        return Table("covariance", "Covariance of the estimates", ["term", *self.names], rows, is_shown=False)
+
+    def _combined(self, contrasts: Sequence[str], references: Collection[str]) -> "Coefficients":
+        """Return contrasts as coefficients. One has no estimate if it cannot be read, or names a term without one."""
+        names = [*self.names, *references]
+        factors = np.array([_factors_in(contrast, names)[: len(self.names)] for contrast in contrasts])
+        is_estimated = factors.any(1) & ~factors[:, ~self.is_estimated].any(1)
+        return replace(
+            self,
+            names=contrasts,
+            is_estimated=is_estimated,
+            estimates=factors @ self.estimates,
+            covariance=covariance_of(factors, self.covariance),
+        )
+
     def _intervals(self) -> tuple[Array, Array, Array]:
         """Return the estimates, and the lower and upper ends of their 95 % intervals; NaN without an estimate."""
         estimates = np.where(self.is_estimated, self.estimates, np.nan)
         with np.errstate(all="ignore"):
             half_widths = critical_value(self.df) * self.errors
             return estimates, estimates - half_widths, estimates + half_widths
+
+
+def _factors_in(contrast: str, names: Sequence[str]) -> Array:
+    """Return the factor of each name in a text such as "2 * age - job[clerk]"; all 0 for another text."""
+    factors = np.zeros(len(names))
+    rest = contrast.strip()
+    while rest:
+        _, sign, number, rest = _SIGN_AND_FACTOR.split(rest, maxsplit=1)
+        # Names may hold any character, also signs, so the longest one that fits is meant.
+        name = max((name for name in names if rest.startswith(name)), key=len, default="")
+        rest = rest.removeprefix(name).lstrip()
+        if not name or rest[:1] not in ("", "+", "-"):
+            return np.zeros(len(names))
+        factors[names.index(name)] += float(sign + (number or "1"))
+    return factors

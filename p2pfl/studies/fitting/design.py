@@ -2,6 +2,8 @@
 
 import itertools
 import math
+import re
+import shlex
 from collections.abc import Mapping, Sequence
 from functools import reduce
 from typing import NamedTuple
@@ -13,9 +15,13 @@ from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.disclosure import filled_cells_of, small_cells_of
 from p2pfl.studies.fitted import ENDLESS, Part
-from p2pfl.studies.formula import Factor, Formula
+from p2pfl.studies.fitting.splines import Basis, basis_of
+from p2pfl.studies.formula import Factor, Formula, term_name
 from p2pfl.studies.rows import Rows, count, verify_rows
+from p2pfl.studies.tokens import column_text
 
+RARE_BELOW = 2
+"""A small level is rare if no member has so many times `min_rows` rows of it. Our choice."""
 Indicators = dict[str, Part]
 """The indicator of each level of a factor, by a name such as "job[baker]"."""
 Products = dict[str, tuple[Part, ...]]
@@ -29,13 +35,22 @@ class Design(NamedTuple):
         columns: how each is computed from a row.
         x: this member's values, float64 [columns, rows].
         unknown: the indicators of the levels that no member has.
-        notes: a line for each category, which names its reference.
+        notes: a line for each category, which names its reference, and for each spline.
+        terms: the names of the columns of each term.
+        levels: the names of each category's levels that have rows, the reference first.
     """
 
     columns: Products
     x: Array
     unknown: tuple[Part, ...]
     notes: list[str]
+    terms: dict[str, list[str]]
+    levels: dict[Factor, list[str]]
+
+    @property
+    def references(self) -> list[str]:
+        """The names of the references."""
+        return [names[0] for names in self.levels.values()]
 
 
 def part_of(factor: Factor) -> Part:
@@ -44,7 +59,7 @@ def part_of(factor: Factor) -> Part:
     Raises:
         InvalidConfig: the factor is a category.
     """
-    if factor.function in ("C", "cut"):
+    if factor.function in ("C", "cut") or factor.spline:
         raise InvalidConfig(f"the formula needs a number where it has {factor.function}({factor.column})")
     return Part.model_validate({"column": factor.column, "function": factor.function})
 
@@ -80,22 +95,24 @@ def level_indicators(factor: Factor, rows: Rows) -> Indicators:
     }
 
 
-def design_of(member: StudyMember, formula: Formula, rows: Rows, *, merge_rare: bool) -> Sums[Design]:
+def design_of(member: StudyMember, formula: Formula, rows: Rows, *, merge_rare: bool, where: str = "") -> Sums[Design]:
     """Return the design of a formula. The first level with enough rows is a category's reference.
 
     Args:
         member: this member.
         formula: the model's.
         rows: this member's.
-        merge_rare: whether small levels join the reference.
+        merge_rare: whether rare levels join the reference.
+        where: the study's filter, which the advice of a refusal extends.
 
     Raises:
-        NoAnswer: a level, or a cell of an interaction, is small.
+        NoAnswer: a level, an interval between knots, or a cell of an interaction, is small.
     """
     listed = {factor: indicators for factor in formula.inputs() if (indicators := level_indicators(factor, rows))}
     own_counts = [_rows_in(indicators, rows) for indicators in listed.values()]
     small = yield from small_cells_of(member, own_counts)
     filled = yield from filled_cells_of(member, own_counts)
+    yield from _verify_levels(member, listed, own_counts, small, filled, merge_rare=merge_rare, where=where)
 
     levels: dict[Factor, Indicators] = {}
     unknown: list[Part] = []
@@ -103,24 +120,92 @@ def design_of(member: StudyMember, formula: Formula, rows: Rows, *, merge_rare: 
     for (factor, indicators), is_small, is_filled in zip(listed.items(), small, filled, strict=True):
         rare = list(itertools.compress(indicators, is_small))
         kept = list(itertools.compress(indicators, is_filled & ~is_small))
-        # The coefficient of a small level would give the mean outcome of its few rows.
-        if rare and not kept:
-            raise NoAnswer(f"too few rows have {', '.join(rare)}; leave the column out")
-        if rare and not merge_rare:
-            advice = "join them with the reference by --merge-rare, or leave them out by --where"
-            raise NoAnswer(f"too few rows have {', '.join(rare)}; {advice}")
         reference = kept[0]
         levels[factor] = {name: indicators[name] for name in kept}
         levels[factor][reference] = _union([indicators[name] for name in (reference, *rare)])
         unknown += itertools.compress(indicators.values(), ~is_filled)
         notes.append(_reference_note(reference, rare))
 
-    yield from _verify_interactions(member, formula, levels, rows)
-    columns = _products(formula.terms, levels, with_references=False)
+    splines = {}
+    for factor in formula.inputs():
+        if factor.spline:
+            splines[factor] = yield from basis_of(member, factor, factor.spline, rows[factor.column].numbers())
+            notes.append(f"{factor} is {splines[factor].call}.")
+    intervals = {factor: basis.intervals for factor, basis in splines.items()}
+    yield from _verify_intervals(member, intervals, rows)
+    yield from _verify_interactions(member, formula, levels | intervals, rows)
+
+    terms = {}
+    columns: Products = {}
+    for at, term in enumerate(formula.terms):
+        choices = [_choices(factor, term, formula.terms[:at], levels, splines) for factor in term]
+        products = _products(choices)
+        terms[term_name(term)] = list(products)
+        columns |= products
     x = np.empty((len(columns), count(rows)))
     for at, parts in enumerate(columns.values()):
         x[at] = _product_values(parts, rows)
-    return Design(columns, x, tuple(unknown), notes)
+    return Design(columns, x, tuple(unknown), notes, terms, {factor: list(each) for factor, each in levels.items()})
+
+
+def _verify_levels(
+    member: StudyMember,
+    listed: Mapping[Factor, Indicators],
+    own_counts: Sequence[Array],
+    small: Sequence[Array],
+    filled: Sequence[Array],
+    *,
+    merge_rare: bool,
+    where: str,
+) -> Sums[None]:
+    """Refuse small levels, unless they may join the reference. A coefficient would give their few rows' outcome."""
+    for factor, is_small, is_filled in zip(listed, small, filled, strict=True):
+        if not (is_filled & ~is_small).any():
+            raise NoAnswer(f"too few rows have each value of {factor.column}; leave the column out of the formula")
+    if not any(is_small.any() for is_small in small):
+        return
+    if not merge_rare:
+        refused = _named(listed, small)
+        merging = "or if no member has many, join them with the reference by --merge-rare"
+        raise NoAnswer(f"too few rows have {_listing(refused)}; {how_to_leave_out(refused, where)}, {merging}")
+    # A level is also small if one member has hundreds of rows, and the others two. It would falsify the reference.
+    many = RARE_BELOW * member.min_rows
+    large = yield from filled_cells_of(
+        member, [is_small & (own >= many) for is_small, own in zip(small, own_counts, strict=True)]
+    )
+    if refused := _named(listed, large):
+        problem = f"one member has many rows with {_listing(refused)}, and the others too few, so it is not rare"
+        raise NoAnswer(f"{problem}; {how_to_leave_out(refused, where)}")
+
+
+def _named(listed: Mapping[Factor, Indicators], marks: Sequence[Array]) -> dict[Factor, list[str]]:
+    """Return the names of the marked levels, for the factors that have any."""
+    pairs = zip(listed.items(), marks, strict=True)
+    return {
+        factor: list(itertools.compress(names, is_marked)) for (factor, names), is_marked in pairs if is_marked.any()
+    }
+
+
+def _listing(levels: Mapping[Factor, Sequence[str]]) -> str:
+    return ", ".join(name for names in levels.values() for name in names)
+
+
+def how_to_leave_out(levels: Mapping[Factor, Sequence[str]], where: str) -> str:
+    """Return advice for a model without these levels, named as in `Indicators`. `where` is the study's filter."""
+    conditions = []
+    if where:
+        conditions.append(f"({where})" if re.search(r"\bor\b", where) else where)
+    for factor, names in levels.items():
+        if factor.cuts:
+            return f"remove a cut beside {names[0]}"
+        for name in names:
+            level = name[len(factor.column) + 1 : -1]
+            quoted = f"`{level}`" if "'" in level else f"'{level}'"
+            conditions.append(f"{column_text(factor.column)} != {quoted}")
+    # A shell would run what stands between backticks, also within double quotes.
+    text = " and ".join(conditions)
+    argument = shlex.quote(text) if re.search(r'[`"$\\]|!(?!=)', text) else f'"{text}"'
+    return f"leave these rows out with --where {argument}"
 
 
 def _rows_in(indicators: Indicators, rows: Rows) -> Array:
@@ -140,37 +225,58 @@ def _reference_note(reference: str, rare: Sequence[str]) -> str:
     return f"{reference} is the reference."
 
 
+def _verify_intervals(member: StudyMember, intervals: Mapping[Factor, Indicators], rows: Rows) -> Sums[None]:
+    """Refuse a spline with few rows between two knots, or beyond the last."""
+    small = yield from small_cells_of(member, [_rows_in(indicators, rows) for indicators in intervals.values()])
+    if refused := _named(intervals, small):
+        splines = ", ".join(map(str, refused))
+        raise NoAnswer(f"too few rows have {_listing(refused)}; give {splines} a lower df, or fewer knots")
+
+
 def _verify_interactions(
     member: StudyMember, formula: Formula, levels: Mapping[Factor, Indicators], rows: Rows
 ) -> Sums[None]:
     """Refuse an interaction with a small cell, whose coefficient would be about its few rows."""
-    interactions = [term for term in formula.terms if len(term) > 1]
-    # The cells of the references have no column, but their sums follow from those of the other cells.
-    cells = _products(interactions, levels, with_references=True)
+    cells: Products = {}
+    term_of_cell = {}
+    for term in formula.terms:
+        if len(term) > 1:
+            # The cells of the references may have no column, but their sums follow from those of the other cells.
+            own_cells = _products([levels.get(factor) or {str(factor): part_of(factor)} for factor in term])
+            cells |= own_cells
+            term_of_cell |= dict.fromkeys(own_cells, term_name(term))
     counts = np.array([np.count_nonzero(_product_values(parts, rows)) for parts in cells.values()], np.int64)
     is_small = yield from small_cells(member, counts)
-    if is_small.any():
-        rare = ", ".join(itertools.compress(cells, is_small))
-        raise NoAnswer(f"too few rows have {rare}; leave the interaction out, or merge values")
+    if rare := list(itertools.compress(cells, is_small)):
+        terms = ", ".join(dict.fromkeys(term_of_cell[name] for name in rare))
+        raise NoAnswer(f"too few rows have {', '.join(rare)}; write + in the place of the interaction {terms}")
 
 
-def _products(
-    terms: Sequence[tuple[Factor, ...]], levels: Mapping[Factor, Indicators], *, with_references: bool
-) -> Products:
-    """Return a column for each combination of the levels in each term. A number counts as one level."""
+def _choices(
+    factor: Factor,
+    term: Sequence[Factor],
+    earlier_terms: Sequence[Sequence[Factor]],
+    levels: Mapping[Factor, Indicators],
+    splines: Mapping[Factor, Basis],
+) -> dict[str, Part]:
+    """Return the columns that a factor brings to a term."""
+    if factor in splines:
+        return splines[factor].columns
+    if factor not in levels:
+        return {str(factor): part_of(factor)}
+    # R's rule: the reference has no column if an earlier term, or the intercept, stands for it.
+    rest = set(term) - {factor}
+    if not rest or any(rest <= set(earlier) for earlier in earlier_terms):
+        return dict(list(levels[factor].items())[1:])
+    return levels[factor]
 
-    def choices(factor: Factor) -> list[tuple[str, Part]]:
-        if factor not in levels:
-            return [(str(factor), part_of(factor))]
-        indicators = list(levels[factor].items())
-        return indicators if with_references else indicators[1:]
 
-    products = {}
-    for term in terms:
-        for combination in itertools.product(*map(choices, term)):
-            names, parts = zip(*combination, strict=True)
-            products[":".join(names)] = parts
-    return products
+def _products(choices: Sequence[Mapping[str, Part]]) -> Products:
+    """Return a column for each way to take one part from each of the choices."""
+    return {
+        ":".join(names): tuple(choice[name] for choice, name in zip(choices, names, strict=True))
+        for names in itertools.product(*choices)
+    }
 
 
 def _product_values(parts: Sequence[Part], rows: Rows) -> Array:

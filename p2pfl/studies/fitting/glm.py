@@ -1,9 +1,9 @@
-"""Fits a generalized linear model with an intercept to all members' rows, by Newton's method."""
+"""Fits a generalized linear model to all members' rows, by Newton's method."""
 
 import math
 from collections.abc import Sequence
-from functools import partial
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -11,10 +11,13 @@ from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows
 from p2pfl.studies.algebra import ROUNDING, times, whitening_basis
 from p2pfl.studies.answer import Answer, table_of_figures
-from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, standard_errors
-from p2pfl.studies.fitting.families import LINEAR, Family
-from p2pfl.studies.fitting.newton import maximum_of
-from p2pfl.studies.fitting.whitening import Outcome, Whitened, whitened
+from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
+from p2pfl.studies.fitting.families import LINEAR, LOGISTIC, Family, RowLikelihoods
+from p2pfl.studies.fitting.fit_figures import Deviances, constant_of, likelihood_figures, null_test
+from p2pfl.studies.fitting.newton import Maximum, maximum_of
+from p2pfl.studies.fitting.own_intercept import centered, has_finite_intercept, own_intercept
+from p2pfl.studies.fitting.sandwich import sandwich
+from p2pfl.studies.fitting.whitening import Outcome, Weights, Whitened, whitened
 from p2pfl.studies.sums import add_up, total_of
 
 BLOCK = 4096
@@ -23,22 +26,63 @@ LOG_2 = 0.6931471805599453
 """Written out, because `log` may differ between processors."""
 
 
+@dataclass(frozen=True)
+class GlmOptions:
+    """How a model is fitted.
+
+    Attributes:
+        robust: whether to give sandwich errors (HC0).
+        weights: prior weights, as in R's `glm`.
+        clusters: each own row's cluster, numbered from 0, for sandwich errors as by `vcovCL` in R's sandwich.
+        member_intercepts: whether each member has an intercept of its own.
+        has_offset: whether any member's offset may differ from 0.
+    """
+
+    robust: bool = False
+    weights: Weights | None = None
+    clusters: Array | None = None
+    member_intercepts: bool = False
+    has_offset: bool = False
+
+    @property
+    def mean_weight(self) -> float:
+        """The pooled mean of the weights as they were given."""
+        return self.weights.mean if self.weights else 1.0
+
+    @property
+    def has_sandwich(self) -> bool:
+        """Whether the errors do not rely on the family's variance."""
+        return self.robust or self.clusters is not None
+
+
 class GlmFit(NamedTuple):
     """A fitted model.
 
     Attributes:
-        answer: the tables "coefficients" and "fit", their notes, and the forest plot.
-        intercept: its estimate.
+        coefficients: with the intercept first, unless each member has its own.
+        figures: the cells of the table "fit".
+        intercept: the shared one, or this member's own; NaN if it has none.
         slopes: the coefficient of each column; 0 for one that is constant or collinear.
         means: the pooled mean of each column.
         rows: the pooled number of rows.
     """
 
-    answer: Answer
+    coefficients: Coefficients
+    figures: dict[str, Any]
     intercept: float
     slopes: Array
     means: Array
     rows: int
+
+    @property
+    def answer(self) -> Answer:
+        """`Coefficients.answer` without tests or contrasts, and the table "fit"."""
+        return self.with_figures(self.coefficients.answer())
+
+    def with_figures(self, answer: Answer) -> Answer:
+        """Return an answer of the coefficients with the table "fit" in second place."""
+        first, *others = answer.tables
+        return replace(answer, tables=[first, table_of_figures("fit", "Fit", self.figures), *others])
 
 
 class _Response(NamedTuple):
@@ -50,6 +94,61 @@ class _Response(NamedTuple):
     scale: float = 1.0
 
 
+class _Likelihood:
+    """A member's rows, and their share in the likelihood.
+
+    Attributes:
+        z: the columns, [parameters, rows].
+        weights: of the rows; their pooled mean is 1.
+        own_intercept: its value at the parameters that were tried last; None if this member fits none.
+    """
+
+    def __init__(self, family: Family, z: Array, response: _Response, weights: Array, *, fits_intercept: bool) -> None:
+        self.family = family
+        self.z = z
+        self.response = response
+        self.weights = weights
+        self.own_intercept = 0.0 if fits_intercept else None
+
+    def real_own_intercept(self) -> float:
+        """Return `own_intercept` in the outcome's unit; NaN if there is none."""
+        if self.own_intercept is None:
+            return math.nan
+        return self.response.shift + self.response.scale * self.own_intercept
+
+    def by_row(self, parameters: Array) -> RowLikelihoods:
+        """Return each row's share, without its weight."""
+        return self.family.likelihoods(self._eta(parameters), self.response.y)
+
+    def pooled(self, parameters: Array) -> Sums[list[Array]]:
+        """Return the pooled log likelihood, its gradient and the observed information."""
+        z, eta = self.z, self._eta(parameters)
+        value = 0.0
+        gradient = np.zeros(len(z))
+        information = np.zeros((len(z), len(z)))
+        row_information = np.empty(len(eta))
+        for begin in range(0, len(eta), BLOCK):
+            block = slice(begin, begin + BLOCK)
+            by_row = self.family.likelihoods(eta[block], self.response.y[block])
+            weights = self.weights[block]
+            row_information[block] = weights * by_row.weight
+            value += weights @ by_row.value
+            gradient += z[:, block] @ (weights * by_row.score)
+            weighted = z[:, block] * np.sqrt(row_information[block])
+            information += weighted @ weighted.T
+        if self.own_intercept is not None and row_information.any():
+            with_intercept = z @ row_information
+            information -= np.outer(with_intercept, with_intercept / row_information.sum())
+        return (yield from add_up("newton", value, gradient, information))
+
+    def _eta(self, parameters: Array) -> Array:
+        eta: Array = parameters @ self.z + self.response.offset
+        if self.own_intercept is None:
+            return eta
+        self.own_intercept = own_intercept(self.family, eta, self.response.y, self.weights, self.own_intercept)
+        return eta + self.own_intercept
+
+
 def fit_glm(
     member: StudyMember,
     names: Sequence[str],
@@ -57,8 +156,7 @@ def fit_glm(
     outcome: Outcome,
     offset: Array,
     family: Family,
-    *,
-    robust: bool = False,
+    options: GlmOptions = GlmOptions(),
 ) -> Sums[GlmFit]:
     """Return the model of greatest likelihood.
 
@@ -69,49 +167,78 @@ def fit_glm(
         outcome: this member's.
         offset: [rows].
         family: the outcome's.
-        robust: whether to give sandwich errors (HC0).
+        options: weights, errors and intercepts.
 
     Raises:
         NoAnswer: a rule of disclosure refuses the model, or it has no finite estimate.
     """
+    is_within = options.member_intercepts
+    # An endless intercept fits a member's rows perfectly, whatever the slopes are. So they drop out of all sums.
+    is_idle = is_within and not has_finite_intercept(family, outcome.values)
     net_outcome = Outcome(outcome.name, family.net_outcome(outcome.values, offset))
-    columns = yield from whitened(member, names, x, net_outcome)
-    z = np.r_[np.ones((1, len(offset))), columns.z]  # The first parameter is the intercept.
-    response = yield from _response(member, outcome, offset, family, columns.rows)
-    to_coefficients = _to_coefficients(columns)
-    likelihood = partial(_pooled_likelihood, family, z, response)
-    maximum = yield from maximum_of(member, likelihood, names, to_coefficients[1:])
+    columns = yield from whitened(member, names, x, net_outcome, options.weights, within=is_within, is_idle=is_idle)
+    weights = options.weights.values if options.weights else np.ones(len(offset))
+    response = yield from _response(member, outcome, offset, weights, family, columns.rows)
 
-    residual_df = columns.rows - len(z)
-    scores = family.likelihoods(maximum.parameters @ z + response.offset, response.y).score
-    if robust:
-        covariance = yield from _sandwich_covariance(z, scores, maximum.covariance)
-    elif family.has_dispersion:
-        covariance = yield from _covariance_with_dispersion(z, scores, residual_df)
+    if is_within:
+        if not columns.is_used.any():
+            raise NoAnswer("no column of the formula varies within a member; remove --member-intercepts")
+        intercepts = int((yield from total_of("intercepts", len(offset) > 0, np.int64)))
+        likelihood = _Likelihood(
+            family, columns.z, response, np.where(is_idle, 0.0, weights), fits_intercept=not is_idle
+        )
+        to_coefficients = columns.basis
+        shared_names = list(names)
+        is_estimated = columns.is_used
     else:
-        covariance = maximum.covariance
+        intercepts = 1
+        z = np.r_[np.ones((1, len(offset))), columns.z]
+        likelihood = _Likelihood(family, z, response, weights, fits_intercept=False)
+        to_coefficients = to_coefficients_of(columns)
+        shared_names = [INTERCEPT, *names]
+        is_estimated = np.r_[True, columns.is_used]
+    maximum = yield from maximum_of(member, likelihood.pooled, shared_names, to_coefficients)
 
+    slope_count = int(columns.is_used.sum())
+    residual_df = columns.rows - intercepts - slope_count
+    errors = yield from _errors(member, likelihood, maximum, options, columns.rows, residual_df)
     estimates = times(to_coefficients, maximum.parameters) * response.scale
-    estimates[0] += response.shift
+    slopes = estimates[len(estimates) - len(names) :]
+    if is_within:
+        intercept = likelihood.real_own_intercept() - float(slopes @ columns.centers)
+    else:
+        estimates[0] += response.shift
+        intercept = float(estimates[0])
     coefficients = Coefficients(
-        names=[INTERCEPT, *names],
-        is_estimated=np.r_[True, columns.is_used],
-        estimates=estimates,
-        errors=standard_errors(to_coefficients * response.scale, covariance),
-        df=residual_df if family is LINEAR and not robust else math.inf,
+        shared_names,
+        is_estimated,
+        estimates,
+        covariance_of(to_coefficients * response.scale, errors.covariance),
+        df=residual_df if family.has_dispersion and not options.has_sandwich else math.inf,
         ratio=family.ratio,
     )
-    figures = {"rows": columns.rows, "residual df": residual_df, "deviance": -2 * maximum.value * response.scale**2}
+
+    null_value = yield from _null_value(member, likelihood, maximum, options, columns)
+    constant = yield from constant_of(family, outcome.values, options.weights)
+    unit = options.mean_weight * response.scale**2  # Newton's method has seen weights and outcome without their units.
+    deviances = Deviances(-2 * maximum.value * unit, -2 * null_value * unit, errors.dispersion * unit)
+    figures: dict[str, Any] = {"rows": columns.rows, "residual df": residual_df, "deviance": deviances.fitted}
     if family is LINEAR:  # The standardized outcome has the sum of squares `rows`.
         figures["R squared"] = 1 + 2 * maximum.value / columns.rows
-    notes = coefficients.notes()
-    if robust:
-        notes.append("The errors are robust (HC0).")
-    answer = Answer([coefficients.table(), table_of_figures("fit", "Fit", figures)], notes, [coefficients.plot()])
-    return GlmFit(answer, float(estimates[0]), estimates[1:], columns.means, columns.rows)
+    figures["null deviance"] = deviances.null
+    figures |= likelihood_figures(family, deviances.fitted, constant, columns.rows, options.mean_weight, residual_df)
+    if options.has_sandwich:  # A ratio of likelihoods would rely on the family's variance again.
+        figures |= dict(zip(("Wald", "df", "p"), coefficients.joint_test(set(names)), strict=True))
+    else:
+        figures |= null_test(family, deviances, slope_count, residual_df)
+    if errors.clusters:
+        figures["clusters"] = errors.clusters
+    return GlmFit(coefficients, figures, intercept, slopes, columns.means, columns.rows)
 
 
-def _response(member: StudyMember, outcome: Outcome, offset: Array, family: Family, rows: int) -> Sums[_Response]:
+def _response(
+    member: StudyMember, outcome: Outcome, offset: Array, weights: Array, family: Family, rows: int
+) -> Sums[_Response]:
     """Return the outcome and the offset in a form for which 0 is a good start.
 
     Raises:
@@ -121,14 +248,14 @@ def _response(member: StudyMember, outcome: Outcome, offset: Array, family: Fami
     constant = NoAnswer(f"the outcome {outcome.name!r} is the same in all rows; choose other rows")
     if family is LINEAR:
         # The outcome is standardized, so that the criterion of convergence does not depend on its unit.
-        total = yield from total_of("shift", (y - offset).sum())
+        total = yield from total_of("shift", (weights * (y - offset)).sum())
         mean = float(total / rows)
-        centered = y - offset - mean
-        squares = yield from total_of("scale", (centered**2).sum())
+        distances = y - offset - mean
+        squares = yield from total_of("scale", (weights * distances**2).sum())
         deviation = math.sqrt(squares / rows)
         if deviation <= ROUNDING * abs(mean):
             raise constant
-        return _Response(centered / deviation, np.zeros(len(y)), shift=mean, scale=deviation)
+        return _Response(distances / deviation, np.zeros(len(y)), shift=mean, scale=deviation)
 
     not_all_zero, not_all_one = yield from has_rows(member, np.array([(y != 0).sum(), (y != 1).sum()]))
     if not (not_all_zero and not_all_one):
@@ -136,13 +263,13 @@ def _response(member: StudyMember, outcome: Outcome, offset: Array, family: Fami
     if family.link != "log":
         return _Response(y, offset)
     # From 0, Newton's method would need a step for each factor of e. So it starts at a power of two near the mean rate.
-    total, exposure = yield from add_up("shift", y.sum(), np.exp(offset).sum())
+    total, exposure = yield from add_up("shift", (weights * y).sum(), (weights * np.exp(offset)).sum())
     _, power_of_two = math.frexp(total / exposure)
     shift = power_of_two * LOG_2
     return _Response(y, offset + shift, shift=shift)
 
 
-def _to_coefficients(columns: Whitened) -> Array:
+def to_coefficients_of(columns: Whitened) -> Array:
     """Return the matrix [1 + columns, 1 + parameters] that undoes whitening and centering. The intercept is first."""
     width, parameters = columns.basis.shape
     matrix = np.zeros((1 + width, 1 + parameters))
@@ -152,34 +279,54 @@ def _to_coefficients(columns: Whitened) -> Array:
     return matrix
 
 
-def _pooled_likelihood(family: Family, z: Array, response: _Response, parameters: Array) -> Sums[list[Array]]:
-    """Return the pooled log likelihood, its gradient and the observed information, for z [parameters, own rows]."""
-    value = 0.0
-    gradient = np.zeros(len(z))
-    information = np.zeros((len(z), len(z)))
-    for begin in range(0, len(response.y), BLOCK):
-        block = slice(begin, begin + BLOCK)
-        by_row = family.likelihoods(parameters @ z[:, block] + response.offset[block], response.y[block])
-        value += by_row.value.sum()
-        gradient += z[:, block] @ by_row.score
-        weighted = z[:, block] * np.sqrt(by_row.weight)
-        information += weighted @ weighted.T
-    return (yield from add_up("newton", value, gradient, information))
+class _Errors(NamedTuple):
+    """The covariance of the parameters; Pearson's dispersion, or NaN if it is not used; the number of clusters."""
+
+    covariance: Array
+    dispersion: float = math.nan
+    clusters: int = 0
 
 
-def _sandwich_covariance(z: Array, scores: Array, bread: Array) -> Sums[Array]:
-    """Return the covariance HC0 of the parameters (White 1980). `bread` is the inverse of the information."""
-    meat = yield from total_of("sandwich", (z * scores**2) @ z.T)
-    return times(times(bread, meat), bread)
+def _errors(
+    member: StudyMember, likelihood: _Likelihood, maximum: Maximum, options: GlmOptions, rows: int, residual_df: int
+) -> Sums[_Errors]:
+    """Return the errors that the options ask for."""
+    family, z, weights = likelihood.family, likelihood.z, likelihood.weights
+    by_row = likelihood.by_row(maximum.parameters)
+    if not (family.has_dispersion or options.has_sandwich):
+        return _Errors(maximum.covariance / options.mean_weight)
+
+    bread = maximum.covariance
+    if family.has_dispersion and (options.clusters is not None or not options.robust):
+        # R takes the expected information. In these families each row has the expected weight 1, and its score is its
+        # Pearson residual.
+        gram, squares = yield from add_up("dispersion", (z * weights) @ z.T, weights @ by_row.score**2)
+        root, _ = whitening_basis(gram)
+        bread = times(root, root.T)
+        if not options.has_sandwich:
+            dispersion = float(squares / residual_df) if residual_df > 0 else math.nan
+            return _Errors(bread * dispersion, dispersion)
+    elif options.member_intercepts:
+        z = centered(z, weights * by_row.weight)
+
+    covariance, clusters = yield from sandwich(member, z * (weights * by_row.score), bread, options.clusters)
+    if clusters:  # The factors for small samples are the defaults of `vcovCL`, for `glm` and for `lm`.
+        covariance *= clusters / (clusters - 1)
+        if family is LINEAR:
+            covariance *= (rows - 1) / residual_df if residual_df > 0 else math.nan
+    return _Errors(covariance, clusters=clusters)
 
 
-def _covariance_with_dispersion(z: Array, scores: Array, residual_df: int) -> Sums[Array]:
-    """Return the inverse of the expected information times Pearson's dispersion, as R and statsmodels do.
-
-    This holds for the linear and the gamma family: each row has the expected weight 1, and its score is its Pearson
-    residual.
-    """
-    gram, squares = yield from add_up("dispersion", z @ z.T, scores @ scores)
-    root, _ = whitening_basis(gram)
-    dispersion = squares / residual_df if residual_df > 0 else math.nan
-    return np.asarray(times(root, root.T) * dispersion)
+def _null_value(
+    member: StudyMember, likelihood: _Likelihood, maximum: Maximum, options: GlmOptions, columns: Whitened
+) -> Sums[float]:
+    """Return the greatest log likelihood of the model that has only the intercepts and the offset."""
+    family = likelihood.family
+    if options.member_intercepts or family is LINEAR:  # The search has begun there.
+        return maximum.null_value
+    if family is LOGISTIC and not options.has_offset:
+        share = columns.outcome_mean
+        return columns.rows * (share * math.log(share) + (1 - share) * math.log1p(-share))
+    null = _Likelihood(family, likelihood.z[:1], likelihood.response, likelihood.weights, fits_intercept=False)
+    null_maximum = yield from maximum_of(member, null.pooled, [INTERCEPT], np.ones((1, 1)))
+    return null_maximum.value

@@ -9,11 +9,18 @@ import numpy as np
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times, whitening_basis
+from p2pfl.studies.fitting.coefficients import INTERCEPT
 
 MAX_STEPS = 60
 """Halved steps count, too."""
 PooledLikelihood = Callable[[Array], Sums[list[Array]]]
 """Returns the pooled log likelihood, its gradient [parameters] and its information [parameters, parameters]."""
+
+
+class Separation(NoAnswer):
+    """The likelihood rises without end. `changes` has the last step of the intercept, and of what else still moves."""
+
+    changes: dict[str, float]
 
 
 class Maximum(NamedTuple):
@@ -84,7 +91,18 @@ def _no_finite_estimate(
 ) -> NoAnswer:
     """Return the refusal that names the columns whose coefficients move most in this direction of the parameters."""
     scales = np.sqrt(np.diag(times(to_coefficients, to_coefficients.T))).clip(1e-300)  # 0 for a column left out
-    moves = np.abs(times(to_coefficients, direction)) / scales
-    columns = ", ".join(itertools.compress(names, moves >= moves.max(initial=0) / 2))
+    changes = times(to_coefficients, direction)
+    moves = np.where([name == INTERCEPT for name in names], 0, np.abs(changes) / scales)
+    largest = moves.max(initial=0)
+    columns = ", ".join(itertools.compress(names, moves >= largest / 2))
     why = "does not vary among the rows that are compared" if is_at_start else "separates the outcome"
-    return NoAnswer(f"there is no finite estimate: {columns} {why}; leave it out, or merge its values")
+    message = f"there is no finite estimate: {columns} {why}; leave it out of the model"
+    if is_at_start:
+        return NoAnswer(message)
+    separation = Separation(message)
+    separation.changes = {
+        name: float(change)
+        for name, change, move in zip(names, changes, moves, strict=True)
+        if name == INTERCEPT or move >= largest / 100
+    }
+    return separation

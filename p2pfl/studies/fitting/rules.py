@@ -18,6 +18,8 @@ ROWS_PER_COLUMN = 3
 """The rows of other members that a model needs for each column. Our choice: at 1, a model can fit every row exactly."""
 MAX_LEVERAGE = 0.9
 """The most that one row may have of a sum of squares. Our choice: at 1, the fit passes through that row."""
+LEAST_WEIGHT = 0.01
+"""A row with less than this share of the mean weight is no cover for others. Our choice."""
 
 
 def verify_enough_rows(member: StudyMember, own_rows: int, columns: int) -> Sums[None]:
@@ -25,7 +27,8 @@ def verify_enough_rows(member: StudyMember, own_rows: int, columns: int) -> Sums
     if member.min_rows == 1:
         return
     if (yield from is_small_count(member, own_rows, ROWS_PER_COLUMN * columns)):
-        raise NoAnswer(f"too few rows for {columns} columns: each needs {ROWS_PER_COLUMN} rows of the other members")
+        need = f"each needs {ROWS_PER_COLUMN} rows of the other members"
+        raise NoAnswer(f"too few rows for {columns} columns: {need}; leave columns out")
 
 
 def verify_many_differ(member: StudyMember, names: Sequence[str], columns: Sequence[Array]) -> Sums[None]:
@@ -44,9 +47,31 @@ def verify_both_sides(member: StudyMember, names: Sequence[str], columns: Sequen
     _refuse_columns(names, np.asarray(is_small.any(1)))
 
 
-def _refuse_columns(names: Sequence[str], is_refused: Array) -> None:
+def verify_many_differ_within(member: StudyMember, names: Sequence[str], columns: Sequence[Array]) -> Sums[None]:
+    """Refuse columns in which few rows differ from their own member's others. Own intercepts leave only these rows."""
+    differing = []
+    for column in columns:
+        # If fewer than min_rows differ, the median of any 2 min_rows values is the usual one.
+        first = np.sort(column[: 2 * member.min_rows])
+        differing.append(np.count_nonzero(column != first[len(first) // 2]) if len(first) else 0)
+    is_small = yield from small_cells(member, np.array(differing, np.int64))
+    _refuse_columns(names, is_small, "the others of their member")
+
+
+def verify_many_weigh(
+    member: StudyMember, names: Sequence[str], columns: Sequence[Array], weights: Array
+) -> Sums[None]:
+    """Refuse columns in which few rows differ once the lightest are gone. Tiny weights would be a hidden filter."""
+    is_heavy = weights >= LEAST_WEIGHT
+    few_differ = yield from few_rows_differ(member, [column[is_heavy] for column in columns])
+    _refuse_columns(names, few_differ, "the others, and have weight,")
+
+
+def _refuse_columns(names: Sequence[str], is_refused: Array, others: str = "the others") -> None:
     if is_refused.any():
-        raise NoAnswer(f"too few rows differ from the others in {', '.join(itertools.compress(names, is_refused))}")
+        columns = ", ".join(itertools.compress(names, is_refused))
+        advice = "leave that column out, or lower --min-rows if all members allow it"
+        raise NoAnswer(f"too few rows differ from {others} in {columns}; {advice}")
 
 
 def verify_offset(member: StudyMember, name: str, offset: Array, log_weights: Array) -> Sums[None]:
@@ -59,12 +84,48 @@ def verify_offset(member: StudyMember, name: str, offset: Array, log_weights: Ar
         log_weights: the log of each row's weight in the first step of Newton's method.
     """
     yield from verify_many_differ(member, [name], [offset])
+    if (yield from _one_row_outweighs(member, log_weights)):
+        advice = "for an exposure, take its log, or leave extreme rows out by --where"
+        raise NoAnswer(f"a single row outweighs all others by the offset {name}; {advice}")
+
+
+def verify_weights(member: StudyMember, name: str, weights: Array) -> Sums[None]:
+    """Refuse weights that single out rows, by the rule for offsets. All `weights` [rows] are above 0."""
+    yield from verify_many_differ(member, [name], [weights])
+    if (yield from _one_row_outweighs(member, np.log(weights))):
+        raise NoAnswer(f"a single row outweighs all others by {name}; leave the heaviest rows out by --where")
+
+
+def _one_row_outweighs(member: StudyMember, log_weights: Array) -> Sums[bool]:
     if member.min_rows == 1:
-        return
+        return False
     # With the extremes, this total would itself be the weight of the heaviest row.
     usual_total = yield from total_of("weights", np.exp(without_extremes(member, log_weights)).sum())
-    if (yield from any_member_has(member, np.exp(log_weights) > usual_total)):
-        raise NoAnswer(f"a single row outweighs all others by the offset {name}; for an exposure, take its log")
+    return (yield from any_member_has(member, np.exp(log_weights) > usual_total))
+
+
+def checked_cluster_count(member: StudyMember, sizes: Array, parameters: int) -> Sums[int]:
+    """Return the pooled number of clusters, unless the products of their scores would be about a few of them.
+
+    Args:
+        member: this member.
+        sizes: the rows of each own cluster.
+        parameters: of the model. From no more clusters than these, the products give the span of their scores.
+    """
+    needed = max(member.min_rows, parameters + 1) if member.min_rows > 1 else 1
+    advice = "choose a --cluster with more values, or remove it"
+    if (yield from is_small_count(member, len(sizes), needed)):
+        raise NoAnswer(f"too few clusters: this model needs {needed} of the other members; {advice}")
+    # All scores add up to 0, so huge clusters are no cover for a few rows beside them. And against the products of
+    # independent rows, only the rows that share a cluster make a difference.
+    beside_largest = sizes.sum() - sizes.max(initial=0)
+    is_small = yield from small_cells(member, np.array([beside_largest, sizes[sizes > 1].sum()], np.int64))
+    if is_small.any():
+        raise NoAnswer("the clusters single out a few rows; use --robust in the place of --cluster")
+    clusters = int((yield from total_of("clusters", len(sizes), np.int64)))
+    if clusters < 2:
+        raise NoAnswer(f"all rows are in one cluster; {advice}")
+    return clusters
 
 
 def verify_outcome(member: StudyMember, name: str, squares: Array, rows: int, variance: Array) -> Sums[None]:
@@ -89,7 +150,8 @@ def verify_leverage(member: StudyMember, names: Sequence[str], z: Array, rows: i
     Args:
         member: this member.
         names: of the parameters.
-        z: its whitened columns, [parameters, own rows]. A row's leverage is its sum of squares over `rows`.
+        z: its whitened columns times the roots of any weights, [parameters, own rows].
+            A row's leverage is its sum of squares over `rows`.
         rows: the pooled number of rows.
     """
     if member.min_rows == 1 or not len(z):
@@ -100,4 +162,5 @@ def verify_leverage(member: StudyMember, names: Sequence[str], z: Array, rows: i
     is_decided = yield from has_rows(member, np.bincount(farthest, minlength=len(z)))
     if is_decided.any():
         columns = ", ".join(itertools.compress(names, is_decided))
-        raise NoAnswer(f"a single row decides the estimate of {columns}; correct it, or transform the column")
+        advice = "leave the column out, take its log, or leave extreme rows out by --where"
+        raise NoAnswer(f"a single row decides the estimate of {columns}; {advice}")

@@ -1,30 +1,54 @@
 """The terms that all studies with a formula share, and the check of a member's own rows against the formula."""
 
+import itertools
 import math
-from typing import Annotated
+from collections.abc import Mapping
+from typing import Annotated, ClassVar, Self
 
 import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
-from p2pfl.studies.fitting.design import level_indicators, values_of
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.fitting import rules
+from p2pfl.studies.fitting.coefficients import INTERCEPT
+from p2pfl.studies.fitting.design import Design, design_of, how_to_leave_out, level_indicators, values_of
+from p2pfl.studies.fitting.newton import Separation
+from p2pfl.studies.fitting.whitening import Weights
 from p2pfl.studies.formula import Factor, Formula, parse_formula, term_name
-from p2pfl.studies.rows import Rows, count, verify_rows, verify_size
-from p2pfl.studies.study import Needs, Positive, Study
+from p2pfl.studies.rows import Column, Rows, count, verify_rows, verify_size
+from p2pfl.studies.study import Name, Needs, Positive, Study, Usable
+from p2pfl.studies.sums import add_up
+from p2pfl.studies.tokens import column_text, with_token_replaced
 
 MAX_WIDTH = 500
 """The most columns of a model. Each step of a fit sums a square matrix of them: 16 MB at 64 bytes for a real."""
 MAX_OFFSET = 50
 """The largest offset in an exponent. exp(50) is 5e21, and so within the sizes that a sum takes; see `verify_size`."""
+Contrasts = Annotated[
+    tuple[Annotated[str, Field(min_length=1, max_length=1000)], ...], Field(max_length=100, strict=False)
+]
+_INSTEAD = {
+    "groups": "cannot have (1 | column) here; use the study mixed, --cluster, or --member-intercepts",
+    "strata": "can have strata() only in a Cox model; write C(column) for an intercept for each value",
+}
 
 
 class FormulaStudy(Study):
-    """A study with a formula."""
+    """A study with a formula.
+
+    Attributes:
+        takes: which of `Formula.groups` and `Formula.strata` it can fit.
+    """
+
+    takes: ClassVar[tuple[str, ...]] = ()
 
     formula: Annotated[str, Field(description="The outcome, ~, and the terms: y ~ age + job * region + log(income).")]
     positive: Positive = ""
     merge_rare: Annotated[bool, Field(description="Join values with too few rows with the reference.")] = False
+    contrasts: Annotated[
+        Contrasts | None, Field(description="Sums of coefficients to estimate: 'job[nurse] - job[clerk]', '10 * age'.")
+    ] = None
 
     def parsed(self) -> Formula:
         """Return the formula as data."""
@@ -37,21 +61,69 @@ class FormulaStudy(Study):
         right = {factor.column for factor in formula.inputs()}
         if left & right:
             raise InvalidConfig(f"the formula has {min(left & right)!r} on both sides; remove it from one")
+        for special, advice in _INSTEAD.items():
+            if getattr(formula, special) and special not in self.takes:
+                raise InvalidConfig(f"the formula {advice}")
+        splines = [str(factor) for factor in formula.inputs() if factor.spline]
+        if len(set(splines)) < len(splines):
+            raise InvalidConfig("the formula has two splines of one column; give it the same arguments each time")
         factors = (*formula.outcome, *formula.inputs())
         categories = tuple(factor.column for factor in factors if factor.function == "C")
-        return Needs(complete=tuple(factor.column for factor in factors), categories=categories, outcomes=outcomes)
+        values = (*(factor.column for factor in factors), *self.further_numbers())
+        keys = tuple(name for name in self.key_columns() if name not in values)
+        return Needs(complete=(*values, *keys), categories=categories, outcomes=outcomes, keys=keys)
+
+    def further_numbers(self) -> tuple[str, ...]:
+        """Return the columns of numbers that the study reads beside those of its formula."""
+        return ()
+
+    def key_columns(self) -> tuple[str, ...]:
+        """Return the columns that say which of a member's rows belong together."""
+        return (*self.parsed().groups, *self.parsed().strata)
+
+    def completed(self, usable: Usable) -> Self:
+        """Return the terms with all other columns in the place of a `.` in the formula."""
+        formula = self.parsed()
+        if not formula.has_dot():
+            return self
+        taken = {*(factor.column for factor in formula.outcome), *self.further_numbers(), *self.key_columns(), self.by}
+        if formula.offset:
+            taken.add(formula.offset.column)
+        others = " + ".join(column_text(name) for name in usable() if name not in taken)
+        if not others:
+            raise InvalidConfig("the table has no further column for the '.' of the formula; name the columns")
+        needs_brackets = any(sign in self.formula for sign in "*:/^-")
+        return self.changed(formula=with_token_replaced(self.formula, ".", f"({others})" if needs_brackets else others))
 
     def expressions(self) -> tuple[str, ...]:
-        """Return the expressions of any study, the cuts, and the offset. A proposer could aim these at single rows."""
+        """Return the expressions of any study, and what else a proposer could aim at single rows, such as cuts."""
         formula = self.parsed()
         expressions = list(super().expressions())
         for factor in formula.inputs():
             if factor.cuts:
                 cuts = ", ".join(f"{cut:.15g}" for cut in factor.cuts)
                 expressions.append(f"cut({factor.column}, {cuts})")
+            if factor.spline and (given := sorted([*factor.spline.knots, *factor.spline.boundary])):
+                knots = ", ".join(f"{knot:.15g}" for knot in given)
+                expressions.append(f"knots({factor.column}, {knots})")
         if formula.offset:
             expressions.append(f"offset({formula.offset})")
+        expressions += [f"(1 | {name})" for name in formula.groups]
+        expressions += [f"strata({name})" for name in formula.strata]
         return tuple(expressions)
+
+    def design(self, member: StudyMember, rows: Rows) -> Sums[Design]:
+        """Return the design of the formula. See `design_of`."""
+        return design_of(member, self.parsed(), rows, merge_rare=self.merge_rare, where=self.where)
+
+    def advised(self, separation: Separation, design: Design) -> NoAnswer:
+        """Return the refusal with the filter that avoids it, if only some values of categories separate the outcome."""
+        levels = _separating_levels(separation.changes, design)
+        if not levels:
+            return separation
+        listed = ", ".join(name for names in levels.values() for name in names)
+        problem = f"{listed} separates the outcome, which is the same in all its rows"
+        return NoAnswer(f"there is no finite estimate: {problem}; {how_to_leave_out(levels, self.where)}")
 
     def offset_of(self, rows: Rows) -> Array:
         """Return each row's offset; 0 if the formula has none."""
@@ -61,9 +133,15 @@ class FormulaStudy(Study):
     def check(self, rows: Rows) -> None:
         """Check the arguments of the formula's functions, and the size of the model."""
         formula = self.parsed()
+        if formula.has_dot():
+            raise InvalidConfig("the formula has a '.' in the place of its columns; propose the study anew")
         _verify_one_reading(formula, rows)
+        for name in self.key_columns():
+            if rows[name].levels:  # Otherwise all values that are not listed would count as one.
+                rows[name].verify_listed()
         levels = {factor: len(level_indicators(factor, rows)) for factor in formula.inputs()}
-        largest = {factor: np.abs(values_of(factor, rows)).max() for factor in levels if not levels[factor]}
+        numbers = [factor for factor in levels if not levels[factor] and not factor.spline]
+        largest = {factor: np.abs(values_of(factor, rows)).max(initial=0) for factor in numbers}
         for term in formula.terms:
             largest_product = math.prod(largest.get(factor, 1.0) for factor in term)
             verify_size(term_name(term), np.array([largest_product]))
@@ -76,6 +154,89 @@ class FormulaStudy(Study):
             is_too_large = np.abs(values_of(offset, rows)) > MAX_OFFSET
             advice = "for an exposure, write offset(log(...))"
             verify_rows(is_too_large, f"the offset {offset} is beyond {MAX_OFFSET}", advice)
+
+
+class WeightedStudy(FormulaStudy):
+    """A study with a formula, whose rows may have weights, and belong to clusters."""
+
+    weights: Annotated[Name | None, Field(description="The column with each row's weight, which is above 0.")] = None
+    cluster: Annotated[
+        Name | None, Field(description="The column that says which of a member's rows belong together, for the errors.")
+    ] = None
+
+    def further_numbers(self) -> tuple[str, ...]:
+        """Return the column of the weights."""
+        return (self.weights,) if self.weights else ()
+
+    def key_columns(self) -> tuple[str, ...]:
+        """Return those of the formula, and that of the clusters."""
+        return (*super().key_columns(), self.cluster) if self.cluster else super().key_columns()
+
+    def expressions(self) -> tuple[str, ...]:
+        """Return those of the formula, the weights and the clusters."""
+        chosen = {"weights": self.weights, "cluster": self.cluster}
+        return (*super().expressions(), *(f"{key}({name})" for key, name in chosen.items() if name))
+
+    def check(self, rows: Rows) -> None:
+        """Check the formula and the weights."""
+        super().check(rows)
+        if self.weights:
+            verify_own_weights(rows[self.weights])
+
+    def checked_weights(self, member: StudyMember, rows: Rows) -> Sums[Weights | None]:
+        """Return the rows' weights, if the study has any. See `pooled_weights`."""
+        if not self.weights:
+            return None
+        return (yield from pooled_weights(member, rows[self.weights]))
+
+    def clusters_of(self, rows: Rows) -> Array | None:
+        """Return each row's cluster, numbered from 0, if the study has clusters."""
+        return np.unique(rows[self.cluster].values, return_inverse=True)[1] if self.cluster else None
+
+
+def verify_own_weights(column: Column) -> None:
+    """Check that all weights are above 0. A weight of 0 would be a filter that the rules on small cells do not see."""
+    advice = f'leave them out with --where "{column_text(column.name)} > 0"'
+    verify_rows(column.numbers() <= 0, f"the weight {column.name!r} is 0 or negative", advice)
+
+
+def pooled_weights(member: StudyMember, column: Column) -> Sums[Weights]:
+    """Return a column as weights. It has passed `verify_own_weights`.
+
+    Raises:
+        NoAnswer: the weights single out rows.
+    """
+    weights = column.numbers()
+    yield from rules.verify_weights(member, column.name, weights)
+    total, rows = yield from add_up("weights", weights.sum(), len(weights))
+    if round(float(rows)) == 0:
+        raise NoAnswer("no member has any rows; choose other rows")
+    mean = float(total) / round(float(rows))
+    return Weights(weights / mean, mean)
+
+
+def _separating_levels(changes: Mapping[str, float], design: Design) -> dict[Factor, list[str]]:
+    """Return the levels whose rows a step of Newton's method still moves; none if the step is not only about levels.
+
+    Such rows move by about 1 in each step. If they are the reference's, the intercept moves, and all other levels
+    move against it.
+    """
+    if not set(changes) <= {INTERCEPT, *(name for names in design.levels.values() for name in names)}:
+        return {}
+    intercept = changes.get(INTERCEPT)
+    resting_total = 0.0
+    levels = {}
+    for factor, names in design.levels.items():
+        effects = np.array([changes.get(name, 0.0) for name in names])
+        # Without an intercept, most levels are taken to rest, and of two the one that has events.
+        resting = (
+            np.sort(effects)[len(names) // 2] if intercept is None else effects[np.abs(effects + intercept).argmin()]
+        )
+        resting_total += resting
+        if moving := list(itertools.compress(names, np.abs(effects - resting) > 0.1)):
+            levels[factor] = moving
+    is_explained = intercept is None or abs(resting_total + intercept) < 0.1
+    return levels if is_explained else {}
 
 
 def _verify_one_reading(formula: Formula, rows: Rows) -> None:
@@ -91,6 +252,8 @@ def _verify_width(formula: Formula, levels: dict[Factor, int]) -> None:
     """Check the number of the model's columns, given how many levels each factor has; 0 for a number."""
 
     def width_of(factor: Factor) -> int:
+        if factor.spline:
+            return factor.spline.inner_knots + (factor.spline.degree if factor.function == "bs" else 1)
         if not levels[factor]:
             return 1
         if factor.function == "cut":

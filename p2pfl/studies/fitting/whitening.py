@@ -1,6 +1,7 @@
 """Centers and whitens a model's columns over all members' rows, so that their units cost a fit no digits."""
 
 import itertools
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -22,15 +23,24 @@ class Outcome(NamedTuple):
     values: Array
 
 
+class Weights(NamedTuple):
+    """A member's weights, float64 [rows], divided by their pooled `mean`."""
+
+    values: Array
+    mean: float
+
+
 class Whitened(NamedTuple):
     """A member's rows of a design. Over all members, the columns of `z` have mean 0 and covariance I.
 
     Attributes:
-        z: basis' (x - means), as [parameters, own rows].
+        z: basis' (x - centers), as [parameters, own rows].
         rows: the pooled number of rows.
         means: of the columns of x.
         basis: [columns, parameters]; leads from parameters to the coefficients of x.
         is_used: which columns of x vary, and do not follow from earlier ones.
+        centers: `means`, or this member's own.
+        outcome_mean: the pooled one.
     """
 
     z: Array
@@ -38,9 +48,13 @@ class Whitened(NamedTuple):
     means: Array
     basis: Array
     is_used: Array
+    centers: Array
+    outcome_mean: float
 
 
-def rows_and_means(member: StudyMember, names: Sequence[str], columns: Sequence[Array]) -> Sums[tuple[int, Array]]:
+def rows_and_means(
+    member: StudyMember, names: Sequence[str], columns: Sequence[Array], weights: Weights | None = None
+) -> Sums[tuple[int, Array]]:
     """Return the pooled number of rows, and the pooled mean of each column.
 
     Raises:
@@ -49,8 +63,10 @@ def rows_and_means(member: StudyMember, names: Sequence[str], columns: Sequence[
     own_rows = len(columns[0])
     yield from rules.verify_enough_rows(member, own_rows, len(columns))
     yield from rules.verify_many_differ(member, names, columns)
+    if weights:
+        yield from rules.verify_many_weigh(member, names, columns, weights.values)
     rows = int((yield from total_of("rows", own_rows, np.int64)))
-    totals = yield from total_of("means", [column.sum() for column in columns])
+    totals = yield from total_of("means", [column @ weights.values if weights else column.sum() for column in columns])
     means = totals / rows
     yield from rules.verify_both_sides(member, names, columns, means)
     return rows, means
@@ -61,20 +77,77 @@ def is_constant(gram: Array, means: Array) -> Array:
     return np.asarray(np.diag(gram) <= (ROUNDING * means) ** 2)
 
 
-def whitened(member: StudyMember, names: Sequence[str], x: Array, outcome: Outcome) -> Sums[Whitened]:
-    """Return the whitened form of x [columns, rows], which is overwritten. The outcome is only checked.
+def whitened(
+    member: StudyMember,
+    names: Sequence[str],
+    x: Array,
+    outcome: Outcome | None,
+    weights: Weights | None = None,
+    *,
+    within: bool = False,
+    is_idle: bool = False,
+) -> Sums[Whitened]:
+    """Return the whitened form of a design.
+
+    Args:
+        member: this member.
+        names: of the columns.
+        x: [columns, rows]. It is overwritten.
+        outcome: is only checked; None if the fit's sums need no rule on it.
+        weights: of the rows, in all means and covariances.
+        within: whether each member centers by its own means, because it has an intercept or a baseline of its own.
+        is_idle: with `within`, whether this member's rows drop out of the fit. They are then no cover for others.
 
     Raises:
         NoAnswer: a rule of disclosure refuses the columns or the outcome.
     """
-    rows, all_means = yield from rows_and_means(member, [*names, outcome.name], [*x, outcome.values])
-    means, outcome_mean = all_means[:-1], all_means[-1]
-    x -= means[:, None]
-    squares = (outcome.values - outcome_mean) ** 2
-    gram, variance = yield from add_up("gram", x @ x.T / rows, squares.sum() / rows)
-    yield from rules.verify_outcome(member, outcome.name, squares, rows, variance)
+    checked_names = [*names, outcome.name] if outcome else list(names)
+    checked = [*x, outcome.values] if outcome else list(x)
+    rows, all_means = yield from rows_and_means(member, checked_names, checked, weights)
+    if within:
+        all_centers = yield from _own_means(member, checked_names, checked, weights, is_idle=is_idle)
+    else:
+        all_centers = all_means
+    means, centers = all_means[: len(x)], all_centers[: len(x)]
 
-    is_left_out = is_constant(gram, means)
+    roots = np.sqrt(weights.values) if weights else np.ones(x.shape[1])
+    if is_idle:
+        roots[:] = 0
+    x -= centers[:, None]
+    x *= roots
+    squares = ((outcome.values - all_centers[-1]) * roots) ** 2 if outcome else np.zeros(0)
+    gram, variance = yield from add_up("gram", x @ x.T / rows, squares.sum() / rows)
+    if outcome:
+        yield from rules.verify_outcome(member, outcome.name, squares, rows, variance)
+
+    z, basis, is_used = yield from _white_columns(x, gram, is_constant(gram, means), rows)
+    yield from rules.verify_leverage(member, list(itertools.compress(names, is_used)), z, rows)
+    if weights and not is_idle:
+        z /= roots
+    return Whitened(z, rows, means, basis, is_used, centers, float(all_means[-1]) if outcome else math.nan)
+
+
+def _own_means(
+    member: StudyMember, names: Sequence[str], columns: Sequence[Array], weights: Weights | None, *, is_idle: bool
+) -> Sums[Array]:
+    """Return this member's mean of each column. That of a constant is exact, so that centering leaves no trace.
+
+    Raises:
+        NoAnswer: few rows would decide the sums of a column that is centered by them.
+    """
+    own_rows = 0 if is_idle else len(columns[0])
+    row_weights = weights.values[:own_rows] if weights else np.ones(own_rows)
+    yield from rules.verify_enough_rows(member, own_rows, len(columns))
+    is_heavy = row_weights >= rules.LEAST_WEIGHT
+    yield from rules.verify_many_differ_within(member, names, [column[:own_rows][is_heavy] for column in columns])
+    if not own_rows:
+        return np.zeros(len(columns))
+    shares = row_weights / row_weights.sum()
+    return np.array([column[0] + (column - column[0]) @ shares for column in columns])
+
+
+def _white_columns(x: Array, gram: Array, is_left_out: Array, rows: int) -> Sums[tuple[Array, Array, Array]]:
+    """Return z, the basis and the used columns of `Whitened`, given centered columns and their pooled covariance."""
     while True:
         basis, is_used = whitening_basis(np.where(is_left_out[:, None] | is_left_out, 0.0, gram))
         z = basis.T @ x
@@ -83,7 +156,5 @@ def whitened(member: StudyMember, names: Sequence[str], x: Array, outcome: Outco
         variances = yield from total_of("variances", np.einsum("ij,ij->i", z, z) / rows)
         is_trace = variances < LEAST_WHITE_VARIANCE
         if not is_trace.any():
-            break
+            return z, basis, is_used
         is_left_out[np.flatnonzero(is_used)[is_trace.argmax()]] = True
-    yield from rules.verify_leverage(member, list(itertools.compress(names, is_used)), z, rows)
-    return Whitened(z, rows, means, basis, is_used)

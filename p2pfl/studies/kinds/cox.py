@@ -15,8 +15,7 @@ from p2pfl.studies.algebra import times
 from p2pfl.studies.answer import Answer, Table, table_of_figures
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.fitting import rules
-from p2pfl.studies.fitting.coefficients import Coefficients, standard_errors
-from p2pfl.studies.fitting.design import design_of
+from p2pfl.studies.fitting.coefficients import Coefficients, covariance_of
 from p2pfl.studies.fitting.newton import Maximum, maximum_of
 from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.fitting.whitening import Outcome, whitened
@@ -59,7 +58,7 @@ class Cox(FormulaStudy):
         """Return the hazard ratios, and the likelihood ratio test of the whole model."""
         formula = self.parsed()
         time, status = self._time_and_status(rows)
-        design = yield from design_of(member, formula, rows, merge_rare=self.merge_rare)
+        design = yield from self.design(member, rows)
         names = list(design.columns)
         event = status.labels(self.positive)
         columns = yield from whitened(member, names, design.x, Outcome(status.name, event))
@@ -75,10 +74,11 @@ class Cox(FormulaStudy):
         stratum = Stratum(time.numbers(), event, columns.z, offset, self.ties)
         maximum = yield from maximum_of(member, partial(_pooled_likelihood, stratum, events), names, columns.basis)
         estimates = times(columns.basis, maximum.parameters)
-        errors = standard_errors(columns.basis, maximum.covariance)
-        coefficients = Coefficients(names, columns.is_used, estimates, errors, ratio="hazard ratio")
-        tables = [coefficients.table(), _fit_table(maximum, columns.rows, events)]
-        notes = [*coefficients.notes(), *design.notes]
+        covariance = covariance_of(columns.basis, maximum.covariance)
+        coefficients = Coefficients(names, columns.is_used, estimates, covariance, ratio="hazard ratio")
+        answer = coefficients.answer(design.terms, self.contrasts, design.references)
+        tables = [answer.tables[0], _fit_table(maximum, columns.rows, events), *answer.tables[1:]]
+        notes = [*answer.notes, *design.notes]
         notes.append(f"The event is {status.name} = {status.event(self.positive)}. Each member is a stratum.")
         return Answer(tables, notes, [coefficients.plot()])
 

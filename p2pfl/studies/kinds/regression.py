@@ -1,28 +1,32 @@
 """The study "regression": its terms, its checks and its model's file. `fitting/glm.py` computes the fit."""
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Literal
 
+import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.studies.answer import MODEL_FILE, Answer
+from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
 from p2pfl.studies.fitting import rules
-from p2pfl.studies.fitting.design import Design, design_of, part_of, values_of
+from p2pfl.studies.fitting.design import Design, part_of, values_of
 from p2pfl.studies.fitting.families import FAMILIES
-from p2pfl.studies.fitting.glm import GlmFit, fit_glm
-from p2pfl.studies.fitting.terms import FormulaStudy
+from p2pfl.studies.fitting.glm import GlmFit, GlmOptions, fit_glm
+from p2pfl.studies.fitting.newton import Separation
+from p2pfl.studies.fitting.terms import WeightedStudy
 from p2pfl.studies.fitting.whitening import Outcome
+from p2pfl.studies.formula import reads_as_in_0_2
 from p2pfl.studies.rows import Rows, verify_rows, verify_size
 from p2pfl.studies.study import Needs
 from p2pfl.studies.sums import total_of
 
 
-class Regression(FormulaStudy):
+class Regression(WeightedStudy):
     """Fit a linear, logistic, Poisson or gamma regression."""
 
     kind = "regression"
@@ -32,6 +36,9 @@ class Regression(FormulaStudy):
         Literal["linear", "logistic", "poisson", "gamma"], Field(description="Poisson and gamma have the log link.")
     ] = "linear"
     robust: Annotated[bool, Field(description="Give sandwich errors (HC0).")] = False
+    member_intercepts: Annotated[
+        bool | None, Field(description="Give each member an intercept of its own, which stays with it.")
+    ] = None
 
     def needs(self) -> Needs:
         """Return the formula's columns. The outcome of a logistic regression is a category."""
@@ -63,27 +70,73 @@ class Regression(FormulaStudy):
         if self.parsed().offset:
             verify_size(f"{name} without its offset", FAMILIES[self.family].net_outcome(y, self.offset_of(rows)))
 
-    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
-        """Return that members with release 0.2 may take part."""
-        return True
+    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
+        """Return whether this is a linear or logistic model that release 0.2 reads and fits in the same way."""
+        formula = self.parsed()
+        has_new_terms = any((self.merge_rare, self.weights, self.cluster, self.member_intercepts, self.contrasts))
+        # The others need further sums for the null model and the likelihood.
+        has_same_fit = self.family == "linear" or (self.family == "logistic" and not formula.offset)
+        # If an approver adds a second value, that release may sort the two in another way.
+        has_single_value = any(len(columns[factor.column].values or ()) == 1 for factor in formula.inputs())
+        return has_same_fit and reads_as_in_0_2(self.formula) and not (has_new_terms or has_single_value)
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
-        """Return the coefficients, the figures of the fit, and the model."""
+        """Return the coefficients with their tests, the figures of the fit, and the model."""
         formula = self.parsed()
         family = FAMILIES[self.family]
         outcome = self._outcome(rows)
         offset = self.offset_of(rows)
-        design = yield from design_of(member, formula, rows, merge_rare=self.merge_rare)
+        design = yield from self.design(member, rows)
+        weights = yield from self.checked_weights(member, rows)
         if formula.offset:
-            yield from rules.verify_offset(member, str(formula.offset), offset, family.first_log_weights(offset))
+            log_weights = family.first_log_weights(offset) + (np.log(weights.values) if weights else 0)
+            yield from rules.verify_offset(member, str(formula.offset), offset, log_weights)
             # The fit checks only the net outcome, in which an offset can cover up that few rows differ.
             yield from rules.verify_many_differ(member, [outcome.name], [outcome.values])
-        fit = yield from fit_glm(member, list(design.columns), design.x, outcome, offset, family, robust=self.robust)
-        model = yield from self._model(rows, design, fit, offset)
-        notes = [*fit.answer.notes, *design.notes]
-        if model.about.classes:
-            notes.append(f"The model predicts {model.about.target.column} = {model.about.classes[1]}.")
-        return replace(fit.answer, notes=notes, models={MODEL_FILE: model.to_json()})
+        options = GlmOptions(
+            robust=self.robust,
+            weights=weights,
+            clusters=self.clusters_of(rows),
+            member_intercepts=bool(self.member_intercepts),
+            has_offset=bool(formula.offset),
+        )
+        try:
+            fit = yield from fit_glm(member, list(design.columns), design.x, outcome, offset, family, options)
+        except Separation as separation:
+            raise self.advised(separation, design) from None
+
+        answer = fit.with_figures(fit.coefficients.answer(design.terms, self.contrasts, design.references))
+        notes = [*answer.notes, *self._error_notes(), *design.notes]
+        if self.family == "logistic":
+            notes.append(f"The model predicts {outcome.name} = {rows[outcome.name].event(self.positive)}.")
+        notes += self._member_notes(member, fit)
+        tables = list(answer.tables)
+        if self.member_intercepts:
+            own = [[member.name, fit.intercept]]
+            tables.append(Table("intercept", "Own intercept", ["member", "estimate"], own, is_own=True))
+        terms = yield from self._model_terms(design, fit, offset)
+        models = {} if math.isnan(fit.intercept) else {MODEL_FILE: self._model(rows, design, fit, terms).to_json()}
+        return replace(answer, tables=tables, notes=notes, models=models)
+
+    def _error_notes(self) -> list[str]:
+        if self.cluster:
+            return [f"The errors are robust for clusters of {self.cluster}, within each member."]
+        if self.robust:
+            return ["The errors are robust (HC0)."]
+        if self.weights:
+            meaning = "precisions" if FAMILIES[self.family].has_dispersion else "numbers of rows"
+            return [f"The errors take the weights as {meaning}. For sampling or propensity weights, add --robust."]
+        return []
+
+    def _member_notes(self, member: StudyMember, fit: GlmFit) -> list[str]:
+        if not self.member_intercepts:
+            advice = "If members differ in the outcome and in the inputs, that misleads; add --member-intercepts."
+            return [f"All members share one intercept. {advice}"] if member.members > 1 else []
+        if math.isnan(fit.intercept):
+            return [
+                f"Each member has its own intercept. {member.name} gets none, and no model: its outcome never varies."
+            ]
+        return [f"Each member has its own intercept. The model's file has that of {member.name}, and predicts for it."]
 
     def _outcome(self, rows: Rows) -> Outcome:
         (factor,) = self.parsed().outcome
@@ -91,8 +144,8 @@ class Regression(FormulaStudy):
             return Outcome(str(factor), rows[factor.column].labels(self.positive))
         return Outcome(str(factor), values_of(factor, rows))
 
-    def _model(self, rows: Rows, design: Design, fit: GlmFit, offset: Array) -> Sums[Fitted]:
-        """Return the fit as a model that can be stored, and that predicts new rows."""
+    def _model_terms(self, design: Design, fit: GlmFit, offset: Array) -> Sums[list[Term]]:
+        """Return a term of the model's file for each column, and for the offset."""
         formula = self.parsed()
         terms = [
             Term(name=name, coefficient=float(fit.slopes[at]), mean=float(fit.means[at]), parts=parts)
@@ -102,6 +155,11 @@ class Regression(FormulaStudy):
             total = yield from total_of("offset", offset.sum())
             mean = float(total / fit.rows)
             terms.append(Term(name="offset", coefficient=1.0, mean=mean, parts=(part_of(formula.offset),)))
+        return terms
+
+    def _model(self, rows: Rows, design: Design, fit: GlmFit, terms: Sequence[Term]) -> Fitted:
+        """Return the fit as a model that can be stored, and that predicts new rows."""
+        formula = self.parsed()
         link = FAMILIES[self.family].link
         body = Additive(link=link, intercept=fit.intercept, terms=tuple(terms), unknown=design.unknown)
 
