@@ -309,7 +309,9 @@ def _errors(
     elif options.member_intercepts:
         z = centered(z, weights * by_row.weight)
 
-    covariance, clusters = yield from sandwich(member, z * (weights * by_row.score), bread, options.clusters)
+    scores = z * (weights * by_row.score)
+    is_plain = options.weights is None and options.clusters is None
+    covariance, clusters = yield from sandwich(member, scores, bread, options.clusters, is_plain=is_plain)
     if clusters:  # The factors for small samples are the defaults of `vcovCL`, for `glm` and for `lm`.
         covariance *= clusters / (clusters - 1)
         if family is LINEAR:

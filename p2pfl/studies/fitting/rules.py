@@ -128,6 +128,21 @@ def checked_cluster_count(member: StudyMember, sizes: Array, parameters: int) ->
     return clusters
 
 
+def verify_scores(member: StudyMember, scores: Array) -> Sums[None]:
+    """Refuse robust errors that one row or cluster decides. Weights enter them squared, so one may do that only here.
+
+    Args:
+        member: this member.
+        scores: of its rows or clusters, [parameters, rows or clusters].
+    """
+    if member.min_rows == 1:
+        return
+    squares = np.einsum("ij,ij->j", scores, scores)
+    total = yield from total_of("scores", squares.sum())
+    if (yield from any_member_has(member, squares > MAX_LEVERAGE * total)):
+        raise NoAnswer("a single row or cluster decides the robust errors; leave the heaviest rows out by --where")
+
+
 def verify_outcome(member: StudyMember, name: str, squares: Array, rows: int, variance: Array) -> Sums[None]:
     """Refuse an outcome in which one row has most of the variance. The first gradient would be that row's columns.
 

@@ -212,7 +212,7 @@ def pooled_weights(member: StudyMember, column: Column) -> Sums[Weights]:
     if round(float(rows)) == 0:
         raise NoAnswer("no member has any rows; choose other rows")
     mean = float(total) / round(float(rows))
-    return Weights(weights / mean, mean)
+    return Weights((weights / mean).clip(1e-200), mean)  # Whitening divides by their roots.
 
 
 def _separating_levels(changes: Mapping[str, float], design: Design) -> dict[Factor, list[str]]:

@@ -134,7 +134,7 @@ class Regression(WeightedStudy):
             return [f"All members share one intercept. {advice}"] if member.members > 1 else []
         if math.isnan(fit.intercept):
             return [
-                f"Each member has its own intercept. {member.name} gets none, and no model: its outcome never varies."
+                f"Each member has its own intercept. {member.name} gets none, and no model: no outcome varies there."
             ]
         return [f"Each member has its own intercept. The model's file has that of {member.name}, and predicts for it."]
 
