@@ -19,7 +19,7 @@ COLUMNS = ["gaps", "job", "rate_marriage"]
 STUDIES = {
     "logistic": studies.Regression("any ~ gaps * rate_marriage + job + cut(educ, 12) + log(age)", family="logistic"),
     "poisson": studies.Regression(
-        "children ~ sqrt(gaps) + job + educ^2 + offset(log1p(yrs_married))", family="poisson"
+        "children ~ sqrt(gaps) + job + educ^2 + ns(gaps, 3) + offset(log1p(yrs_married))", family="poisson"
     ),
     "scorecard": studies.Scorecard(target="any", columns=COLUMNS),
     "trees": studies.Trees(target="any", columns=COLUMNS, trees=5, rate=0.5),
