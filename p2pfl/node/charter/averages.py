@@ -27,30 +27,42 @@ class Averages:
                 member's last average under the earlier charter, `AVERAGE_FILE` for the result.
             peer: who asks. Attack: somebody who only has an invitation asks for the trained model.
         """
-        run, path = self._home.run_path, None
         if peer not in self._charter.roster():
             return None
-        if name == AVERAGE_FILE and (run / FINISHED_FILE).exists():
-            path = run / AVERAGE_FILE if peer in neighbors(self._charter, self._home.config.name) else None
-        elif name == START_FILE:
-            path = run / OFFERED_FILE if peer in self._heirs else None
-        elif name == PROOF_FILE:
-            runs = [each for each in earlier_runs(self._home) if owner_of(each) == self._charter.continues]
-            path = runs[0] / PROOF_FILE if runs else None
+        path = self._path_for(name, peer)
         return path if path is not None and path.exists() else None
+
+    def _path_for(self, name: str, peer: PeerId) -> Path | None:
+        run = self._home.run_path
+        if name == AVERAGE_FILE and (run / FINISHED_FILE).exists():
+            return run / AVERAGE_FILE if peer in neighbors(self._charter, self._home.config.name) else None
+        if name == START_FILE:
+            return run / OFFERED_FILE if peer in self._heirs else None
+        if name == PROOF_FILE:
+            runs = [earlier for earlier in earlier_runs(self._home) if owner_of(earlier) == self._charter.continues]
+            return runs[0] / PROOF_FILE if runs else None
+        return None
 
     @cached_property
     def _heirs(self) -> set[PeerId]:
         """Who gets the average of the earlier charter. Its graph decides, or a change would give a member them all."""
-        name, present, runs = self._home.config.name, self._charter, earlier_runs(self._home)
+        name = self._home.config.name
+        present = self._charter
+        earlier = self._earlier_charter()
+        newcomers = neighbors(present, name) - {*earlier.roster()}
+        if earlier.averaging.topology != "groups" and present.averaging.topology == "groups":
+            # A newcomer is now everybody's neighbor. So only as many answer it as its median needs.
+            answering = kept_keys(present, earlier)[: needed_for_median(present)]
+            if name not in answering:
+                newcomers = set()
+        return neighbors(earlier, name) | newcomers
+
+    def _earlier_charter(self) -> Charter:
+        """Return the charter of this member's last training before the present one; without any, the present one."""
+        runs = earlier_runs(self._home)
         before = home_of_run(self._home, runs[-1]) if runs else None
-        earlier = present if before is None else load_any_charter(before.charter_path)
-        if not isinstance(earlier, Charter):
-            earlier = present
-        new = neighbors(present, name) - {*earlier.roster()}
-        if earlier.averaging.topology != "groups" == present.averaging.topology:
-            new = new if name in kept_keys(present, earlier)[: needed_for_median(present)] else set()
-        return neighbors(earlier, name) | new
+        earlier = None if before is None else load_any_charter(before.charter_path)
+        return earlier if isinstance(earlier, Charter) else self._charter
 
 
 def neighbors(charter: Charter, name: str) -> set[PeerId]:
@@ -59,8 +71,10 @@ def neighbors(charter: Charter, name: str) -> set[PeerId]:
     On a graph each member has an average of its own. Whoever had them all could solve for single updates.
     """
     own = charter.member(name)
-    if own is None or charter.averaging.topology == "groups":
-        return set() if own is None else {*charter.roster()} - {PeerId(own.peer_id)}
+    if own is None:
+        return set()
+    if charter.averaging.topology == "groups":
+        return {*charter.roster()} - {PeerId(own.peer_id)}
     from p2pfl.gossip.overlay.plan import Plan  # noqa: PLC0415 - a standing peer needs no networkx
 
     return {*Plan.for_peer(charter, PeerId(own.peer_id)).weights} - {PeerId(own.peer_id)}
@@ -69,7 +83,8 @@ def neighbors(charter: Charter, name: str) -> set[PeerId]:
 def needed_for_median(charter: Charter) -> int:
     """Return from how many averages a member without one takes the median.
 
-    In groups most of them are honest. A member of a ring has only two neighbors, so on a graph one of them is.
+    In groups, so many that most of them are honest. A member of a ring has only two neighbors, so on a graph it is
+    enough that one of them is honest.
     """
     colluders = max(1, charter.averaging.colluders)
     return 2 * colluders + 1 if charter.averaging.topology == "groups" else colluders + 1

@@ -91,20 +91,20 @@ def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_roun
             "a change keeps the name, the task, the initial model and [security]; for another task, run p2pfl propose"
         )
     verify_enough(draft)
-    found = None
+    same = None
     for change in drafts.open():
         is_own = drafts.name in change.proposers
         can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.desk.path)
         may_take = is_own or drafts.name in change.members  # only its own draft makes a member leave
         may_take = may_take and not is_too_late_to_move(home, change)
         if can_be_signed and may_take and _says_the_same(change, draft, drafts.present, any_rounds and is_own):
-            found = change
+            same = change
     for change in drafts.open():
-        if drafts.name in change.proposers and (found is None or found.id != change.id):
+        if drafts.name in change.proposers and (same is None or same.id != change.id):
             drafts.say(change, identity, "withdraw")
-    found = found or drafts.propose(draft, identity)
-    drafts.choose(found)
-    return found
+    same = same or drafts.propose(draft, identity)
+    drafts.choose(same)
+    return same
 
 
 def is_too_late_to_move(home: Home, change: Change) -> bool:
@@ -136,26 +136,32 @@ def with_settings(
     """
     changed = draft.model_dump() | dict(values)
     for change in changes:
-        key, found, text = change.partition("=")
-        *tables, last = key.split(".")
-        table: Any = changed
-        for name in tables:
-            if isinstance(table, dict) and name in ("privacy", "examples") and table.get(name, ...) is None:
-                table[name] = {"examples": None} if name == "privacy" else {}
-            table = table.get(name) if isinstance(table, dict) else None
-        if not found or not isinstance(table, dict):
-            example = "training.rounds=20" if isinstance(draft, Charter) else "security.suite=sm4; it has no task"
-            raise InvalidConfig(f"--set {change}: the charter has no such setting; write KEY=VALUE, e.g. {example}")
-        table[last] = _value(text) if text else None
-    is_named = any(change.startswith("training.patience") for change in changes)
-    if may_drop_patience and "training" in changed and not is_named and not can_stop(changed):
+        _set(changed, change, has_task=isinstance(draft, Charter))
+    names_patience = any(change.startswith("training.patience") for change in changes)
+    if may_drop_patience and "training" in changed and not names_patience and not can_stop(changed):
         changed["training"]["patience"] = None
     names_noise = any(change.startswith("privacy.examples.noise") for change in changes)
     if isinstance(draft, Charter) and has_least_noise(draft) and not names_noise:
         changed = with_least_noise(changed)
     result = validate(type(draft), changed, "draft")
-    is_chosen = any(change.startswith("averaging.combine_groups") for change in changes)
-    return result if is_chosen else result.grown(draft.size)
+    names_combine_groups = any(change.startswith("averaging.combine_groups") for change in changes)
+    return result if names_combine_groups else result.grown(draft.size)
+
+
+def _set(values: dict[str, Any], change: str, *, has_task: bool) -> None:
+    """Write a setting such as `training.rounds=20` into the tables of a charter."""
+    key, equals, text = change.partition("=")
+    *tables, last = key.split(".")
+    table: Any = values
+    for name in tables:
+        # A charter without noise has None for these two tables, and a setting in one creates it.
+        if isinstance(table, dict) and name in ("privacy", "examples") and name in table and table[name] is None:
+            table[name] = {"examples": None} if name == "privacy" else {}
+        table = table.get(name) if isinstance(table, dict) else None
+    if not equals or not isinstance(table, dict):
+        example = "training.rounds=20" if has_task else "security.suite=sm4; it has no task"
+        raise InvalidConfig(f"--set {change}: the charter has no such setting; write KEY=VALUE, e.g. {example}")
+    table[last] = _value(text) if text else None
 
 
 def _value(text: str) -> Any:
@@ -170,7 +176,7 @@ def verify_enough(draft: BaseCharter) -> None:
     """Check that those who are invited to a draft can average as it says. Otherwise none of them could sign it.
 
     Raises:
-        InvalidConfig: they cannot.
+        InvalidConfig: those who are invited are too few for the draft's averaging.
     """
     if isinstance(draft, Charter) and draft.averaging.topology == "groups":  # a graph is known when all have joined
         from p2pfl.gossip.group.feasibility import averaging_faults  # noqa: PLC0415 - a standing peer needs no networkx

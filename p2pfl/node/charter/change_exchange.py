@@ -71,29 +71,28 @@ class ChangeExchange:
         drafts = self._drafts()
         # Release 0.1 stops for any version that its members have signed, so it gets none that binds nobody.
         binding = [
-            one for one in drafts.all() if drafts.name in one.signed or has_majority(one.charter, drafts.present)
+            change
+            for change in drafts.all()
+            if drafts.name in change.signed or has_majority(change.charter, drafts.present)
         ]
         changes = [*drafts.open(), *(change for change in binding if change.state == "in force")]
         if peer not in drafts.present.roster():
             changes = [change for change in changes if peer in _let_in(change)]
         held = self._held.get(peer) if known != NOTHING else None
-        best = max(
-            changes,
-            key=lambda one: (
-                state_of(one.charter) == known,
-                one.id == held,
-                drafts.name in one.signed,
-                one.record.arrived,
-            ),
-            default=None,
-        )
+
+        def fit(change: Change) -> tuple[bool, bool, bool, int]:
+            """Prefer the draft in the peer's state, then the one that it sent, then a signed one, then the newest."""
+            is_same = state_of(change.charter) == known
+            return is_same, change.id == held, drafts.name in change.signed, change.record.arrived
+
+        best = max(changes, key=fit, default=None)
         return None if best is None else best.desk
 
     def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
         """Add the copy of a guest or of a peer of release 0.1 to its draft, and return the result.
 
         Raises:
-            InvalidConfig: it does not fit.
+            InvalidConfig: the copy does not fit the draft.
         """
         drafts = self._drafts()
         if sender in drafts.present.roster():
@@ -110,12 +109,11 @@ class ChangeExchange:
         if stream.peer not in self._drafts().present.roster():
             return
         allowance = self._allowances.setdefault(stream.peer, Allowance(RATE, BURST))
-        while (
-            question := await next_question(stream, allowance, ChangesRequest, ChangeRequest, ChangeCopy)
-        ) is not None:
+        while question := await next_question(stream, allowance, ChangesRequest, ChangeRequest, ChangeCopy):
             match question:
                 case ChangesRequest():
-                    await send(stream, ChangeList(tuple((key, _state(one)) for key, one in self._shown().items())))
+                    states = tuple((key, _state(change)) for key, change in self._shown().items())
+                    await send(stream, ChangeList(states))
                 case ChangeRequest(key):
                     change = self._shown().get(key)
                     await send(stream, ChangeCopy("", (), ()) if change is None else _copy(change))
@@ -129,9 +127,11 @@ class ChangeExchange:
         # Links break, and a member may answer slowly to hold up the visits to all others: the next look comes soon.
         with suppress(RemoteError, TransportError), trio.move_on_after(QUESTION_SECONDS):
             try:
-                stream, exchange = await transport.open_stream(peer, CHANGES), self._exchange_all
-            except Unreachable:
-                stream, exchange = await transport.open_stream(peer, PROTOCOL), self._exchange_one
+                stream = await transport.open_stream(peer, CHANGES)
+                exchange = self._exchange_all
+            except Unreachable:  # a peer of release 0.1
+                stream = await transport.open_stream(peer, PROTOCOL)
+                exchange = self._exchange_one
             try:
                 await exchange(stream)
             except InvalidConfig as error:
@@ -175,19 +175,22 @@ class ChangeExchange:
         """Return what is passed on: closed drafts too, for the word that closes them."""
         drafts = self._drafts()
         continued = drafts.present.hash().hex()
-        changes = [one for one in drafts.all() if one.state != "replaced" and one.charter.continues == continued]
+        changes = [
+            change for change in drafts.all() if change.state != "replaced" and change.charter.continues == continued
+        ]
         # Attack: a member pushes the others' drafts out of the list with closed ones of high numbers.
         changes.sort(key=lambda change: change.state in ("open", "in force"))
         return {bytes.fromhex(change.id): change for change in changes[-MAX_CHANGES:]}
 
 
 def _let_in(change: Change) -> set[PeerId]:
+    """Return who may connect for a draft: its members, and whoever has its invitation."""
     invitation = change.desk.invitation
     return {*change.charter.roster(), *(() if invitation is None else seats(invitation.secret))}
 
 
 def _state(change: Change) -> bytes:
-    said = [[stance.member, stance.verb] for stance in change.record.stances]
+    said = [[response.member, response.verb] for response in change.record.stances]
     return hashlib.sha256(canonical([state_of(change.charter), said])).digest()
 
 

@@ -80,7 +80,8 @@ async def ask_inviter(
         InvalidConfig: `use` raised it.
         TransportError: the member did not answer in time.
     """
-    until, told = trio.current_time() + wait, False
+    until = trio.current_time() + wait
+    has_told = False
     while True:
         try:
             return await _ask_once(invitation, use)
@@ -90,8 +91,8 @@ async def ask_inviter(
                     f"{invitation.federation}: the member who invites does not answer: {error}; ask it to run "
                     "p2pfl invite, and run this command again"
                 ) from error
-            if not told:
-                told = True
+            if not has_told:
+                has_told = True
                 tell(f"waiting for the member who invites: {error}")
         await trio.sleep(RETRY * (0.5 + random.random()))  # noqa: S311 - so that two do not meet again and again
 
@@ -121,7 +122,8 @@ async def attend(
         InvalidConfig: the draft or the key cannot be read, or an address cannot be bound.
         TransportError: the network cannot be used at all.
     """
-    until, identity = trio.current_time() + wait, None
+    until = trio.current_time() + wait
+    identity = None
     told: Sequence[str] = ()
     while True:
         if not has_peer(home):
@@ -160,7 +162,8 @@ async def visit_members(home: Home, identity: Identity, tell: Tell) -> list[str]
         TransportError: the network cannot be used at all.
     """
     drafts = Drafts(home)
-    transport, changes = transport_under(home, drafts.present, identity), ChangeExchange(lambda: drafts, tell)
+    transport = transport_under(home, drafts.present, identity)
+    changes = ChangeExchange(lambda: drafts, tell)
 
     async def visit(member: Member) -> None:
         with suppress(RemoteError, TransportError):  # it does not run
@@ -178,7 +181,8 @@ async def _ask_under(
     home: Home, charter: BaseCharter, identity: Identity, peers: Collection[PeerId], known: bytes
 ) -> dict[PeerId, str]:
     """Return what those of `peers` that run under a charter answer to `fetch_draft`, as far as it is not empty."""
-    transport, found = transport_under(home, charter, identity), dict[PeerId, str]()
+    transport = transport_under(home, charter, identity)
+    copies: dict[PeerId, str] = {}
 
     async def ask(member: Member) -> None:
         with suppress(RemoteError, TransportError):  # it does not run
@@ -186,7 +190,7 @@ async def _ask_under(
             stream = await transport.open_stream(PeerId(member.peer_id), PROTOCOL)
             try:
                 if text := await fetch_draft(stream, known):
-                    found[stream.peer] = text
+                    copies[stream.peer] = text
             finally:
                 await stream.reset()
 
@@ -194,7 +198,7 @@ async def _ask_under(
         for member in charter.members:
             if member.peer_id != identity.peer_id and member.peer_id in peers:
                 nursery.start_soon(ask, member)
-    return found
+    return copies
 
 
 class MissedSignatures:
@@ -204,7 +208,9 @@ class MissedSignatures:
     """
 
     def __init__(self, home: Home, identity: Identity) -> None:
-        self._home, self._identity, self._due = home, identity, -math.inf
+        self._home = home
+        self._identity = identity
+        self._due = -math.inf
 
     async def fetch(self, desk: DraftStore, peers: Collection[PeerId]) -> bool:
         """Ask these members, if this one has signed and others have not; at most once in `ASK_AGAIN` seconds.
@@ -221,15 +227,15 @@ class MissedSignatures:
         draft = desk.read()
         if self._home.config.name not in draft.signatures or not awaits_signatures(draft):
             return False
-        is_found = False
+        is_complete = False
         for peer, text in (await _ask_under(self._home, draft, self._identity, peers, draft.hash())).items():
             with suppress(InvalidConfig):  # another member may have a good copy
                 theirs = parse_any_charter(text, f"the copy of {peer}")
                 if theirs.hash() == draft.hash() and not awaits_signatures(theirs):
                     await trio.to_thread.run_sync(desk.take, theirs, peer)
-                    is_found = True
+                    is_complete = True
         self._due = trio.current_time() + ASK_AGAIN
-        return is_found
+        return is_complete
 
 
 class Meeting:
@@ -251,13 +257,21 @@ class Meeting:
         awaited: Callable[[BaseCharter], Sequence[str]],
         tell: Tell,
     ) -> None:
-        self._home, self._me, self._awaited, self._tell = home, identity.peer_id, awaited, tell
+        self._home = home
+        self._me = identity.peer_id
+        self._awaited = awaited
+        self._tell = tell
         self._desk = desk = DraftStore(desk.path, home.config.name)
-        draft, self._invitation = desk.read(), desk.invitation
+        draft = desk.read()
+        self._invitation = desk.invitation
         # The others' peers run under the charter that the draft continues. Who got a first draft by hand has no
         # invitation; then the draft itself shows that the members belong together.
-        channel = draft.hash() if self._invitation is None else self._invitation.channel
-        channel = channel if draft.continues is None else bytes.fromhex(draft.continues)
+        if draft.continues is not None:
+            channel = bytes.fromhex(draft.continues)
+        elif self._invitation is not None:
+            channel = self._invitation.channel
+        else:
+            channel = draft.hash()
         own_channel = draft.continues is None or draft.security.channel == "suite"
         self._roster: set[PeerId] = set()
         self._transport = Libp2pTransport(
@@ -268,14 +282,16 @@ class Meeting:
             relays=relay_ids(draft.relays or ()),
             site=Site.of(home.config, home.path),
         )
-        self._changes, self._present = None, dict[PeerId, Member]()
+        self._changes: ChangeExchange | None = None
+        self._present: dict[PeerId, Member] = {}
         if draft.continues is not None and home.charter_path.exists():
             drafts = Drafts(home)
             if continues(draft, drafts.present) and self._me in drafts.present.roster():
                 self._changes = ChangeExchange(lambda: drafts, lambda line: self._news(line, line))
                 self._present = {PeerId(member.peer_id): member for member in drafts.present.members}
         self._server = DraftServer(self._changes or desk)
-        self._signatures, self._own_channel = MissedSignatures(home, identity), own_channel
+        self._signatures = MissedSignatures(home, identity)
+        self._own_channel = own_channel
         self._told: dict[str, str] = {}
 
     async def hold(self, wait: float) -> BaseCharter:
@@ -306,9 +322,10 @@ class Meeting:
     async def refresh(self) -> None:
         """Fetch the copy of the member who invites, if it is there, without listening."""
         if self._invitation is not None and not self._is_inviter():
-            self._others(self._desk.read())
+            self._others(self._desk.read())  # lets the transport connect to them
             async with self._transport.run((), ignore_lane, ignore_refusal):
-                peer, before = PeerId(self._invitation.peer), self._desk.read()
+                peer = PeerId(self._invitation.peer)
+                before = self._desk.read()
                 await self._visit(peer, "the member who invites", self._invitation.addresses)
                 if self._desk.read() != before:  # a second visit tells it that this member has its copy
                     await self._visit(peer, "the member who invites", self._invitation.addresses)
@@ -395,6 +412,7 @@ class Meeting:
             self._news(name, f"{name}: {error}")
 
     def _news(self, about: str, line: str) -> None:
+        """Tell a line, unless it was the last one about this subject."""
         if self._told.get(about) != line:
             self._told[about] = line
             self._tell(line)

@@ -65,7 +65,7 @@ class DraftStore:
         """Read the draft.
 
         Raises:
-            InvalidConfig: it is missing or wrong.
+            InvalidConfig: the draft's file is missing or wrong.
         """
         return load_any_charter(self.path)
 
@@ -80,8 +80,10 @@ class DraftStore:
             InvalidConfig: the copy does not fit this draft.
         """
         with self.changing():
-            own, invitation = self.read(), self.invitation
-            mine, freed = own, self.freed
+            own = self.read()
+            invitation = self.invitation
+            freed = self.freed
+            mine = own
             if invitation is not None and sender == invitation.peer and own.continues is None:
                 # All join through the member who invites. So an entry that it lacks is one whose name it has freed.
                 gone = {member.peer_id for member in own.members if member.name != self.owner} - {*theirs.roster()}
@@ -134,7 +136,7 @@ class DraftStore:
         return {name: path for name in names if (path := self.path.parent / name).is_file()}
 
     def lacking(self) -> dict[str, str]:
-        """Return those of them that are not here, with their SHA-256."""
+        """Return the files that the draft names and that are not here, with their SHA-256."""
         named = files_of(self.read()).items()
         return {
             name: digest for name, digest in named if is_plain_name(name) and not (self.path.parent / name).exists()
@@ -146,12 +148,13 @@ class DraftStore:
         return self
 
     def file_for(self, name: str, peer: PeerId) -> Path | None:
-        """Return one of these files, if `peer` may have it.
+        """Return a file that the draft names, if `peer` may have it.
 
         The initial model of `p2pfl charter next` is a trained one. The invitation is not enough for it: this member
         must have signed the draft, with the key that asks.
         """
-        path, draft = self.files().get(name), self.read()
+        path = self.files().get(name)
+        draft = self.read()
         if path is not None and "rounds" in metadata_in(path):
             return path if self._has_signed(draft) and peer in draft.roster() else None
         return path
@@ -214,7 +217,7 @@ class Record(BaseModel):
         kept: see `draft_id`.
         source: the member from which the first copy came; empty if that is not known.
         arrived: when, in nanoseconds by this member's clock.
-        stances: all verified.
+        stances: what members have said about it. All their signatures are verified.
     """
 
     kept: tuple[str, ...]
@@ -245,11 +248,11 @@ class Change:
 
     def who(self, verb: Verb) -> tuple[str, ...]:
         """Return the members who have proposed, withdrawn or refused it."""
-        return tuple(sorted(stance.member for stance in self.record.stances if stance.verb == verb))
+        return tuple(sorted(response.member for response in self.record.stances if response.verb == verb))
 
     @property
     def proposers(self) -> tuple[str, ...]:
-        """Who proposed it: several if they had the same wish, nobody if it began at a peer of release 0.1."""
+        """Who proposed it: several if they drafted the same, nobody if it began at a peer of release 0.1."""
         return self.who("propose")
 
     @property
@@ -280,7 +283,8 @@ class Drafts:
     """
 
     def __init__(self, home: Home, present: BaseCharter | None = None) -> None:
-        self._home, self.name = home, home.config.name
+        self._home = home
+        self.name = home.config.name
         self.present = present or load_any_charter(home.charter_path)
 
     def all(self) -> list[Change]:
@@ -290,12 +294,13 @@ class Drafts:
             number = re.fullmatch(r"charter-(\d+)(-\w+)?", path.parent.name)
             if number and int(number[1]) > self.present.version:
                 paths.add(path)
-        found = sorted(filter(None, map(self._read, paths)), key=lambda one: (one.charter.version, one.record.arrived))
-        newest = {owner: change.id for change in found for owner in change.owners}
-        return [
-            replace(change, state="replaced") if change.state == "open" and change.id not in newest.values() else change
-            for change in found
-        ]
+        changes = [change for change in map(self._read, paths) if change is not None]
+        changes.sort(key=lambda change: (change.charter.version, change.record.arrived))
+        newest = {owner: change.id for change in changes for owner in change.owners}
+        for place, change in enumerate(changes):
+            if change.state == "open" and change.id not in newest.values():
+                changes[place] = replace(change, state="replaced")
+        return changes
 
     def open(self) -> list[Change]:
         """Return the drafts that wait for signatures."""
@@ -303,8 +308,8 @@ class Drafts:
 
     def find(self, prefix: str) -> Change | None:
         """Return the one draft whose id begins so; None if there is none, or several."""
-        found = [change for change in self.all() if prefix and change.id.startswith(prefix.lower())]
-        return found[0] if len(found) == 1 else None
+        changes = [change for change in self.all() if prefix and change.id.startswith(prefix.lower())]
+        return changes[0] if len(changes) == 1 else None
 
     def take(
         self,
@@ -357,9 +362,9 @@ class Drafts:
         """Sign and keep what this member says about a draft; return the draft as it stands then."""
         if len(reason) > LONGEST_REASON:
             raise InvalidConfig(f"the reason has {len(reason)} characters; write at most {LONGEST_REASON}")
-        stance = take_stance(identity, self.name, bytes.fromhex(change.id), verb, reason)
+        response = take_stance(identity, self.name, bytes.fromhex(change.id), verb, reason)
         with locked(self._home.path):
-            change = self._add(change.desk, (self.find(change.id) or change).record, [stance])
+            change = self._add(change.desk, (self.find(change.id) or change).record, [response])
         if verb != "propose":
             change.desk.path.with_name(LEAVING_FILE).unlink(missing_ok=True)
         return change
@@ -397,7 +402,8 @@ class Drafts:
         is_current = continues(draft, self.present)
         if not is_current and not (draft.continues and draft.version > self.present.version and self.name in signed):
             return None
-        needed, withdrawn = {self.name, *record.kept}, {*change.who("withdraw")} & {*change.proposers}
+        needed = {self.name, *record.kept}  # without one of these members, the draft cannot come into force
+        withdrawn = {*change.who("withdraw")} & {*change.proposers}
         if is_complete:
             return replace(change, state="in force")
         if not is_current:
@@ -421,10 +427,13 @@ class Drafts:
         return DraftStore(folder / CHARTER_FILE, self.name)
 
     def _add(self, desk: DraftStore, record: Record, stances: Iterable[DraftResponse]) -> Change:
-        digest, said = draft_id(desk.read(), record.kept), {stance[:2]: stance for stance in record.stances}
-        for stance in stances:
-            if stance[:2] not in said and is_signed(stance, digest, self.present):
-                said[stance[:2]] = stance
+        """Add to a draft's record the responses that are new and validly signed; return the draft."""
+        digest = draft_id(desk.read(), record.kept)
+        said = {(response.member, response.verb): response for response in record.stances}
+        for response in stances:
+            key = response.member, response.verb
+            if key not in said and is_signed(response, digest, self.present):
+                said[key] = response
         if len(said) > len(record.stances):
             record = record.model_copy(update={"stances": tuple(sorted(said.values()))})
             write_atomic(desk.path.with_name(RECORD_FILE), record.model_dump_json().encode())
@@ -435,7 +444,8 @@ class Drafts:
 
     def _prune(self, spared: Change) -> None:
         """Delete old drafts, or one member could fill the disk. What this member has signed or chosen stays."""
-        counts, chosen = dict[str, int](), self._home.path / self._home.config.next
+        counts: dict[str, int] = {}
+        chosen = self._home.path / self._home.config.next
         for change in reversed(self.all()):
             counts |= {owner: counts.get(owner, 0) + 1 for owner in change.owners}
             is_own = self.name in change.signed & {*change.record.kept} or change.desk.path == chosen

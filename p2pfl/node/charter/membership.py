@@ -48,7 +48,7 @@ def verify_is_draft(home: Home, path: Path) -> None:
     """Check that a charter's file may change: the one under which a member's peer has run must stay as it is.
 
     Raises:
-        InvalidConfig: a peer has run under it.
+        InvalidConfig: a peer has run under that charter.
     """
     if path.resolve() == home.charter_path.resolve() and has_run(home):
         raise InvalidConfig(
@@ -75,7 +75,8 @@ def reveal_salt(home: Home, charter: BaseCharter) -> None:
         InvalidConfig: the member has revealed its salt for this version under other commitments; or the record cannot
             be read or written.
     """
-    known, version = revealed(home), charter.version
+    known = revealed(home)
+    version = charter.version
     digest = drawn_from(charter)
     before = known.get((charter.name, version))
     if before is None:
@@ -108,7 +109,8 @@ def next_version(charter: Charter, without: Collection[str] = (), rounds: int | 
     values["members"] = [member for member in values["members"] if member["name"] not in without]
     if charter.invited is not None:
         values["invited"] = [name for name in charter.invited if name not in without]
-    values["training"] |= {} if rounds is None else {"rounds": rounds}
+    if rounds is not None:
+        values["training"]["rounds"] = rounds
     values |= {"version": charter.version + 1, "continues": None, "signatures": {}, "salts": {}}
     return validate(Charter, values, "draft")
 
@@ -117,7 +119,7 @@ def own_membership(home: Home, charter: BaseCharter, identity: Identity) -> Memb
     """Return this peer's entry in the charter.
 
     Raises:
-        InvalidConfig: there is none, or it has another key.
+        InvalidConfig: the charter has no member of this name, or has it with another key.
     """
     member = charter.member(home.config.name)
     if member is None:

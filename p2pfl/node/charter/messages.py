@@ -24,7 +24,8 @@ MAX_FILE = 4 << 30
 """Largest file that is passed on, in bytes: a model of a billion parameters."""
 MAX_CHANGES = 256
 """Most drafts that members pass on."""
-LONGEST_NAME, LONGEST_REASON = 255, 500
+LONGEST_NAME = 255
+LONGEST_REASON = 500
 
 
 @dataclass(frozen=True)
@@ -105,9 +106,9 @@ class StartAnswer:
     def valid(self) -> bool:
         """Return whether it names a model by its rounds and its hash, or none."""
         rounds = self.start.rounds
-        return -1 <= rounds <= MAX_ROUND and bool(
-            re.fullmatch("[0-9a-f]{64}" if rounds >= 0 else "", self.start.sha256)
-        )
+        if rounds == -1:
+            return not self.start.sha256
+        return 0 <= rounds <= MAX_ROUND and re.fullmatch("[0-9a-f]{64}", self.start.sha256) is not None
 
 
 # Between members of a charter in force; see `p2pfl.node.charter.change_exchange`.

@@ -126,9 +126,14 @@ def _training(terms: Mapping[str, Any], table: TableTerms | None) -> dict[str, A
 
 
 def redraw_model(
-    path: Path, charter: Charter, seed: int = 0, data: Mapping[str, Any] | None = None, *, start: Path | None = None,
+    path: Path,
+    charter: Charter,
+    seed: int = 0,
+    data: Mapping[str, Any] | None = None,
+    *,
+    start: Path | None = None,
     tell: Callable[[str], None] = lambda _: None,
-) -> Charter:  # fmt: skip
+) -> Charter:
     """Create the initial model again, after the task changed; return the draft with its hash.
 
     A change voids all signatures. A model from a checkpoint keeps its weights, unless a checkpoint is at hand.
@@ -209,9 +214,15 @@ def change_epsilon(
 
 
 def _with_model(
-    folder: Path, draft: Charter, loaded: LoadedTask, seed: int, data: Mapping[str, Any] | None,
-    tell: Callable[[str], None], *, names_seed: bool = False,
-) -> Charter:  # fmt: skip
+    folder: Path,
+    draft: Charter,
+    loaded: LoadedTask,
+    seed: int,
+    data: Mapping[str, Any] | None,
+    tell: Callable[[str], None],
+    *,
+    names_seed: bool = False,
+) -> Charter:
     """Write an initial model into `folder`; return the draft with its size, hash and seed."""
     model = untrained(loaded.task, seed, tell)
     is_drawn = draft.task.source in BUILT_IN and not isinstance(loaded.task, Script) and start_of(loaded.task) is None

@@ -56,11 +56,17 @@ class NextCharterWatcher:
         stop: Callable[[], None],
         note: Callable[[str], None],
     ) -> None:
-        self._home, self._charter, self._signer = home, charter, signer
-        self._transport, self._sought, self._stop, self._note = transport, sought, stop, note
+        self._home = home
+        self._charter = charter
+        self._signer = signer
+        self._transport = transport
+        self._sought = sought
+        self._stop = stop
+        self._note = note
         self._signatures: dict[str, MissedSignatures] = {}
         self._exchange = ChangeExchange(self._drafts, self._tell)
-        self._noted, self._is_over = set[str](), False
+        self._noted: set[str] = set()
+        self._is_over = False
         self._settings: tuple[bytes, Home, Drafts] | None = None
         self.has_next_charter = False
         self.absent: frozenset[str] = frozenset()
@@ -100,7 +106,8 @@ class NextCharterWatcher:
         guests = self._exchange.guests()
         self._transport.guests.clear()
         self._transport.guests.update(guests)
-        binding, name = self._drafts().settle(), self._home.config.name
+        binding = self._drafts().settle()
+        name = self._home.config.name
         for change in self._drafts().all():
             if change.state == "in force" and binding is None:
                 self._tell(
@@ -121,7 +128,10 @@ class NextCharterWatcher:
             self._stop()
 
     async def _attend(self, change: Change, away: Collection[PeerId]) -> None:
-        home, identity, draft = self._current()[0], self._signer.identity, change.charter
+        """Fetch a draft's last signatures if this member has signed it; else put this member's commitment into it."""
+        home, _ = self._current()
+        identity = self._signer.identity
+        draft = change.charter
         which = f"version {draft.version} of the charter ({change.id[:SHORT_ID]})"
         if change.state in ("withdrawn", "refused"):
             self._tell(f"{which} is {change.state}")
@@ -143,5 +153,7 @@ class NextCharterWatcher:
 
     def _tell(self, line: str) -> None:
         if line not in self._noted:
-            self._noted = {line} if len(self._noted) >= MAX_NOTED else self._noted | {line}
+            if len(self._noted) >= MAX_NOTED:
+                self._noted.clear()
+            self._noted.add(line)
             self._note(line)

@@ -89,7 +89,9 @@ class DraftServer:
     def __init__(
         self, desks: Desks | None, averages: Averages | None = None, in_force: BaseCharter | None = None
     ) -> None:
-        self._desks, self._averages, self._in_force = desks, averages, in_force
+        self._desks = desks
+        self._averages = averages
+        self._in_force = in_force
         self._hash = None if in_force is None else in_force.hash()  # Every member asks for it every few seconds.
         self._allowances: dict[PeerId, Allowance] = {}
         self.states: dict[PeerId, bytes] = {}
@@ -109,7 +111,8 @@ class DraftServer:
                 await self._answer(stream, question, allowance)
 
     async def _answer(self, stream: DuplexStream, question: Message, allowance: Allowance) -> None:
-        peer, charter = stream.peer, self._in_force
+        peer = stream.peer
+        charter = self._in_force
         match question:
             case DraftRequest(known) if charter and known == self._hash and peer in charter.roster():
                 await send(stream, DraftText(render_charter(charter)))
@@ -117,26 +120,31 @@ class DraftServer:
                 self.states[peer] = known
                 desk = self._desk_for(peer, known)
                 draft = None if desk is None else desk.read()
-                await send(
-                    stream, DraftText("" if draft is None or state_of(draft) == known else render_charter(draft))
-                )
+                text = "" if draft is None or state_of(draft) == known else render_charter(draft)
+                await send(stream, DraftText(text))
             case DraftOffer(text):
                 await allowance.spend(OFFER_COST)
                 reason = await trio.to_thread.run_sync(self._take, text, peer)
                 await send(stream, Verdict(reason[:LONGEST_REASON]))
             case FileRequest(name):
-                average, desk = self._average(name, peer), self._desk_for(peer)
-                await _send_file(stream, average or (None if desk is None else desk.file_for(name, peer)), allowance)
-                self.were_sent |= {peer} if average else set()
+                await self._give_file(stream, name, allowance)
             case StartRequest():
-                await send(
-                    stream, StartAnswer(await trio.to_thread.run_sync(start_in, self._average(START_FILE, peer)))
-                )
+                start = await trio.to_thread.run_sync(start_in, self._average(START_FILE, peer))
+                await send(stream, StartAnswer(start))
                 self.know_start.add(peer)
             case ResultRequest():
-                await send(
-                    stream, StartAnswer(await trio.to_thread.run_sync(start_in, self._average(AVERAGE_FILE, peer)))
-                )
+                result = await trio.to_thread.run_sync(start_in, self._average(AVERAGE_FILE, peer))
+                await send(stream, StartAnswer(result))
+
+    async def _give_file(self, stream: DuplexStream, name: str, allowance: Allowance) -> None:
+        """Send the average of this name, or else the draft's file, if the member may have it."""
+        average = self._average(name, stream.peer)
+        desk = self._desk_for(stream.peer)
+        if average is not None:
+            await _send_file(stream, average, allowance)
+            self.were_sent.add(stream.peer)
+        else:
+            await _send_file(stream, None if desk is None else desk.file_for(name, stream.peer), allowance)
 
     def _desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
         return None if self._desks is None else self._desks.desk_for(peer, known)

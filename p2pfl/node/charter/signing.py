@@ -18,8 +18,8 @@ def verify_terms(path: Path, draft: BaseCharter) -> None:
     Raises:
         InvalidConfig: the task's file or the initial model is not the draft's, or the settings do not fit together.
     """
-    for fault in terms_faults(path, draft):
-        raise InvalidConfig(f"not signed: {fault}")
+    if faults := terms_faults(path, draft):
+        raise InvalidConfig(f"not signed: {faults[0]}")
 
 
 def sign_draft(home: Home, path: Path, draft: BaseCharter) -> BaseCharter:

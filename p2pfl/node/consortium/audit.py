@@ -47,7 +47,8 @@ MAX_BYTES = 1 << 30
 """The largest file that is read: some two million entries."""
 
 _DOMAIN = "p2pfl/audit-seal/1"
-_HEADS = {False: b"p2pfl ledger 1", True: b"p2pfl passport 1"}
+_LEDGER_HEAD = b"p2pfl ledger 1"
+_PASSPORT_HEAD = b"p2pfl passport 1"
 _SEAL = re.compile(rb"seal ([A-Za-z0-9._-]{1,63}) ((?:[0-9a-f]{128}){1,2})\n")
 
 
@@ -96,9 +97,8 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
     shared = kind_named(own.kind).shared_result
     tensors = sorted(tensors_in(own.folder / shared)) if shared and shared.endswith(".safetensors") else None
     terms = read_bytes(own.files / TERMS_FILE, "the job's terms").decode()
-    passport = Passport(
-        id=job.id, terms=terms, files={each.name: sha256_in(each) for each in exported}, tensors=tensors
-    )
+    files = {path.name: sha256_in(path) for path in exported}
+    passport = Passport(id=job.id, terms=terms, files=files, tensors=tensors)
     versions = _versions(file, file.ledger.versions[job.version].charter.version)
     return _sealed(file, signer, versions, passport, _proof(file, job))
 
@@ -116,22 +116,26 @@ def sha256_in(path: Path) -> str:
 
 
 def _versions(file: LedgerFile, first: int) -> list[BaseCharter]:
+    """Return the charter's versions from the number `first` on, the present one last."""
     earlier = [version.charter for digest, version in file.ledger.versions.items() if digest != file.ledger.present]
-    return [*sorted((each for each in earlier if each.version >= first), key=lambda each: each.version), file.charter]
+    wanted = [charter for charter in earlier if charter.version >= first]
+    return [*sorted(wanted, key=lambda charter: charter.version), file.charter]
 
 
 def _sealed(
     file: LedgerFile, signer: Signer, versions: list[BaseCharter], passport: Passport | None, entries: Iterable[Entry]
 ) -> bytes:
-    lines = [_HEADS[passport is not None]]
-    lines += [b"version " + each.model_dump_json(exclude_none=True).encode() for each in versions]
-    lines += [] if passport is None else [b"job " + passport.model_dump_json().encode()]
-    text = b"".join(line + b"\n" for line in (*lines, *(b"entry " + entry.line for entry in entries)))
+    lines = [_LEDGER_HEAD if passport is None else _PASSPORT_HEAD]
+    lines += [b"version " + charter.model_dump_json(exclude_none=True).encode() for charter in versions]
+    if passport is not None:
+        lines.append(b"job " + passport.model_dump_json().encode())
+    lines += [b"entry " + entry.line for entry in entries]
+    text = b"".join(line + b"\n" for line in lines)
     return text + f"seal {file.me} {signer.sign(_DOMAIN, hashlib.sha256(text).digest()).hex()}\n".encode()
 
 
 def is_audit_file(path: Path) -> bool:
-    """Return whether a file begins like one of these."""
+    """Return whether a file begins like an exported ledger or a passport."""
     with path.open("rb") as opened:
         return opened.read(6) == b"p2pfl "
 
@@ -140,11 +144,13 @@ def read_audit_file(text: bytes, where: str) -> AuditFile:
     """Read a file, and check its seal.
 
     Raises:
-        NotVerified: it is no such file, or a byte of it has been changed.
+        NotVerified: the text is no ledger and no passport, or a byte of it has been changed.
     """
-    start = text.rfind(b"\n", 0, len(text) - 1) + 1
-    lines, seal = text[:start].split(b"\n")[:-1], _SEAL.fullmatch(text, start)
-    if not lines or lines[0] not in _HEADS.values() or seal is None:
+    seal_start = text.rfind(b"\n", 0, len(text) - 1) + 1
+    sealed = text[:seal_start]
+    lines = sealed.split(b"\n")[:-1]
+    seal = _SEAL.fullmatch(text, seal_start)
+    if not lines or lines[0] not in (_LEDGER_HEAD, _PASSPORT_HEAD) or seal is None:
         raise NotVerified(
             f"{where}: has been changed, or is no file of `p2pfl ledger --output` or `p2pfl export --passport`; ask "
             "for it again, and have it sent as it is"
@@ -158,16 +164,17 @@ def read_audit_file(text: bytes, where: str) -> AuditFile:
             elif word == b"job":
                 passports.append(Passport.model_validate_json(value))
             else:
-                entries.append(read_entry(value if word == b"entry" else b""))
+                entries.append(read_entry(value if word == b"entry" else b""))  # any other word raises
         except (RemoteError, InvalidConfig, ValidationError, ValueError, RecursionError) as error:
             raise NotVerified(f"{where}: line {number} has been changed, or needs a later release") from error
     name = seal[1].decode()
     member = versions[-1].member(name) if versions else None
+    expected_passports = 1 if lines[0] == _PASSPORT_HEAD else 0
     try:
-        if member is None or len(passports) != (lines[0] == _HEADS[True]):
+        if member is None or len(passports) != expected_passports:
             raise InvalidConfig(name)  # noqa: TRY301
         signature = bytes.fromhex(seal[2].decode())
-        verify_statement(versions[-1].security.suite, member, _DOMAIN, hashlib.sha256(text[:start]).digest(), signature)
+        verify_statement(versions[-1].security.suite, member, _DOMAIN, hashlib.sha256(sealed).digest(), signature)
     except (RemoteError, InvalidConfig) as error:
         raise NotVerified(f"{where}: has been changed since {name} sealed it; ask for the file again") from error
     return AuditFile(tuple(versions), tuple(entries), next(iter(passports), None), name)
@@ -237,31 +244,37 @@ def audit(path: Path, model: Path | None = None, codes: Sequence[str] = ()) -> A
         raise InvalidConfig(f"{path}: is a ledger, and names no model; use --model with a passport")
     try:
         ledger = _ledger_of(file)
-        found = _audit_of(file, ledger)
+        report = _audit_of(file, ledger)
         if file.passport is not None:
-            result = _check_job(found, ledger, file.passport)
-            _check_files(found, file.passport, result, path.parent, model)
+            result = _check_job(report, ledger, file.passport)
+            _check_files(report, file.passport, result, path.parent, model)
     except (RemoteError, InvalidConfig) as error:
         raise NotVerified(f"{path}: {error}") from error
     if codes:
-        given = {each.version for each in file.versions if any(is_code(code, each) for code in codes)}
-        if (present := file.versions[-1].version) not in given:
-            raise NotVerified(f"{path}: version {present} in it has another code, so it is of other members")
-        found.codes = {number: code for number, code in found.codes.items() if number not in given}
-        # The member that seals could have made up such a version, with keys of its own under the others' names.
-        found.findings += [
-            f"no code that you gave vouches for version {number}; get its code from another member than "
-            f"{file.sealed_by}, and add it with --code"
-            for number in found.codes
-        ]
-    return found
+        _check_codes(report, file, codes, path)
+    return report
+
+
+def _check_codes(report: Audit, file: AuditFile, codes: Sequence[str], path: Path) -> None:
+    """Compare the codes that members gave with the file's versions; leave in `report.codes` those without one."""
+    confirmed = {charter.version for charter in file.versions if any(is_code(code, charter) for code in codes)}
+    present = file.versions[-1].version
+    if present not in confirmed:
+        raise NotVerified(f"{path}: version {present} in it has another code, so it is of other members")
+    report.codes = {number: code for number, code in report.codes.items() if number not in confirmed}
+    # The member that seals could have made up such a version, with keys of its own under the others' names.
+    report.findings += [
+        f"no code that you gave vouches for version {number}; get its code from another member than "
+        f"{file.sealed_by}, and add it with --code"
+        for number in report.codes
+    ]
 
 
 def _ledger_of(file: AuditFile) -> Ledger:
     ledger = Ledger()
     for charter in file.versions:
-        for fault in charter_faults(charter):
-            raise InvalidConfig(f"version {charter.version} is not in force: {fault}")
+        if faults := charter_faults(charter):
+            raise InvalidConfig(f"version {charter.version} is not in force: {faults[0]}")
         ledger.present = charter.hash().hex()
         ledger.versions[ledger.present] = Version(charter, 0.0)
     # Else a made-up version could stand behind the number and the code of a true one.
@@ -277,7 +290,7 @@ def _ledger_of(file: AuditFile) -> Ledger:
 
 def _audit_of(file: AuditFile, ledger: Ledger) -> Audit:
     vouched = {charter.continues for charter in file.versions}
-    found = Audit(
+    report = Audit(
         consortium=file.versions[-1].name,
         sealed_by=file.sealed_by,
         members={charter.version: charter.names() for charter in file.versions},
@@ -286,35 +299,41 @@ def _audit_of(file: AuditFile, ledger: Ledger) -> Audit:
         jobs=dict(Counter(standing(ledger, job, "").state.value for job in ledger.proposals())),
     )
     for job in ledger.proposals():
-        found.findings += _broken_rules(ledger, job)
+        report.findings += _broken_rules(ledger, job)
     if file.passport is None:
-        _check_chains(found, ledger)
-    return found
+        _check_chains(report, ledger)
+    return report
 
 
-def _check_chains(found: Audit, ledger: Ledger) -> None:
+def _check_chains(report: Audit, ledger: Ledger) -> None:
     """Check that each author's entries name one another without a gap or a fork."""
     followers = Counter((entry.body.version, entry.author, entry.body.previous) for entry in ledger.entries)
-    gaps, forks = Counter[tuple[str, str]](), set()
+    gaps: Counter[tuple[str, str]] = Counter()
+    forks = set()
     for (version, author, previous), count in followers.items():
-        gaps[version, author] += previous is not None and ledger.place(previous) is None
-        forks |= {author} if count > 1 else set()
-    for (version, author), count in sorted((+gaps).items()):
-        text = (
-            f"{count} or more entries of {author} under version {ledger.versions[version].charter.version} are missing"
-        )
+        if previous is not None and ledger.place(previous) is None:
+            gaps[version, author] += 1
+        if count > 1:
+            forks.add(author)
+    for (version, author), count in sorted(gaps.items()):
+        number = ledger.versions[version].charter.version
+        text = f"{count} or more entries of {author} under version {number} are missing"
         if version == ledger.present:
-            found.findings.append(f"{text}; ask for the ledger again when the peers have been connected")
+            report.findings.append(f"{text}; ask for the ledger again when the peers have been connected")
         else:
-            found.notes.append(f"{text}; members complete only the signatures and ends of an earlier version")
-    found.notes += [f"the entries of {name} fork, as after a restored backup" for name in sorted(forks)]
+            report.notes.append(f"{text}; members complete only the signatures and ends of an earlier version")
+    report.notes += [f"the entries of {name} fork, as after a restored backup" for name in sorted(forks)]
 
 
 def _broken_rules(ledger: Ledger, job: JobEntries) -> Iterator[str]:
-    what, valid = f"job {job.id[:8]}", {participants.start: participants for participants in valid_starts(ledger, job)}
+    """Yield a line for each entry of a job that an honest member would not have written."""
+    what = f"job {job.id[:8]}"
+    valid = {participants.start: participants for participants in valid_starts(ledger, job)}
     known = {entry.id for entry in job.entries}
-    signs = Counter(author for author, _ in {(entry.author, sign.charter) for entry, sign in job.of(Sign)})
-    yield from (f"{what}: {name} has signed it {count} times" for name, count in sorted(signs.items()) if count > 1)
+    signed_charters = {(entry.author, sign.charter) for entry, sign in job.of(Sign)}
+    for name, count in sorted(Counter(author for author, _ in signed_charters).items()):
+        if count > 1:
+            yield f"{what}: {name} has signed it {count} times"
     for entry, start in job.of(Start):
         if entry.id not in valid and known.issuperset(start.approvals):
             yield f"{what}: {entry.author} has written a start that the rules do not allow"
@@ -329,57 +348,63 @@ def _broken_rules(ledger: Ledger, job: JobEntries) -> Iterator[str]:
             yield f"{what}: {entry.author} has approved it, and is not invited"
 
 
-def _check_job(found: Audit, ledger: Ledger, passport: Passport) -> str:
+def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
     """Check that all of the job's members signed the passport's terms; return the result that it is for."""
     job = ledger.job(passport.id)
     if job is None or hashlib.sha256(passport.terms.encode()).hexdigest() != proposal_of(job).files[TERMS_FILE].sha256:
         raise InvalidConfig("its terms are not those of the proposal")
-    proposal, version = proposal_of(job), ledger.versions[job.version].charter
-    participants, end = standing(ledger, job, found.sealed_by).participants, job.first(End, found.sealed_by)
-    if participants is None or found.sealed_by not in participants.members or end is None or end.result is None:
-        raise InvalidConfig(f"{found.sealed_by} names no result of the job")
+    proposal = proposal_of(job)
+    version = ledger.versions[job.version].charter
+    participants = standing(ledger, job, report.sealed_by).participants
+    end = job.first(End, report.sealed_by)
+    if participants is None or report.sealed_by not in participants.members or end is None or end.result is None:
+        raise InvalidConfig(f"{report.sealed_by} names no result of the job")
     charter = job_charter(version, job, terms_in(passport.terms.encode()), participants)
-    for fault in charter_faults(charter):
-        raise InvalidConfig(f"the job's charter is not in force: {fault}")
+    if faults := charter_faults(charter):
+        raise InvalidConfig(f"the job's charter is not in force: {faults[0]}")
     shown = Job(
         job.id, proposal.kind, charter, job.proposer, len(participants.members), proposal.continues, Path("JOB")
     )
-    found.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
-    found.summary = kind_named(proposal.kind).summary(shown)
-    found.judgment = shown.judgment()
-    found.approvals = {
+    report.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
+    report.summary = kind_named(proposal.kind).summary(shown)
+    report.judgment = shown.judgment()
+    report.approvals = {
         name: "policy" if each.policy else "person" for name, each in sorted(participants.members.items())
     }
-    found.named_by = _naming(job, participants, end.result)
-    if others := sorted(participants.members.keys() - {*found.named_by}):
-        found.notes.append(f"{', '.join(others)}: no such result is named in this file")
+    report.named_by = _naming(job, participants, end.result)
+    if others := sorted(participants.members.keys() - {*report.named_by}):
+        report.notes.append(f"{', '.join(others)}: no such result is named in this file")
     return end.result
 
 
 def _naming(job: JobEntries, participants: Participants, result: str) -> tuple[str, ...]:
-    return tuple(
-        sorted({entry.author for entry, end in job.of(End) if end.result == result} & participants.members.keys())
-    )
+    """Return the job's members whose end names this result."""
+    authors = {entry.author for entry, end in job.of(End) if end.result == result}
+    return tuple(sorted(authors & participants.members.keys()))
 
 
-def _check_files(found: Audit, passport: Passport, result: str, folder: Path, model: Path | None) -> None:
+def _check_files(report: Audit, passport: Passport, result: str, folder: Path, model: Path | None) -> None:
+    """Check `model`, or else the files in `folder` that the passport names, against their hashes and the result."""
     paths = [model] if model is not None else [folder / Path(name).name for name in passport.files]
     for path in paths:
         if not path.is_file():
             if model is not None:
                 raise InvalidConfig(f"there is no file {model}")
-            found.files[path.name] = "is not beside the passport, and has not been checked; name it with --model"
+            report.files[path.name] = "is not beside the passport, and has not been checked; name it with --model"
             continue
-        is_exported, wanted = sha256_in(path) in passport.files.values(), passport.tensors
+        is_exported = sha256_in(path) in passport.files.values()
+        wanted = passport.tensors
         if passport.files and not is_exported:
             raise InvalidConfig(f"{path} has been changed, or is not the model that the passport is for")
         if wanted is None or path.suffix.lower() == ".onnx":
             if not is_exported:
                 raise InvalidConfig(f"names no file, so it says nothing about {path}")
-            found.files[path.name] = f"is as {found.sealed_by} exported it; only that member says that it is the result"
+            report.files[path.name] = (
+                f"is as {report.sealed_by} exported it; only that member says that it is the result"
+            )
         elif tensors_digest(path, wanted) == result:
-            found.files[path.name] = (
-                f"has the {len(wanted)} tensors that {', '.join(found.named_by)} name as the result"
+            report.files[path.name] = (
+                f"has the {len(wanted)} tensors that {', '.join(report.named_by)} name as the result"
             )
         else:
             raise InvalidConfig(f"the tensors of {path} are not the result that the members name")

@@ -64,7 +64,7 @@ class Consortium:
         signer: its keys, if they have been read already.
 
     Raises:
-        InvalidConfig: it is no member's folder, or its charter is not in force.
+        InvalidConfig: the folder is no member's, or its charter is not in force.
     """
 
     def __init__(self, folder: str | os.PathLike[str] = ".", *, signer: Signer | None = None) -> None:
@@ -88,7 +88,8 @@ class Consortium:
         settings = self._config.read_bytes()
         # A new version of the charter changes the settings, too. And a notebook may have changed its directory.
         if settings != self._settings or self._file.home.path.absolute() != self._config.parent:
-            self._file, self._settings = LedgerFile(self._present(self._config)), settings
+            self._file = LedgerFile(self._present(self._config))
+            self._settings = settings
         self._file.refresh()
         return self._file
 
@@ -127,7 +128,7 @@ class Consortium:
         It also waits while this member's peer is not up, since that may be starting.
 
         Raises:
-            InvalidConfig: there is none, or more than one.
+            InvalidConfig: no job has such an id, or more than one.
         """
         until = time.monotonic() + patience
         while True:
@@ -144,8 +145,9 @@ class Consortium:
 
     def change(self, prefix: str) -> Change | None:
         """Return the draft whose id begins with `prefix`, unless a job's id does."""
-        is_job = any(job.id.startswith(prefix.lower()) for job in self.file.ledger.proposals())
-        return None if is_job or len(prefix) < MIN_PREFIX else Drafts(self.file.home, self.file.charter).find(prefix)
+        if len(prefix) < MIN_PREFIX or any(job.id.startswith(prefix.lower()) for job in self.file.ledger.proposals()):
+            return None
+        return Drafts(self.file.home, self.file.charter).find(prefix)
 
     def export_ledger(self, path: str | os.PathLike[str]) -> Path:
         """Write the whole ledger to a file for `p2pfl verify`, and return its path."""
@@ -190,13 +192,14 @@ class Consortium:
         values, beside, where = _values_of(job)
         members = [members] if isinstance(members, str) else members
         invited = None if members is None else list(members)
-        given = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
-        values = merged(
-            merged(values, settings or {}), keys | {key: each for key, each in given.items() if each is not None}
-        )
+        named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
+        given = {key: value for key, value in named.items() if value is not None}
+        values = merged(values, settings or {})
+        values = merged(values, keys | given)
         if "invited" in values:  # as a charter calls them
             values.setdefault("members", values.pop("invited"))
-        common = validate(_Common, {key: values.pop(key) for key in _Common.model_fields if key in values}, where)
+        common_values = {key: values.pop(key) for key in _Common.model_fields if key in values}
+        common = validate(_Common, common_values, where)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = decisions.JobRequest(
             values=values, beside=beside, continues=earlier, options=options or {}, **dict(common)
@@ -216,7 +219,8 @@ def _values_of(job: Any) -> tuple[dict[str, Any], Path, str]:
     if isinstance(job, str | os.PathLike):
         path = Path(job)
         return parse_toml(read_text(path, "the job's file"), str(path)), path.parent, str(path)
-    return dict(job.as_job() if hasattr(job, "as_job") else job or {}), Path(), "the job"
+    values = job.as_job() if hasattr(job, "as_job") else job or {}
+    return dict(values), Path(), "the job"
 
 
 def _telling(tell: Tell) -> decisions.Confirm:
@@ -236,7 +240,8 @@ class JobHandle:
     """One job. Its attributes are those of `p2pfl.node.consortium.views.JobView`, as they are at each moment."""
 
     def __init__(self, consortium: Consortium, job: str) -> None:
-        self.consortium, self.id = consortium, job
+        self.consortium = consortium
+        self.id = job
 
     def __repr__(self) -> str:
         view = self.view()
@@ -257,7 +262,7 @@ class JobHandle:
 
     @property
     def implementation(self) -> Kind[Any]:
-        """Its kind."""
+        """The job's kind."""
         return kind_named(proposal_of(self._entries()[1]).kind)
 
     def _await_files(self, *, only_terms: bool) -> None:
@@ -265,9 +270,11 @@ class JobHandle:
         until = time.monotonic() + ARRIVAL_SECONDS
         while time.monotonic() < until and self.consortium.peer.is_serving:
             file, job = self._entries()
-            missing, view = JobFolder.of(file.home, self.id).missing(proposal_of(job)), self.view()
-            if not (TERMS_FILE in missing if only_terms else missing):
+            missing = JobFolder.of(file.home, self.id).missing(proposal_of(job))
+            has_arrived = TERMS_FILE not in missing if only_terms else not missing
+            if has_arrived:
                 return
+            view = self.view()
             if file.me not in view.invited or not view.state.is_open or view.problem:
                 return
             time.sleep(LOOK)
@@ -341,14 +348,19 @@ class JobHandle:
         Raises:
             TimeoutError: it has not ended after `timeout` seconds. The job goes on.
         """
-        began, told, told_at = time.monotonic(), ("", ""), 0.0
+        began = time.monotonic()
+        told_phase = told_status = ""
+        told_at = 0.0
         while (view := self.view()).state.is_open:
-            now, status = time.monotonic(), view.problem or view.status()
+            now = time.monotonic()
+            status = view.problem or view.status()
             if not self.consortium.peer.is_serving:
                 status = f"waits for this member's peer: run `p2pfl serve {self.consortium.file.home.path}`"
             phase = view.step.text if view.step is not None and not view.problem else status
-            if phase != told[0] or (status != told[1] and now - told_at > 5):
-                told, told_at = (phase, status), now
+            # A new phase is told at once, and progress within a phase at most every five seconds.
+            if phase != told_phase or (status != told_status and now - told_at > 5):
+                told_phase, told_status = phase, status
+                told_at = now
                 tell(f"{view.state}: {status}")
             if timeout is not None and now - began > timeout:
                 raise TimeoutError(printable(f"job {self.id[:SHORT]} is still {view.state}: {status}"))
@@ -359,7 +371,7 @@ class JobHandle:
         """Return the job with this member's part, once all its members have signed.
 
         Raises:
-            InvalidConfig: they have not, or this member takes no part.
+            InvalidConfig: a signature is missing, or this member takes no part.
         """
         return job_in_force(*self._entries())
 
@@ -375,8 +387,10 @@ class JobHandle:
             reasons = "; ".join(
                 f"{name}: {reason}" if reason else f"by {name}" for name, reason in view.refused.items()
             )
-            why = view.problem or reasons
-            raise JobEnded(printable(f"job {self.id[:SHORT]} has no result: {view.state}{f' ({why})' if why else ''}"))
+            message = f"job {self.id[:SHORT]} has no result: {view.state}"
+            if why := view.problem or reasons:
+                message += f" ({why})"
+            raise JobEnded(printable(message))
         return decisions.finished_job(*self._entries())
 
     def result(self) -> Any:
@@ -385,18 +399,20 @@ class JobHandle:
 
     def contributions(self) -> Statement:
         """Return each member's value, cost and payment in a training that has contributions; see `finished`."""
-        own, job = self.finished(), self._entries()[1]
-        return statement_of(
-            own, own.folder / "run", {name: end for name in self.members if (end := job.first(End, name))}
-        )
+        own = self.finished()
+        _, job = self._entries()
+        ends = {name: end for name in self.members if (end := job.first(End, name))}
+        return statement_of(own, own.folder / "run", ends)
 
     def passport(self, path: str | os.PathLike[str], exported: Sequence[Path] = ()) -> Path:
         """Write the passport of a job that is done, for the files that were `exported` from it; return its path."""
         self.finished()
         until = time.monotonic() + ARRIVAL_SECONDS
         # The others end a moment later, and a passport should say what each of them names as the result.
-        while len((view := self.view()).ended) < len(view.members) and time.monotonic() < until:
-            if not {*self.consortium.peer.linked} & ({*view.members} - view.ended.keys()):
+        while time.monotonic() < until:
+            view = self.view()
+            running = set(view.members) - view.ended.keys()
+            if not running or running.isdisjoint(self.consortium.peer.linked):
                 break
             time.sleep(LOOK)
         file, job = self._entries()

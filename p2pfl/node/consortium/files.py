@@ -50,16 +50,19 @@ class JobFileSize:
 
 def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | None:
     """Return the file that a member asks for; None if it may not have it."""
-    asker, job = next((each.name for each in file.charter.members if each.peer_id == peer), ""), file.ledger.job(job_id)
+    asker = next((member.name for member in file.charter.members if member.peer_id == peer), "")
+    job = file.ledger.job(job_id)
     if job is None or job.proposal is None:
         return None
     member = file.ledger.versions[job.version].charter.member(asker)
     if member is None or member.peer_id != peer:  # a later member under an earlier one's name
         return None
-    folder, proposal = JobFolder.of(file.home, job.id), proposal_of(job)
+    folder = JobFolder.of(file.home, job.id)
+    proposal = proposal_of(job)
     if name != RESULT:
         return folder.files / name if asker in proposal.invited and name in proposal.files else None
-    participants, end = standing(file.ledger, job, file.me).participants, job.first(End, file.me)
+    participants = standing(file.ledger, job, file.me).participants
+    end = job.first(End, file.me)
     if participants is None or asker not in participants.members or end is None or end.outcome != "done":
         return None
     shared = kind_named(proposal.kind).shared_result

@@ -54,7 +54,8 @@ class JobFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._written = "", 0.0
+        self._written_text = ""
+        self._written_at = 0.0
 
     @classmethod
     def of(cls, home: Home, job: str) -> "JobFolder":
@@ -125,14 +126,15 @@ class JobFolder:
     def step(self) -> Step | None:
         """How far the job's process is."""
         with suppress(InvalidConfig):  # it is not written durably
-            return Step(**values) if (values := self._read("progress.json")) else None
+            values = self._read("progress.json")
+            return Step(**values) if values else None
         return None
 
     def progress(self, text: str, done: int = 0, total: int = 0) -> None:
         """See `p2pfl.node.jobs.kind.Progress`."""
         now = time.monotonic()
-        if text != self._written[0] or now - self._written[1] >= PROGRESS_SECONDS:
-            self._written = text, now
+        if text != self._written_text or now - self._written_at >= PROGRESS_SECONDS:
+            self._written_text, self._written_at = text, now
             write_quickly(self.path / "progress.json", json.dumps(Step(text, int(done), int(total))._asdict()).encode())
 
     @property
@@ -184,7 +186,7 @@ def terms_in(content: bytes) -> dict[str, Any]:
     """Return the terms in a proposal's file.
 
     Raises:
-        InvalidConfig: it has none.
+        InvalidConfig: the file has no table of terms.
     """
     try:
         return dict(json.loads(content.decode())["terms"])
@@ -212,7 +214,8 @@ def job_charter(
         raise InvalidConfig(f"the proposal says {proposal.kind}, but its terms are {kind.name_of(charter)}; refuse it")
     signs = {} if participants is None else participants.signs
     signatures = {name: sign.signature for name, sign in signs.items()}
-    return charter.model_copy(update={"signatures": signatures, "salts": {name: signs[name].salt for name in signs}})
+    salts = {name: sign.salt for name, sign in signs.items()}
+    return charter.model_copy(update={"signatures": signatures, "salts": salts})
 
 
 def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None) -> Job[Any]:
@@ -221,7 +224,8 @@ def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None)
     Raises:
         InvalidConfig: its terms are not here, or are wrong.
     """
-    proposal, folder = proposal_of(job), folder or JobFolder.of(file.home, job.id)
+    proposal = proposal_of(job)
+    folder = folder or JobFolder.of(file.home, job.id)
     if file.me not in proposal.invited:
         raise InvalidConfig(f"{file.me} is not invited, and only the invited get a job's terms")
     participants = standing(file.ledger, job, file.me).participants
@@ -252,12 +256,13 @@ def own_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     """Return a job that this member has approved, with what it gave then.
 
     Raises:
-        InvalidConfig: it has not approved it, or its terms or the data set are not here.
+        InvalidConfig: this member has not approved the job, or its terms or the data set are not here.
     """
     approval = job.first(Approve, file.me)
     if approval is None:
         raise InvalidConfig(f"{file.me} has not approved job {job.id[:8]}")
-    options, is_over = JobFolder.of(file.home, job.id).options, job.first(End, file.me) is not None
+    options = JobFolder.of(file.home, job.id).options
+    is_over = job.first(End, file.me) is not None
     if is_over and approval.dataset not in (DEFAULT_DATASET, *file.home.config.datasets):  # a model outlives its data
         gone = Dataset(approval.dataset, {}, DatasetLimits())
         return replace(with_own_part(file, open_job(file, job), DEFAULT_DATASET, options), dataset=gone)
@@ -268,7 +273,7 @@ def job_in_force(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     """Return a job whose charter this member and all its other members have signed.
 
     Raises:
-        InvalidConfig: they have not.
+        InvalidConfig: a signature is missing, or this member takes no part.
     """
     own = own_job(file, job)
     faults = charter_faults(own.charter) if file.me in own.charter.names() else [f"{file.me} takes no part in it"]
@@ -278,25 +283,27 @@ def job_in_force(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
 
 
 def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
-    found = []
+    """Return the jobs that have revealed something, or still may, except the one with the id `but`."""
+    earlier = []
     for job in file.ledger.proposals():
-        seen = standing(file.ledger, job, file.me)
-        participants = seen.participants
-        # A job that never came into force here, and never will, has revealed nothing.
-        if (
-            job.id == but
-            or participants is None
-            or not participants.signs
-            or not (participants.is_in_force or seen.state.is_open)
-        ):
+        status = standing(file.ledger, job, file.me)
+        participants = status.participants
+        if job.id == but or participants is None or not participants.signs:
+            continue
+        if not (participants.is_in_force or status.state.is_open):
+            continue  # it never came into force here, and never will, so it has revealed nothing
             continue
         datasets = {name: approval.dataset for name, approval in participants.members.items()}
         results = Counter(end.result for name, end in job.firsts(End).items() if name in datasets and end.result)
         own = job.first(End, file.me)
-        result = own.result if own is not None and own.result else max(results, key=results.__getitem__, default=None)
-        is_own, folder = job.first(Sign, file.me) is not None, JobFolder.of(file.home, job.id).path
-        found.append(EarlierJob(job.id, proposal_of(job).kind, datasets, is_own, folder, result))
-    return tuple(found)
+        if own is not None and own.result:
+            result: str | None = own.result
+        else:  # the one that most members name
+            result = max(results, key=lambda digest: results[digest], default=None)
+        is_own = job.first(Sign, file.me) is not None
+        folder = JobFolder.of(file.home, job.id).path
+        earlier.append(EarlierJob(job.id, proposal_of(job).kind, datasets, is_own, folder, result))
+    return tuple(earlier)
 
 
 def _is_open(file: LedgerFile, job_id: str) -> bool:

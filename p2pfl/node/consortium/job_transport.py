@@ -34,7 +34,8 @@ BUFFER_BYTES = 4 << 20
 """The size that is asked for a socket's buffer. Linux gives at most twice `net.core.wmem_max`."""
 READ_AHEAD = 16 * 1024
 """Shorter reads are served from a buffer of this size, so that a small message takes one system call."""
-MAX_REQUEST, MAX_PATH = 64 * 1024, 100
+MAX_REQUEST = 64 * 1024
+MAX_PATH = 100
 BROKEN = (OSError, trio.ClosedResourceError)
 
 
@@ -55,7 +56,7 @@ def socket_address(home: Home) -> Iterator[str]:
 
 
 class SocketLane:
-    """One of these sockets; see `p2pfl.node.network.transport.DuplexStream`. It cannot tell a reset from a clean end.
+    """A socket to the standing peer, as a `p2pfl.node.network.transport.DuplexStream`. A reset looks like a clean end.
 
     Attributes:
         peer: the member at the other end.
@@ -64,7 +65,9 @@ class SocketLane:
 
     def __init__(self, sock: trio.socket.SocketType, traffic: list[int] | None = None) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
-        self.socket, self.peer, self.traffic = sock, PeerId(""), traffic or [0, 0]
+        self.socket = sock
+        self.peer = PeerId("")
+        self.traffic = traffic or [0, 0]
         self._ahead = memoryview(b"")
 
     @property
@@ -91,7 +94,7 @@ class SocketLane:
         return False
 
     def divert(self, taker: Taker) -> None:
-        """Ignore it."""
+        """Do nothing: all data comes through `read_into`."""
 
     async def read_into(self, view: memoryview) -> bool:
         """Fill `view`; return False if the lane has ended before its first byte."""
@@ -116,7 +119,8 @@ class SocketLane:
                 return await self.socket.recv_into(view)
             self._ahead = memoryview(await self.socket.recv(READ_AHEAD))
         size = min(len(view), len(self._ahead))
-        view[:size], self._ahead = self._ahead[:size], self._ahead[size:]
+        view[:size] = self._ahead[:size]
+        self._ahead = self._ahead[size:]
         return size
 
     async def reset(self) -> None:
@@ -133,11 +137,15 @@ class SocketLane:
     async def hear(self) -> dict[str, Any]:
         """Read a request or an answer."""
         length = bytearray(4)
-        if await self.read_into(memoryview(length)) and 0 < (size := int.from_bytes(length, "big")) <= MAX_REQUEST:
-            body = bytearray(size)
-            if await self.read_into(memoryview(body)):
-                return dict(json.loads(body))
-        raise self._broken()
+        if not await self.read_into(memoryview(length)):
+            raise self._broken()
+        size = int.from_bytes(length, "big")
+        if not 0 < size <= MAX_REQUEST:
+            raise self._broken()
+        body = bytearray(size)
+        if not await self.read_into(memoryview(body)):
+            raise self._broken()
+        return dict(json.loads(body))
 
     def _broken(self) -> StreamReset:
         return StreamReset(f"{self.peer or 'the standing peer'}: the stream broke")
@@ -148,11 +156,12 @@ class JobTransport:
 
     def __init__(self, home: Home, charter: BaseCharter, prefix: str = "") -> None:
         self._prefix = prefix
-        """Of the names of its lanes."""
+        """Stands before the name of each lane, so that one job can have two transports."""
         own = charter.member(home.config.name)
         self.identity = PeerId("" if own is None else own.peer_id)
         self.guests: set[PeerId] = set()
-        self._home, self._job = home, charter.hash().hex()
+        self._home = home
+        self._job = charter.hash().hex()
         self._traffic = [0, 0]
         self._lanes: list[SocketLane] = []
         self._lost: set[PeerId] = set()
@@ -238,7 +247,8 @@ class JobTransport:
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout: Seconds) -> None:
         """Have the standing peer dial a member, unless it has a connection."""
         del timeout
-        await (await self._request("dial", peer=peer, addresses=list(addresses))).close()
+        lane = await self._request("dial", peer=peer, addresses=list(addresses))
+        await lane.close()
         self._lost.discard(peer)
 
     def is_connected(self, peer: PeerId) -> bool:

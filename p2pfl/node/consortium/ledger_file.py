@@ -32,7 +32,10 @@ from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, store_failed, write_all, write_atomic
 
-LEDGER_FOLDER, ENTRIES_FILE, VERSIONS_FOLDER, MARKER_FILE = "ledger", "entries", "versions", "not-restored"
+LEDGER_FOLDER = "ledger"
+ENTRIES_FILE = "entries"
+VERSIONS_FOLDER = "versions"
+MARKER_FILE = "not-restored"
 MIN_PREFIX = 4
 """The fewest digits of an id that name a job."""
 
@@ -52,8 +55,10 @@ class LedgerFile:
 
     def __init__(self, home: Home, *, is_sent: bool = False) -> None:
         self.folder = home.path / LEDGER_FOLDER
-        self.ledger, self.is_sent = Ledger(), is_sent
-        self._path, self._offset = self.folder / ENTRIES_FILE, 0
+        self.ledger = Ledger()
+        self.is_sent = is_sent
+        self._path = self.folder / ENTRIES_FILE
+        self._offset = 0
         self.take_up(home)
         self.refresh()
 
@@ -71,15 +76,17 @@ class LedgerFile:
         """Go on under the charter that `home` names.
 
         Raises:
-            InvalidConfig: it is not in force.
+            InvalidConfig: that charter is not in force.
         """
         self.home = home
         self._read_versions()
         charter = load_any_charter(home.charter_path)
         digest = charter.hash().hex()
         if digest not in self.ledger.versions:
-            for fault in charter_faults(charter):
-                raise InvalidConfig(f"{home.charter_path}: not in force: {fault}; every member runs `p2pfl sign` first")
+            if faults := charter_faults(charter):
+                raise InvalidConfig(
+                    f"{home.charter_path}: not in force: {faults[0]}; every member runs `p2pfl sign` first"
+                )
             self.ledger.versions[digest] = Version(charter, time.time())
         self.ledger.present = digest
 
@@ -151,18 +158,18 @@ class LedgerFile:
         """Return the job whose id begins with `prefix`.
 
         Raises:
-            InvalidConfig: there is none, or more than one.
+            InvalidConfig: no job has such an id, or more than one.
         """
         wanted = prefix.strip().lower()
-        found = [job for job in self.ledger.proposals() if len(wanted) >= MIN_PREFIX and job.id.startswith(wanted)]
-        if len(found) > 1:
-            raise InvalidConfig(f"{prefix}: several jobs begin so; write one of {', '.join(job.id for job in found)}")
-        if not found:
+        jobs = [job for job in self.ledger.proposals() if len(wanted) >= MIN_PREFIX and job.id.startswith(wanted)]
+        if len(jobs) > 1:
+            raise InvalidConfig(f"{prefix}: several jobs begin so; write one of {', '.join(job.id for job in jobs)}")
+        if not jobs:
             raise InvalidConfig(
                 f"{prefix}: {self.me} knows no such job; `p2pfl jobs {quoted(self.home.path)}` lists the ids, and new "
                 "proposals arrive while `p2pfl serve` runs"
             )
-        return found[0]
+        return jobs[0]
 
     # Writing
 
@@ -237,7 +244,8 @@ class LedgerFile:
     def _append(self, lines: Iterable[bytes]) -> None:
         try:
             with self._path.open("r+b", buffering=0) as file:
-                file.seek(end := _end_of_lines(self._path))
+                end = _end_of_lines(self._path)
+                file.seek(end)
                 file.truncate(end)  # half a line of a writer that died; nobody has seen it
                 write_all(file.fileno(), b"".join(line + b"\n" for line in lines))
                 os.fsync(file.fileno())
@@ -276,8 +284,9 @@ def _end_of_lines(path: Path) -> int:
         end = file.seek(0, os.SEEK_END)
         while end:
             start = file.seek(max(0, end - 4096))
-            if (found := file.read(end - start).rfind(b"\n")) >= 0:
-                return start + found + 1
+            line_feed = file.read(end - start).rfind(b"\n")
+            if line_feed >= 0:
+                return start + line_feed + 1
             end = start
     return 0
 
@@ -286,7 +295,7 @@ def read_version(values: object, where: str) -> BaseCharter:
     """Return a consortium's charter from its plain values.
 
     Raises:
-        InvalidConfig: they are wrong.
+        InvalidConfig: the values are no charter.
     """
     if isinstance(values, dict) and "task" in values:
         return validate(Charter, values, where)

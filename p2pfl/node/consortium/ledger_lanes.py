@@ -21,6 +21,7 @@ class LedgerLanes:
     def __init__(self, transport: Libp2pTransport) -> None:
         self._transport = transport
         self._lanes: dict[tuple[PeerId, LaneKind, bool], MuxedDuplexStream] = {}
+        """By member, kind, and whether this peer has opened the lane."""
         self._declined: set[PeerId] = set()
         self.identity = transport.identity
         self.connect, self.is_connected = transport.connect, transport.is_connected

@@ -53,29 +53,36 @@ class StandingMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. The Prometheus library calls this."""
-        views, home = job_views(self._file), self._file.home
-        families = {each.name: each for each in (*self._own(views), *ProcessCollector(registry=None).collect())}
-        running = [view.id for view in views if view.state is State.RUNNING]
-        sources = [({"job": job[:8]}, JobFolder.of(home, job).path / "run") for job in running]
-        for labels, run in (({}, home.run_path), *sources):
+        home = self._file.home
+        views = job_views(self._file)
+        families = {family.name: family for family in (*self._own(views), *ProcessCollector(registry=None).collect())}
+        runs: list[tuple[dict[str, str], Path]] = [({}, home.run_path)]
+        for view in views:
+            if view.state is State.RUNNING:
+                runs.append(({"job": view.id[:8]}, JobFolder.of(home, view.id).path / "run"))
+        for labels, run in runs:
             for family in _families_in(run / METRICS_FILE):
-                if labels or not family.name.startswith("process_"):
-                    samples = [each._replace(labels=each.labels | labels) for each in family.samples]
-                    family.samples = []
-                    families.setdefault(family.name, family).samples += samples
+                if not labels and family.name.startswith("process_"):
+                    continue  # without a label, they would collide with those of this process
+                samples = [sample._replace(labels=sample.labels | labels) for sample in family.samples]
+                family.samples = []
+                families.setdefault(family.name, family).samples += samples
         yield from families.values()
 
     def _own(self, views: list[JobView]) -> Iterator[Metric]:
-        file, linked = self._file, self._neighbors.linked
+        file = self._file
+        linked = self._neighbors.linked
         states = Counter(view.state for view in views)
-        yield _by("p2pfl_jobs", "Number of jobs, by state.", "state", {state.value: states[state] for state in State})
+        yield _gauge(
+            "p2pfl_jobs", "Number of jobs, by state.", "state", {state.value: states[state] for state in State}
+        )
         waiting = sum(view.waits_for_you for view in views)
         yield GaugeMetricFamily("p2pfl_jobs_waiting_for_you", "Number of jobs that need a person here.", waiting)
         steps = {view.id[:8]: view.step for view in views if view.step is not None and view.step.total}
         shares = {job: step.done / step.total for job, step in steps.items()}
-        yield _by("p2pfl_job_progress_ratio", "How far a running job is.", "job", shares)
+        yield _gauge("p2pfl_job_progress_ratio", "How far a running job is.", "job", shares)
         up = {name: float(name in linked) for name in file.charter.names() if name != file.me}
-        yield _by("p2pfl_member_serving", "1 for members whose standing peers are reached.", "member", up)
+        yield _gauge("p2pfl_member_serving", "1 for members whose standing peers are reached.", "member", up)
         yield GaugeMetricFamily("p2pfl_ledger_entries", "Number of entries in the ledger.", len(file.ledger.entries))
         yield GaugeMetricFamily(
             "p2pfl_ledger_restored", "1 while a restored folder is not confirmed.", file.is_restored
@@ -87,8 +94,8 @@ class StandingMetrics(Collector):
             budgets = {name: epsilon for name, epsilon in limits.items() if epsilon is not None}
         spent = {name: total_epsilon(spent_on(file, name)) for name in budgets}
         known = {name: float("nan") if epsilon is None else epsilon for name, epsilon in spent.items()}
-        yield _by("p2pfl_dataset_epsilon_budget", "Privacy budget of a data set.", "dataset", budgets)
-        yield _by("p2pfl_dataset_epsilon_spent", "Epsilon of all jobs on a data set.", "dataset", known)
+        yield _gauge("p2pfl_dataset_epsilon_budget", "Privacy budget of a data set.", "dataset", budgets)
+        yield _gauge("p2pfl_dataset_epsilon_spent", "Epsilon of all jobs on a data set.", "dataset", known)
 
 
 def _families_in(path: Path) -> list[Metric]:
@@ -98,7 +105,7 @@ def _families_in(path: Path) -> list[Metric]:
     return []
 
 
-def _by(name: str, what: str, label: str, values: Mapping[str, float]) -> Metric:
+def _gauge(name: str, what: str, label: str, values: Mapping[str, float]) -> Metric:
     family = GaugeMetricFamily(name, what, labels=[label])
     for key, value in values.items():
         family.add_metric([key], value)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import trio
 
@@ -39,6 +39,15 @@ class _NoTraining:
         raise OutOfTurn("the ledger's machine does not train")
 
 
+class _Links(NamedTuple):
+    """What exists while the links under one version of the charter run."""
+
+    transport: Libp2pTransport
+    lanes: LedgerLanes
+    exchange: Exchange
+    driver: Driver
+
+
 class Neighbors:
     """The other members. Between two versions of the charter there are none.
 
@@ -51,8 +60,9 @@ class Neighbors:
     """
 
     def __init__(self, file: LedgerFile, on_refused: Callable[[str, str], None]) -> None:
-        self._file, self._on_refused = file, on_refused
-        self._now: tuple[Libp2pTransport, LedgerLanes, Exchange, Driver] | None = None
+        self._file = file
+        self._on_refused = on_refused
+        self._links: _Links | None = None
         # For each member, so that one that sends slowly holds up no other member's proposals.
         self._fetching = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(files.AT_ONCE))
         self._compared: set[str] = set()
@@ -63,20 +73,22 @@ class Neighbors:
         """Keep links to the members of the present version, and exchange entries, until cancelled."""
         file, charter = self._file, self._file.charter
         addresses = {PeerId(each.peer_id): each.addresses for each in charter.members if each.name != file.me}
-        lanes, exchange = LedgerLanes(transport), Exchange(file.ledger, file.me, time.time)
+        lanes = LedgerLanes(transport)
+        exchange = Exchange(file.ledger, file.me, time.time)
         moved = address_signer(charter, signer.identity, file.home.config.announce)
         hooks = Hooks(self._emit, lambda *_: None, self._persist)
         driver = Driver(exchange, lanes, addresses, charter.hash(), _NoTraining(), hooks, None, moved, int(time.time()))
         transport.set_stream_handler(files.PROTOCOL, self._serve_file, at_once=files.AT_ONCE)
 
         def ready(_: Sequence[str]) -> None:
-            self._now = transport, lanes, exchange, driver
+            self._links = _Links(transport, lanes, exchange, driver)
             task_status.started()
 
         try:
             await driver.run((), ready)
         finally:
-            self._compared, self._now = self.compared, None
+            self._compared = self.compared
+            self._links = None
 
     def _emit(self, event: Event) -> None:
         if isinstance(event, Refused):
@@ -91,33 +103,33 @@ class Neighbors:
 
     def spread(self) -> None:
         """Pass on what has been added to the ledger."""
-        if self._now is not None:
-            self._now[3].feed(TimerFired(NEWS))
+        if self._links is not None:
+            self._links.driver.feed(TimerFired(NEWS))
 
     def hint(self, peer: PeerId, address: str) -> None:
         """Take a member's address from the local network."""
-        if self._now is not None:
-            self._now[3].hint(peer, address)
+        if self._links is not None:
+            self._links.driver.hint(peer, address)
 
     @property
     def linked(self) -> set[str]:
         """The members whose standing peers are up."""
-        return set() if self._now is None else self._now[2].linked
+        return set() if self._links is None else self._links.exchange.linked
 
     @property
     def compared(self) -> set[str]:
         """The members whose entries have been fetched since the start."""
-        return self._compared | (set() if self._now is None else self._now[2].compared)
+        return self._compared | (set() if self._links is None else self._links.exchange.compared)
 
     @property
     def without_jobs(self) -> set[str]:
         """The members that are connected, and keep no ledger."""
-        peers = set() if self._now is None else self._now[1].without_ledger()
+        peers = set() if self._links is None else self._links.lanes.without_ledger()
         return {each.name for each in self._file.charter.members if each.peer_id in peers}
 
     def holders(self, entry: str) -> set[str]:
         """Return the members that are known to have an entry."""
-        return set() if self._now is None else self._now[2].holders(entry)
+        return set() if self._links is None else self._links.exchange.holders(entry)
 
     async def fetch_files(self, job: JobEntries) -> None:
         """Try to fetch a proposal's files, from its proposer or from another invited member.
@@ -125,10 +137,12 @@ class Neighbors:
         Raises:
             P2pflError: they cannot be written.
         """
-        folder, proposal = JobFolder.of(self._file.home, job.id), proposal_of(job)
+        folder = JobFolder.of(self._file.home, job.id)
+        proposal = proposal_of(job)
+        holders = sorted(proposal.invited, key=lambda member: member != job.proposer)  # the proposer first
         folder.create()
         for name in folder.missing(proposal):
-            wanted, holders = proposal.files[name], sorted(proposal.invited, key=lambda each: each != job.proposer)
+            wanted = proposal.files[name]
             is_right = partial(_has_hash, wanted.sha256)
             if not await self._fetch(job.id, name, holders, folder.files / name, wanted.size, is_right):
                 return
@@ -155,16 +169,17 @@ class Neighbors:
         max_bytes: int,
         is_right: Callable[[Path, str], bool],
     ) -> bool:
+        """Ask one holder after the other for a file, until `is_right` accepts a copy; return whether it did."""
         part = path.with_name(f".{path.name}.part")
         for holder in holders:
             member = self._file.charter.member(holder)
-            if self._now is None or member is None or holder not in self.linked:
+            if self._links is None or member is None or holder not in self.linked:
                 continue
             try:
                 async with self._fetching[holder]:
-                    if self._now is None:
+                    if self._links is None:  # the charter has changed during the wait
                         return False
-                    stream = await self._now[0].open_stream(PeerId(member.peer_id), files.PROTOCOL)
+                    stream = await self._links.transport.open_stream(PeerId(member.peer_id), files.PROTOCOL)
                     try:
                         sha256 = await files.fetch_file(stream, job, name, part, max_bytes)
                     finally:

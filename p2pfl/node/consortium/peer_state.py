@@ -8,11 +8,12 @@ from p2pfl.core.settings import Settings
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import is_held, write_quickly
 
-STATE_FILE, SERVE_LOCK = "peer.json", ".serve"
+STATE_FILE = "peer.json"
+SERVE_LOCK = ".serve"
 
 
 class PeerState(Settings):
-    """The content of that file.
+    """The content of `STATE_FILE`.
 
     Attributes:
         is_serving: whether `p2pfl serve` runs. If not, only `received` is known.
@@ -40,5 +41,5 @@ def read_peer_state(file: LedgerFile) -> PeerState:
 
 
 def write_peer_state(file: LedgerFile, state: PeerState) -> None:
-    """Replace the file."""
+    """Replace `STATE_FILE`."""
     write_quickly(file.folder / STATE_FILE, state.model_dump_json(indent=1).encode())

@@ -36,8 +36,10 @@ from p2pfl.node.disk.store import exclusive
 from p2pfl.node.jobs.kind import JobFailed, OwnJob, Result, Runtime, kind_named
 from p2pfl.node.network.transport import DuplexStream, StreamHandler
 
-FAILED, FINAL = 1, 3
-"""Exit codes: after an error, and after one that another start would not mend."""
+FAILED = 1
+"""The exit code after an error."""
+FINAL = 3
+"""The exit code after an error that another start would not mend."""
 IDLE_SECONDS = 600.0
 """How long an answerer stays without a request. A guess."""
 LAST_SECONDS = 5.0
@@ -107,34 +109,43 @@ def main(work: Work, config: Path, job: str) -> int:
             file = LedgerFile(home)
             apply_policies(file, signer, file.find(job))
         else:
-            file = LedgerFile(home)
-            own = job_in_force(file, file.find(job))
-            kind, transport = kind_named(own.kind), JobTransport(home, own.charter)
-            runtime = Runtime(transport, signer, folder.progress, JobTransport(home, own.charter, "second/"))
-            with exclusive(folder.path, "the job's last process is still ending"):
-                if work is Work.RUN:
-                    folder.note_problem("")
-                    _verify_rows(file, own)
-                    folder.keep_result(kind.run(own, runtime))
-                elif work is Work.FETCHED:
-                    result = _fetched_result(file, own)
-                    folder.keep_result(kind.fetched(own, result, signer) or result)
-                else:
-                    trio.run(_answer, transport, kind.answerer(own, runtime))
+            _work_on_job(work, LedgerFile(home), job, folder, signer)
     except Exception as error:  # noqa: BLE001 - the operator gets one line, and the ledger only that the job failed
-        text = (
-            str(error) if isinstance(error, P2pflError) else missing_extra(error) or f"{type(error).__name__}: {error}"
-        )
-        if not isinstance(error, P2pflError) and work is not Work.TRAIN:
-            import traceback  # noqa: PLC0415
-
-            (folder.path / "traceback.txt").write_text(traceback.format_exc())
+        text = _line_for(error)
         if work is Work.TRAIN:
             sys.stderr.write(f"error: {printable(text)}\n")
             return FINAL if isinstance(error, LocalError) else FAILED
+        if not isinstance(error, P2pflError):
+            import traceback  # noqa: PLC0415
+
+            (folder.path / "traceback.txt").write_text(traceback.format_exc())
         folder.note_problem(" ".join(text.splitlines()))
         return FINAL if isinstance(error, JobFailed) else FAILED
     return 0
+
+
+def _work_on_job(work: Work, file: LedgerFile, job: str, folder: JobFolder, signer: Signer) -> None:
+    """Run a job in force, end it with a fetched result, or answer requests for it."""
+    own = job_in_force(file, file.find(job))
+    kind = kind_named(own.kind)
+    transport = JobTransport(file.home, own.charter)
+    runtime = Runtime(transport, signer, folder.progress, JobTransport(file.home, own.charter, "second/"))
+    with exclusive(folder.path, "the job's last process is still ending"):
+        if work is Work.RUN:
+            folder.note_problem("")
+            _verify_rows(file, own)
+            folder.keep_result(kind.run(own, runtime))
+        elif work is Work.FETCHED:
+            result = _fetched_result(file, own)
+            folder.keep_result(kind.fetched(own, result, signer) or result)
+        else:
+            trio.run(_answer, transport, kind.answerer(own, runtime))
+
+
+def _line_for(error: Exception) -> str:
+    if isinstance(error, P2pflError):
+        return str(error)
+    return missing_extra(error) or f"{type(error).__name__}: {error}"
 
 
 def adopt() -> Signer:
@@ -154,9 +165,8 @@ def adopt() -> Signer:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     with suppress(OSError):  # Linux then kills a job that needs too much memory, and not the standing peer
         Path("/proc/self/oom_score_adj").write_text("1000")
-    return Signer(
-        Identity(bytes.fromhex(seed)), None if sm2 is None else Sm2SigningKey.from_private(bytes.fromhex(sm2))
-    )
+    sm2_key = None if sm2 is None else Sm2SigningKey.from_private(bytes.fromhex(sm2))
+    return Signer(Identity(bytes.fromhex(seed)), sm2_key)
 
 
 def _fetched_result(file: LedgerFile, job: OwnJob[Any]) -> Result:
@@ -187,11 +197,13 @@ def _verify_rows(file: LedgerFile, job: OwnJob[Any]) -> None:
 
 
 async def _answer(transport: JobTransport, handler: StreamHandler) -> None:
+    """Serve requests, until none has been open for `IDLE_SECONDS`."""
     busy = 0
 
     async def serve(stream: DuplexStream) -> None:
         nonlocal busy
-        busy, idle.deadline = busy + 1, float("inf")
+        busy += 1
+        idle.deadline = float("inf")
         try:
             await handler(stream)
         finally:

@@ -20,6 +20,7 @@ RESTARTS = 3
 GRACE = 60.0
 """How long a process may go on after the others have ended, in seconds. A guess: it saves and evaluates its model."""
 LOOK = 0.25
+"""Seconds between two looks at the ledger and at the other members."""
 
 
 class Members(Protocol):
@@ -49,9 +50,14 @@ class Runner:
         members: Members,
         tell: Callable[[str], None],
     ) -> None:
-        self._job, self._entries, self._participants = job, entries, participants
-        self._signer, self._members, self._tell = signer, members, tell
-        self._kind, self._folder = kind_named(job.kind), JobFolder(job.folder)
+        self._job = job
+        self._entries = entries
+        self._participants = participants
+        self._signer = signer
+        self._members = members
+        self._tell = tell
+        self._kind = kind_named(job.kind)
+        self._folder = JobFolder(job.folder)
         self._others = participants.members.keys() - {job.member}
         self.stopping = False
 
@@ -75,7 +81,8 @@ class Runner:
                 return self._end("late")
             elif self._members.linked & self._others:  # else it would use up its starts while the others are away
                 code = await self._run_process(Work.RUN)
-                deaths += code is not None and code != 0
+                if code:
+                    deaths += 1
                 if code == FINAL or (deaths > RESTARTS and self._agreed is None):
                     return self._end("failed" if code in (FAILED, FINAL) else "crashed")
                 if code:
@@ -129,7 +136,8 @@ class Runner:
 
     async def _run_process(self, work: Work) -> int | None:
         """Run the job's process once; return its exit code, or None if it was asked to stop."""
-        stop, home = trio.Event(), self._job.home
+        stop = trio.Event()
+        home = self._job.home
 
         async def watch() -> None:
             alone_since = float("inf")
@@ -149,4 +157,6 @@ class Runner:
             return None
         if self._folder.result is None and code not in (FAILED, FINAL):
             self._folder.note_problem(f"signal {-code} ended it" if code < 0 else f"it exited with code {code}")
-        return code or (FAILED if self._folder.result is None else 0)
+        if code == 0 and self._folder.result is None:
+            return FAILED
+        return code

@@ -28,12 +28,16 @@ from p2pfl.node.consortium.switchboard import Switchboard
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.jobs.kind import OwnJob, kind_named
 
-LOOK, REVIEW = 0.1, 2.0
-"""Seconds between two looks at the ledger's size, and between two reviews of the open jobs if nothing happens."""
+LOOK = 0.1
+"""Seconds between two looks at the ledger's size."""
+REVIEW = 2.0
+"""Seconds between two reviews of the open jobs, if nothing happens."""
 RETRY = 5.0
 """Seconds before a step that has failed is tried again."""
-CHECK_SECONDS, CHECK_AGAIN = 3600.0, 600.0
-"""The longest time for a policy's check, and the time before one that has failed is repeated."""
+CHECK_SECONDS = 3600.0
+"""The longest time for a policy's check."""
+CHECK_AGAIN = 600.0
+"""Seconds before a policy's check that has failed is repeated."""
 
 Tell = Callable[[str, int], None]
 """Prints and logs a line, at a level of `logging`."""
@@ -43,30 +47,42 @@ class JobScheduler:
     """Looks after the jobs. No fault of one job reaches another, or the peer."""
 
     def __init__(self, file: LedgerFile, signer: Signer, neighbors: Neighbors, board: Switchboard, tell: Tell) -> None:
-        self._file, self._signer, self._neighbors, self._board, self._tell = file, signer, neighbors, board, tell
+        self._file = file
+        self._signer = signer
+        self._neighbors = neighbors
+        self._board = board
+        self._tell = tell
         self._open: dict[str, State | None] = {}
         """The jobs that may need something, each with the state that was last told."""
         self._put_off: defaultdict[str, list[str]] = defaultdict(list)
         """By proposer, its proposals beyond the limits. A review looks at one of them, however many there are."""
-        self._read, self._has_news, self._is_stopping = 0, True, False
+        self._entries_read = 0
+        self._has_news = True
+        self._is_stopping = False
         self._busy: dict[str, trio.CancelScope] = {}
+        """The jobs for which a task runs; see `_begin`."""
         self._not_before: dict[str, float] = {}
+        """By job, when a step that has failed is tried again."""
         self._runners: dict[str, Runner] = {}
         self._answering: dict[str, OwnJob[Any]] = {}
         self._checking = trio.Lock()
-        self._settings, self._held = (file.home.path / file.home.file).read_bytes(), False
+        self._settings = (file.home.path / file.home.file).read_bytes()
+        self._is_restored = False
         self._state = PeerState(received=read_peer_state(file).received)
         write_peer_state(file, self._state)  # a peer that was killed has left its links there
         self._nursery: trio.Nursery
 
     async def keep(self) -> None:
         """Look after the jobs until cancelled."""
-        reviewed, is_first = 0.0, True
+        reviewed = 0.0
+        is_first = True
         async with trio.open_nursery() as self._nursery:
             while True:
                 self._file.refresh()
                 if self._take_new_entries(is_first) or self._has_news or trio.current_time() - reviewed > REVIEW:
-                    self._has_news, reviewed, is_first = False, trio.current_time(), False
+                    self._has_news = False
+                    reviewed = trio.current_time()
+                    is_first = False
                     self._review()
                     self._take_new_entries(is_first)
                 self._write_state()
@@ -82,13 +98,16 @@ class JobScheduler:
         self._take_new_entries(is_first=False)
 
     def _take_new_entries(self, is_first: bool) -> bool:
+        """Open the jobs that new entries are about, and pass these on; return whether there were any."""
         entries = self._file.ledger.entries
-        new, self._read = entries[self._read :], len(entries)
+        new = entries[self._entries_read :]
+        self._entries_read = len(entries)
         for entry in new:
             job = self._file.ledger.job(entry.job)
             if entry.author == self._file.me:  # a person has approved what a policy would not
                 self._not_before.pop(entry.job, None)
             if job is not None and job.proposal is not None and job.id not in self._open:
+                # Only a proposal that has just arrived gets no state, by which `_look_after` announces it.
                 is_known = is_first or entry.id != job.id
                 self._open[job.id] = rules.standing(self._file.ledger, job, self._file.me).state if is_known else None
         if new:
@@ -98,8 +117,9 @@ class JobScheduler:
 
     def _review(self) -> None:
         self._read_settings()
-        was_held, self._held = self._held, self._file.is_restored
-        if self._held and not was_held:
+        was_restored = self._is_restored
+        self._is_restored = self._file.is_restored
+        if self._is_restored and not was_restored:
             self._tell(
                 "this folder seems restored: no job is signed or run until `p2pfl ledger --confirm`", logging.WARNING
             )
@@ -117,7 +137,8 @@ class JobScheduler:
         try:
             content = (home.path / home.file).read_bytes()
             if content != self._settings:
-                self._settings, changed = content, open_home(home.path / home.file)
+                self._settings = content
+                changed = open_home(home.path / home.file)
                 verify_policies(changed)
                 self._file.use_data_of(changed)
                 self._not_before.clear()
@@ -144,55 +165,59 @@ class JobScheduler:
         self._tell(f"job {job.id[:8]}: {text}", level)
 
     def _look_after(self, job: JobEntries, proposals: dict[str, list[JobEntries]]) -> None:
-        file, me, folder = self._file, self._file.me, JobFolder.of(self._file.home, job.id)
-        seen = rules.standing(file.ledger, job, me)
-        if self._open[job.id] is None:
-            self._say(job, f"{job.proposer} proposes {proposal_of(job).kind}: {proposal_of(job).title}")
-        elif seen.state is not self._open[job.id]:
-            self._say(job, seen.state.value)
-        self._open[job.id] = seen.state
+        """Take the next step that a job needs of this member."""
+        file, me = self._file, self._file.me
+        status = rules.standing(file.ledger, job, me)
+        self._tell_state(job, status.state)
         has_signed = job.first(Sign, me) is not None
+        has_approved = job.first(Approve, me) is not None
         if job.id in self._busy:
-            if job.id not in self._runners and (not seen.state.is_open if not has_signed else job.first(Refuse, me)):
+            is_over = job.first(Refuse, me) is not None if has_signed else not status.state.is_open
+            if is_over and job.id not in self._runners:  # a runner stops its process itself, at a good moment
                 self._busy[job.id].cancel()
             return
-        if (
-            trio.current_time() < self._not_before.get(job.id, 0.0)
-            and job.first(Approve, me) is None
-            and seen.state.is_open
-        ):
+        is_due = trio.current_time() >= self._not_before.get(job.id, 0.0)
+        if not is_due and not has_approved and status.state.is_open:
             return
+        folder = JobFolder.of(file.home, job.id)
         duty = rules.duty(file.ledger, job, me, time.time(), has_begun=folder.has_begun)
-        is_in = me in (proposal_of(job).invited if seen.participants is None else seen.participants.members)
-        if is_in and (seen.state.is_open or duty is Duty.RUN) and folder.missing(proposal_of(job)):
+        is_in = me in (proposal_of(job).invited if status.participants is None else status.participants.members)
+        if is_in and (status.state.is_open or duty is Duty.RUN) and folder.missing(proposal_of(job)):
             self._fetch(job, proposals)
         elif duty is not None:
             # A copy of the folder with its marker cannot be told from the original, until a member has answered.
-            if not self._held and self._neighbors.compared and trio.current_time() >= self._not_before.get(job.id, 0.0):
-                self._do(duty, job, seen)
-        elif seen.state is State.WAITING and me in seen.waits_for and job.first(Approve, me) is None:
-            if not self._held and policy_for(file, job, reads_terms=False) is not None:
+            if not self._is_restored and self._neighbors.compared and is_due:
+                self._do(duty, job, status)
+        elif status.state is State.WAITING and me in status.waits_for and not has_approved:
+            if not self._is_restored and policy_for(file, job, reads_terms=False) is not None:
                 self._begin(job, partial(self._apply_policy, job))
-        elif not seen.state.is_open or not is_in:
-            self._settle(job, seen, has_signed)
+        elif not status.state.is_open or not is_in:
+            self._settle(job, status, has_signed)
 
-    def _settle(self, job: JobEntries, seen: JobStatus, has_signed: bool) -> None:
+    def _tell_state(self, job: JobEntries, state: State) -> None:
+        """Tell the operator of a new proposal, or of a job's new state."""
+        if self._open[job.id] is None:
+            self._say(job, f"{job.proposer} proposes {proposal_of(job).kind}: {proposal_of(job).title}")
+        elif state is not self._open[job.id]:
+            self._say(job, state.value)
+        self._open[job.id] = state
+
+    def _settle(self, job: JobEntries, status: JobStatus, has_signed: bool) -> None:
         """Leave a job alone until another entry about it arrives."""
         del self._open[job.id]
         self._not_before.pop(job.id, None)
         if has_signed:
-            self._offer_answers(job, seen)
+            self._offer_answers(job, status)
         else:
             JobFolder.of(self._file.home, job.id).discard_files()
 
-    def _offer_answers(self, job: JobEntries, seen: JobStatus) -> None:
+    def _offer_answers(self, job: JobEntries, status: JobStatus) -> None:
         """Take requests for a job that is done, unless this member has refused it since."""
-        kind, has_refused = proposal_of(job).kind, job.first(Refuse, self._file.me) is not None
-        if has_refused and job.id in self._answering:
-            self._board.remove(self._answering.pop(job.id).charter)
-        elif (
-            seen.state is State.DONE and job.id not in self._answering and not has_refused and kind_named(kind).answers
-        ):
+        has_refused = job.first(Refuse, self._file.me) is not None
+        if job.id in self._answering:
+            if has_refused:
+                self._board.remove(self._answering.pop(job.id).charter)
+        elif status.state is State.DONE and not has_refused and kind_named(proposal_of(job).kind).answers:
             own = self._answering[job.id] = job_in_force(self._file, job)
             self._board.add(own.charter, wake=partial(self._wake, job))
 
@@ -236,6 +261,7 @@ class JobScheduler:
             self._begin(job, fetch)
 
     def _stored(self, proposer: str) -> Iterator[JobEntries]:
+        """Yield a member's proposals that are not in force yet, and whose files are kept here."""
         ledger, home = self._file.ledger, self._file.home
         for job in filter(None, map(ledger.job, self._open)):
             is_stored = job.proposer == proposer and JobFolder.of(home, job.id).files.exists()
@@ -258,18 +284,17 @@ class JobScheduler:
         else:
             self._say(job, "approved by a policy")
 
-    def _do(self, duty: Duty, job: JobEntries, seen: JobStatus) -> None:
+    def _do(self, duty: Duty, job: JobEntries, status: JobStatus) -> None:
         file, signer = self._file, self._signer
         if duty is Duty.START:
             decisions.start(file, signer, job)
         elif duty is Duty.SIGN:
             decisions.sign(file, signer, job)
             JobFolder.of(file.home, job.id).note_problem("")
-        elif (
-            duty in (Duty.RUN, Duty.GIVE_UP) and seen.participants is not None
-        ):  # who is too late may still fetch a result
+        elif duty in (Duty.RUN, Duty.GIVE_UP) and status.participants is not None:
+            # A member that is too late to run the job may still fetch its result.
             own = job_in_force(file, job)
-            runner = Runner(own, job, seen.participants, signer, self._neighbors, partial(self._say, job))
+            runner = Runner(own, job, status.participants, signer, self._neighbors, partial(self._say, job))
             self._runners[job.id] = runner
             self._begin(job, partial(self._run, job, own, runner))
         else:
@@ -296,7 +321,7 @@ class JobScheduler:
                 self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
                 await trio.sleep(RETRY)
 
-        if job.id not in self._busy and not self._is_stopping and not self._held:
+        if job.id not in self._busy and not self._is_stopping and not self._is_restored:
             self._begin(job, answer)
 
     def _write_state(self) -> None:
@@ -306,13 +331,21 @@ class JobScheduler:
             for job, state in self._open.items()
             if state is State.WAITING
         }
-        names = (tuple(sorted(each)) for each in (neighbors.linked, neighbors.without_jobs, neighbors.compared))
-        linked, without_jobs, compared = names
-        state = PeerState(linked=linked, without_jobs=without_jobs, compared=compared, received=received)
+        state = PeerState(
+            linked=tuple(sorted(neighbors.linked)),
+            without_jobs=tuple(sorted(neighbors.without_jobs)),
+            compared=tuple(sorted(neighbors.compared)),
+            received=received,
+        )
         if state == before:
             return
-        for name in () if self._is_stopping else sorted({*linked} ^ {*before.linked}):
-            is_up = name in linked
-            self._tell(f"connected to {name}" if is_up else f"lost {name}", logging.INFO if is_up else logging.WARNING)
-        self._state, self._has_news = state, self._has_news or (linked, compared) != (before.linked, before.compared)
+        if not self._is_stopping:
+            for name in sorted({*state.linked} ^ {*before.linked}):
+                if name in state.linked:
+                    self._tell(f"connected to {name}", logging.INFO)
+                else:
+                    self._tell(f"lost {name}", logging.WARNING)
+        if state.linked != before.linked or state.compared != before.compared:
+            self._has_news = True
+        self._state = state
         write_peer_state(self._file, state)

@@ -23,13 +23,16 @@ from p2pfl.node.network.transport import LaneKind
 PIECE = 1 << 20
 """The most bytes that are copied at once. The memory is taken only when it is used."""
 DIAL_SECONDS = Seconds(10.0)
-ACCEPT_SECONDS, ANSWERER_SECONDS = 5, 120
-"""How long a member's lane waits for a job's process, and a request for an answerer that has to start. Guesses."""
+ACCEPT_SECONDS = 5
+"""How long a member's lane waits for a job's process. A guess."""
+ANSWERER_SECONDS = 120
+"""How long a request waits for an answerer that has to start. A guess."""
 DRAIN_SECONDS = 60.0
 """How long the last data of a job that has ended may take to leave."""
 STREAMS_AT_ONCE = 4
 
 _LANES = tuple(LaneKind)
+_Queue = tuple[trio.MemorySendChannel[SocketLane], trio.MemoryReceiveChannel[SocketLane]]
 
 
 @dataclass
@@ -47,9 +50,7 @@ class _Route:
     members: Collection[PeerId]
     is_own: bool
     wake: Callable[[], None] | None
-    waiting: dict[str, tuple[trio.MemorySendChannel[SocketLane], trio.MemoryReceiveChannel[SocketLane]]] = field(
-        default_factory=dict
-    )
+    waiting: dict[str, _Queue] = field(default_factory=dict)
     opened: dict[object, trio.CancelScope] = field(default_factory=dict)
 
 
@@ -127,14 +128,16 @@ class Switchboard:
         try:
             with suppress(TransportError, ValueError, KeyError, trio.WouldBlock):
                 request = await lane.hear()
-                job, route = request["job"], self._routes.get(request["job"])
+                job = request["job"]
+                route = self._routes.get(job)
                 if route is None:
                     await lane.say(error="this member's peer does not run that job")
                 elif request["do"] == "accept":
                     self._listen(job, route, request["name"])
                     await lane.say()
-                    if self._routes.get(job) is route:
-                        route.waiting[request["name"]][0].send_nowait(lane)
+                    if self._routes.get(job) is route:  # else the job was removed during the answer
+                        sender, _ = route.waiting[request["name"]]
+                        sender.send_nowait(lane)
                         is_kept = True
                 else:
                     await self._call(job, route, lane, request["peer"], request.get("name"), request.get("addresses"))
@@ -161,6 +164,7 @@ class Switchboard:
             why = f"{peer} is not connected" if is_lost else f"{peer} does not run this job now"
             await lane.say(error=str(error) if name is None else why, is_lost=is_lost)
             return
+        # A member has one lane of each kind, and any number of streams.
         key = (peer, name) if name in _LANES else object()
         if key in route.opened:  # the process has given that lane up; a member that reads nothing would keep it open
             route.opened[key].cancel()
@@ -181,7 +185,8 @@ class Switchboard:
 
     def _offer(self, job: str, route: _Route, name: str) -> None:
         if self._transport is not None:
-            protocol, at_once = _protocol(job, route, name), 1 if name in _LANES else STREAMS_AT_ONCE
+            protocol = _protocol(job, route, name)
+            at_once = 1 if name in _LANES else STREAMS_AT_ONCE
             self._transport.set_stream_handler(protocol, partial(self._receive, route, name), at_once=at_once)
 
     async def _receive(self, route: _Route, name: str, stream: MuxedDuplexStream) -> None:
@@ -202,15 +207,16 @@ def _protocol(job: str, route: _Route, name: str) -> str:
 
 async def _waiting(route: _Route, name: str, peer: PeerId) -> SocketLane | None:
     """Return a socket at which the job's process waits, and that has been told of `peer`; None if there is none."""
+    _, receiver = route.waiting[name]
     for _ in range(ANSWERER_SECONDS if name == ASK else ACCEPT_SECONDS):
         if name == ASK and route.wake is not None:
             route.wake()
         with trio.move_on_after(1):
-            async for lane in route.waiting[name][1]:
+            async for lane in receiver:
                 with suppress(StreamReset):  # of a process that has ended
                     await lane.say(peer=peer)
                     return lane
-            return None
+            return None  # the job was removed
     return None
 
 
@@ -224,12 +230,14 @@ async def _copy(lane: SocketLane, stream: MuxedDuplexStream, *, has_written: boo
                 rest = view[:size]
                 try:
                     while rest:
-                        rest = rest[await lane.socket.send(rest) :]
+                        sent = await lane.socket.send(rest)
+                        rest = rest[sent:]
                 except BROKEN:
                     return  # the process has closed the socket, and what it has written is still to be copied
         nursery.cancel_scope.cancel()
 
-    view, is_over = memoryview(mmap.mmap(-1, PIECE)), False
+    view = memoryview(mmap.mmap(-1, PIECE))
+    is_over = False
     async with trio.open_nursery() as nursery:
         nursery.start_soon(inward)
         with suppress(StreamReset, *BROKEN):

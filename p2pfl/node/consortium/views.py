@@ -87,23 +87,29 @@ class JobView:
 
 def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     """Return a job as this member sees it now."""
-    me, proposal, seen = file.me, proposal_of(job), standing(file.ledger, job, file.me)
-    members = () if seen.participants is None else tuple(sorted(seen.participants.members))
-    is_in, end = me in (members or proposal.invited), job.first(End, me)
+    me = file.me
+    proposal = proposal_of(job)
+    status = standing(file.ledger, job, me)
+    members = () if status.participants is None else tuple(sorted(status.participants.members))
+    is_in = me in (members or proposal.invited)
+    end = job.first(End, me)
     is_done = end is not None and end.outcome == "done"
-    problem, step = "", None
-    if is_in and (seen.state.is_open or seen.state in (State.FAILED, State.DONE)):
+    problem = ""
+    step = None
+    if is_in and (status.state.is_open or status.state in (State.FAILED, State.DONE)):
         folder = JobFolder.of(file.home, job.id)
-        problem, step = folder.problem, folder.step if seen.state is State.RUNNING else None
-    needs_answer = seen.state is State.WAITING and me in seen.waits_for and job.first(Approve, me) is None
+        problem = folder.problem
+        if status.state is State.RUNNING:
+            step = folder.step
+    needs_answer = status.state is State.WAITING and me in status.waits_for and job.first(Approve, me) is None
     failed_check = JobFolder.of(file.home, job.id).failed_check if needs_answer else ""
-    is_stuck = seen.state is State.SIGNING and is_in and bool(problem) and job.first(Sign, me) is None
+    is_stuck = status.state is State.SIGNING and is_in and bool(problem) and job.first(Sign, me) is None
     refused = {entry.author: each.reason for entry, each in job.of(Refuse) if entry.author in proposal.invited}
     holders = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
     return JobView(
         id=job.id,
         kind=proposal.kind,
-        state=seen.state,
+        state=status.state,
         title=proposal.title,
         note=proposal.note,
         proposer=job.proposer,
@@ -112,10 +118,10 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         min_members=proposal.min_members,
         members=members,
         received=tuple(name for name in proposal.invited if name in holders),
-        approved=seen.approved if seen.state is State.WAITING else _approvers(job),
+        approved=status.approved if status.state is State.WAITING else _approvers(job),
         refused=refused | {entry.author: each.reason for entry, each in job.of(Withdraw, job.proposer)},
         ended={entry.author: each.outcome for entry, each in job.of(End) if entry.author in members},
-        waits_for=seen.waits_for,
+        waits_for=status.waits_for,
         waits_for_you=needs_answer or is_stuck,
         result=end.result if end is not None and is_done else None,
         step=step,
