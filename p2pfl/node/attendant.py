@@ -36,7 +36,10 @@ class Attendant:
     ) -> None:
         from p2pfl.node.charter.next_charter import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
 
-        self._home, self._charter, self._transport, self._note = home, charter.hash(), transport, note
+        self._home = home
+        self._charter = charter.hash()
+        self._transport = transport
+        self._note = note
         others = (member for member in charter.members if member.peer_id != signer.identity.peer_id)
         self._addresses = {PeerId(member.peer_id): member.addresses for member in others}
         self.watcher = NextCharterWatcher(home, charter, signer, transport, sought, stop, note)

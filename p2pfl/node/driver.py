@@ -143,7 +143,8 @@ class Driver:
         """Ends at the earliest timer, or before it: most timers are put off or cancelled long before they are due."""
         self._finished = trio.Event()
         self._error: BaseException | None = None
-        self._thread, self._disk = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
+        self._thread = trio.CapacityLimiter(1)
+        self._disk = trio.CapacityLimiter(1)
         self._computing = trio.CapacityLimiter(threads or THREADS)
         self._nursery: trio.Nursery
 

@@ -62,10 +62,10 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
     with as_peer(config, tell) as home, logging_to(home.config.logging, home.path):
         file = LedgerFile(take_up_version(config, tell, ()), is_sent=True)
         file.create()
-        standing = _StandingPeer(file, tell)
+        peer = _StandingPeer(file, tell)
         with exclusive(file.folder, RUNNING, SERVE_LOCK):
             try:
-                trio.run(standing.run, beside)
+                trio.run(peer.run, beside)
             except BaseExceptionGroup as group:
                 raise _first(group) from None
 
@@ -76,11 +76,16 @@ def _first(error: BaseException) -> BaseException:
 
 class _StandingPeer:
     def __init__(self, file: LedgerFile, tell: Tell) -> None:
-        self._file, self._print, self._signer = file, tell, file.signer()
-        self._board, self._neighbors = Switchboard(), Neighbors(file, self._on_refused)
-        self._keeper = JobScheduler(file, self._signer, self._neighbors, self._board, self._tell)
-        self._metrics, self._refusals = StandingMetrics(file, self._neighbors), Refusals()
-        self._is_stopping, self._version_ends = False, trio.Event()
+        self._file = file
+        self._print = tell
+        self._signer = file.signer()
+        self._board = Switchboard()
+        self._neighbors = Neighbors(file, self._on_refused)
+        self._scheduler = JobScheduler(file, self._signer, self._neighbors, self._board, self._tell)
+        self._metrics = StandingMetrics(file, self._neighbors)
+        self._refusals = Refusals()
+        self._is_stopping = False
+        self._version_ends = trio.Event()
         self._between_versions = trio.CancelScope()
 
     def _tell(self, text: str, level: int = logging.INFO) -> None:
@@ -94,21 +99,22 @@ class _StandingPeer:
             self._tell(f"refused {name}: {reason}", logging.WARNING)
 
     async def run(self, beside: Sequence[Beside]) -> None:
-        home, watched = self._file.home, self._file.home.config.metrics
+        home = self._file.home
+        watched = home.config.metrics
         listeners = await listen(watched.address, watched.port) if watched.port else []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._stop_on_signal, nursery.cancel_scope)
             await nursery.start(self._board.serve, home)
             if listeners:
                 nursery.start_soon(Endpoint(self._metrics.pages(), watched.address, watched.names).serve, listeners)
-            nursery.start_soon(self._keeper.keep)
+            nursery.start_soon(self._scheduler.keep)
             for task in beside:
                 nursery.start_soon(task, home, self._signer)
             while (absent := await self._serve_version()) is not None:
                 with trio.CancelScope() as self._between_versions:
                     await self._take_up(absent)
                 if self._is_stopping:
-                    await self._keeper.stop()
+                    await self._scheduler.stop()
                     break
             nursery.cancel_scope.cancel()
 
@@ -138,10 +144,12 @@ class _StandingPeer:
 
     async def _serve_version(self) -> frozenset[str] | None:
         """Serve under the present version; return who is away when the next one begins, or None to end."""
-        home, charter, signer = self._file.home, load_any_charter(self._file.home.charter_path), self._signer
-        needs = (
-            Needs(4 * charter.model.parameters, charter.deadlines.round) if isinstance(charter, Charter) else Needs()
-        )
+        home = self._file.home
+        signer = self._signer
+        charter = load_any_charter(home.charter_path)
+        needs = Needs()
+        if isinstance(charter, Charter):
+            needs = Needs(4 * charter.model.parameters, charter.deadlines.round)
         site = Site.of(home.config, home.path)
         transport = Libp2pTransport.under(
             charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs, is_shared=True
@@ -167,7 +175,7 @@ class _StandingPeer:
                         await ends.wait()
                         goes_on = attendant.watcher.has_next_charter and not self._is_stopping
                         if not goes_on:
-                            await self._keeper.stop()
+                            await self._scheduler.stop()
                     await trio.sleep(LAST_WORDS)
                     nursery.cancel_scope.cancel()
             finally:

@@ -45,7 +45,7 @@ def begin_training(config: Path, tell: Tell, absent: Collection[str]) -> Home:
     """Take up the version for `p2pfl peer`, and charge its training to the data set's privacy budget.
 
     Raises:
-        InvalidConfig: the budget does not cover it.
+        InvalidConfig: the privacy budget does not cover the training.
     """
     home = take_up_version(config, tell, absent)
     if DEFAULT_DATASET in home.config.datasets:

@@ -14,7 +14,7 @@ from p2pfl.node.disk.charter_file import load_any_charter, load_charter
 from p2pfl.node.disk.home import Home, begin_next, has_run, open_home, upcoming
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE, OFFERED_FILE, STATE_FOLDER
-from p2pfl.node.disk.start_file import carry_over, metadata_in, never_averaged, write_over, write_start
+from p2pfl.node.disk.start_file import carry_over, first_file, metadata_in, never_averaged, write_over, write_start
 from p2pfl.node.disk.state_file import checkpoint_paths
 from p2pfl.node.disk.store import exclusive, is_held, make_folder, privately
 from p2pfl.node.disk.versions import keep_charter
@@ -51,6 +51,7 @@ def switch_to_next_charter(home: Home) -> Home:
 
 
 def _bring_models(home: Home, present: Charter, following: Home, charter: Charter) -> None:
+    """Take this member's models along to the run folder of the next charter, if that goes on with them."""
     initial = following.charter_path.parent / charter.model.file
     if charter.continues is not None and (charter.task, charter.model) == (present.task, present.model):
         with suppress(InvalidConfig):  # a member with a new key cannot open its state, and takes the others' average
@@ -67,15 +68,17 @@ def save_last_average(home: Home) -> None:
     Raises:
         P2pflError: the peer could not run in this folder.
     """
-    average, checkpoints = home.run_path / AVERAGE_FILE, [*checkpoint_paths(home.run_path / STATE_FOLDER)]
-    if checkpoints and (not average.exists() or average.stat().st_mtime < checkpoints[0][1].stat().st_mtime):
+    average = home.run_path / AVERAGE_FILE
+    checkpoints = [path for _, path in checkpoint_paths(home.run_path / STATE_FOLDER)]
+    if checkpoints and (not average.exists() or average.stat().st_mtime < checkpoints[0].stat().st_mtime):
         from p2pfl.node.jobs.training.last_average import write_from_state  # noqa: PLC0415
         from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415
 
         write_from_state(Peer.prepare(home, trains=False))
     elif not average.exists() and (home.run_path / FINISHED_FILE).exists():
         # The model of a finished training has no unsent update.
-        charter, model = load_charter(home.charter_path), home.run_path / MODEL_FILE
+        charter = load_charter(home.charter_path)
+        model = home.run_path / MODEL_FILE
         about = {"charter": charter.hash().hex(), "rounds": metadata_in(model).get("rounds", "0")}
         write_over(model, home.charter_path.parent / charter.model.file, average, about, never_averaged(charter, model))
 
@@ -84,13 +87,13 @@ def write_next_initial(home: Home, charter: Charter, path: Path) -> None:
     """Write the initial model of a charter that is to follow: this member's last average, and nothing of its own.
 
     Raises:
-        P2pflError: it has none, or a file cannot be read or written.
+        P2pflError: this member has no average, or a file cannot be read or written.
     """
     if is_held(home.run_path):
         raise InvalidConfig(f"{home.run_path}: has no trained model while its peer runs; use p2pfl change, or wait")
     with privately():
         save_last_average(home)
-    last = next((each for name in (AVERAGE_FILE, OFFERED_FILE) if (each := home.run_path / name).exists()), None)
+    last = first_file(home.run_path, AVERAGE_FILE, OFFERED_FILE)
     if last is None:
         raise InvalidConfig(f"{home.run_path}: has no trained model: {home.config.name} has no average; run its peer")
     about = {"charter": charter.hash().hex(), "task": charter.task.source, "rounds": metadata_in(last)["rounds"]}
@@ -118,7 +121,8 @@ def begin_charter(home: Home, tell: Callable[[str], None], absent: Collection[st
 
     before: BaseCharter | None = load_any_charter(home.charter_path) if home.charter_path.exists() else None
     home = switch_to_next_charter(home)
-    present, veterans = load_any_charter(home.charter_path), tuple[str, ...]()
+    present = load_any_charter(home.charter_path)
+    veterans: tuple[str, ...] = ()
     if present != before:
         veterans = () if before is None else before.names()
         note(f"{present.name}: version {present.version} is in force, with {', '.join(present.names())}")

@@ -83,10 +83,13 @@ def propose(
     Raises:
         InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
     """
-    home, kind, version = file.home, kind_named(request.kind), file.ledger.present
+    home = file.home
+    kind = kind_named(request.kind)
+    version = file.ledger.present
     file.create()
     file.verify_not_restored()
-    invited, dataset = _invited(file, request.members), home.dataset(request.dataset or usual_dataset(home))
+    invited = _invited(file, request.members)
+    dataset = home.dataset(request.dataset or usual_dataset(home))
     fewest = len(invited) if request.min_members is None else request.min_members
     if not 2 <= fewest <= len(invited):
         raise InvalidConfig(f"min_members is {fewest}; it must be from 2 to {len(invited)}, the number of the invited")
@@ -123,6 +126,7 @@ def propose(
             "files": {path.name: _described(path) for path in sorted(folder.files.iterdir()) if path.is_file()},
         }
         proposal = validate(Propose, values, "the proposal")
+        # The job has no id yet: that is the hash of the entry, which is signed only after the check.
         drafted = open_job(file, JobEntries("0" * 64, version, [], proposal, file.me), folder)
         rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
         own = with_own_part(file, drafted, dataset.name, request.options)
@@ -167,14 +171,16 @@ def finished_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     """Return a job whose result this member has.
 
     Raises:
-        InvalidConfig: it has none.
+        InvalidConfig: this member has no result of the job.
     """
     end = job.first(End, file.me)
     if end is None or end.outcome != "done":
-        seen, problem = standing(file.ledger, job, file.me), JobFolder.of(file.home, job.id).problem
-        is_in = seen.participants is None or file.me in seen.participants.members
-        why = f"its state is {seen.state}" if is_in else f"{file.me} takes no part in it"
-        raise InvalidConfig(f"job {job.id[:8]} has no result here: {why}{f': {problem}' if problem else ''}")
+        status = standing(file.ledger, job, file.me)
+        is_in = status.participants is None or file.me in status.participants.members
+        why = f"its state is {status.state}" if is_in else f"{file.me} takes no part in it"
+        if problem := JobFolder.of(file.home, job.id).problem:
+            why += f": {problem}"
+        raise InvalidConfig(f"job {job.id[:8]} has no result here: {why}")
     return job_in_force(file, job)
 
 
@@ -188,7 +194,7 @@ def usual_dataset(home: Home) -> str:
     """Return the data set that a job gets if nobody names one: `[data]`, or else the only one.
 
     Raises:
-        InvalidConfig: there are several.
+        InvalidConfig: the member has several data sets, and none is the default.
     """
     named = home.config.datasets
     if home.config.data or not named or DEFAULT_DATASET in named:
@@ -221,7 +227,8 @@ def approve(
     Raises:
         InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
     """
-    folder, before = JobFolder.of(file.home, job.id), job.first(Approve, file.me)
+    folder = JobFolder.of(file.home, job.id)
+    before = job.first(Approve, file.me)
     _verify_may_approve(file, job)
     if missing := folder.missing(proposal_of(job)):
         raise InvalidConfig(
@@ -263,14 +270,16 @@ def _approval(job: str, signer: Signer, dataset: Dataset, checked: Checked, poli
 
 
 def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
-    seen, me, what = standing(file.ledger, job, file.me), file.me, f"job {job.id[:8]}"
+    me = file.me
+    status = standing(file.ledger, job, me)
+    what = f"job {job.id[:8]}"
     file.verify_not_restored()
     if me not in proposal_of(job).invited:
         raise InvalidConfig(f"{what}: {me} is not invited")
-    if not seen.state.is_open or job.first(End, me) is not None:
-        state = seen.state if not seen.state.is_open else State.LAPSED
+    if not status.state.is_open or job.first(End, me) is not None:
+        state = status.state if not status.state.is_open else State.LAPSED
         raise InvalidConfig(f"{what} takes no approval: its state is {state}; {job.proposer} can propose it again")
-    if seen.participants is not None and me not in seen.participants.members:
+    if status.participants is not None and me not in status.participants.members:
         raise InvalidConfig(f"{what} has started without {me}")
     if job.first(Sign, me) is not None:
         raise InvalidConfig(f"{what}: {me} has approved and signed it already")
@@ -280,7 +289,8 @@ def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
 
 
 def _verify_place(file: LedgerFile) -> None:
-    if len(taken := rules.open_jobs(file.ledger, file.me)) >= rules.MAX_OPEN_JOBS:
+    taken = rules.open_jobs(file.ledger, file.me)
+    if len(taken) >= rules.MAX_OPEN_JOBS:
         raise InvalidConfig(
             f"{file.me} has {len(taken)} open jobs, the most allowed: {', '.join(job[:8] for job in taken)}; wait "
             "until one has ended, or refuse one"
@@ -350,15 +360,14 @@ def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> No
         InvalidConfig: there is nothing to refuse.
     """
     with file.locked():
-        seen = standing(file.ledger, job, file.me)
-        if file.me not in proposal_of(job).invited or (
-            seen.participants is not None and file.me not in seen.participants.members
-        ):
+        status = standing(file.ledger, job, file.me)
+        is_left_out = status.participants is not None and file.me not in status.participants.members
+        if file.me not in proposal_of(job).invited or is_left_out:
             raise InvalidConfig(f"job {job.id[:8]}: {file.me} takes no part in it, so there is nothing to refuse")
         if job.first(Refuse, file.me) is not None:
             return
-        if not seen.state.is_open and not (seen.state is State.DONE and kind_named(proposal_of(job).kind).answers):
-            raise InvalidConfig(f"job {job.id[:8]}: its state is {seen.state}, so there is nothing to refuse")
+        if not status.state.is_open and not (status.state is State.DONE and kind_named(proposal_of(job).kind).answers):
+            raise InvalidConfig(f"job {job.id[:8]}: its state is {status.state}, so there is nothing to refuse")
         _write(file, signer, job, validate(Refuse, {"job": job.id, "reason": reason}, "the refusal"))
 
 
@@ -366,7 +375,7 @@ def withdraw(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> 
     """Take a proposal back.
 
     Raises:
-        InvalidConfig: it is another member's, or it is too late.
+        InvalidConfig: the proposal is another member's, or the job has begun or ended.
     """
     with file.locked():
         state = _own_proposal(file, job, "withdraw")
@@ -384,7 +393,7 @@ def start(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
     """Start a job with those who have approved so far. Does nothing if it has started.
 
     Raises:
-        InvalidConfig: it is another member's, or too few have approved.
+        InvalidConfig: the proposal is another member's, or too few have approved.
     """
     with file.locked():
         state = _own_proposal(file, job, "start")
@@ -405,7 +414,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
     """Sign a job's charter, if that is this member's duty now.
 
     Raises:
-        InvalidConfig: the privacy budget does not cover the job, or its members do not do.
+        InvalidConfig: the privacy budget does not cover the job, or its terms do not work with those who take part.
     """
     with file.locked():
         participants = standing(file.ledger, job, file.me).participants
@@ -419,9 +428,14 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         kind.verify_members(own)
         signed = sign_charter(own.charter, file.me, signer.identity, signer.sm2_key)
         values = {
-            "job": job.id, "start": participants.start, "charter": signed.hash().hex(), "dataset": own.dataset.name,
-            "signature": signed.signatures[file.me], "salt": signed.salts[file.me], "cost": dict(cost),
-        }  # fmt: skip
+            "job": job.id,
+            "start": participants.start,
+            "charter": signed.hash().hex(),
+            "dataset": own.dataset.name,
+            "signature": signed.signatures[file.me],
+            "salt": signed.salts[file.me],
+            "cost": dict(cost),
+        }
         remember_datasets(file)
         _write(file, signer, job, validate(Sign, values, "the signature"))
 

@@ -17,7 +17,7 @@ def check_address(address: str, where: str) -> str:
         The multiaddress.
 
     Raises:
-        InvalidConfig: it is not a TCP address.
+        InvalidConfig: the address is not a TCP address.
     """
     try:
         return as_multiaddress(address)

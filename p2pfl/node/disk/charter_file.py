@@ -67,7 +67,8 @@ def parse_any_charter(text: str, where: str) -> Charter | ConsortiumCharter:
             check_address(address, f"{where}: members.{member.name}.addresses")
     for relay in charter.relays or ():
         check_address(relay, f"{where}: relays")
-        if (peer := parse(relay).peer) is None or parse(relay).relay or peer in charter.roster():
+        parsed = parse(relay)
+        if parsed.peer is None or parsed.relay or parsed.peer in charter.roster():
             raise InvalidConfig(
                 f"{where}: relays: {relay!r} must be ADDRESS/p2p/PEER-ID, with the id of a relay that is not a member"
             )
@@ -101,7 +102,9 @@ def render_charter(charter: BaseCharter) -> str:
         tomlkit.comment("A federation's charter: what all members agree on. `p2pfl charter show` explains it.")
     )
     values = charter.model_dump(mode="json", exclude_none=True)
-    members, signatures, salts = values.pop("members"), values.pop("signatures"), values.pop("salts")
+    members = values.pop("members")
+    signatures = values.pop("signatures")
+    salts = values.pop("salts")
     values["security"] = values.pop("security")  # after the task and the training, which people look for first
     for key, value in values.items():
         document.add(key, tomlkit.item(value))

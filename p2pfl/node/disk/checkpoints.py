@@ -193,16 +193,17 @@ def read_checkpoint(path: Path, owner: Owner, parameters: int, number: int) -> t
         written.
 
     Raises:
-        Unusable: it is damaged, belongs to another owner, or is of another model.
+        Unusable: the file is damaged, belongs to another owner, or is of another model.
     """
     try:
         with path.open("rb", buffering=0) as file:
-            found = _read(_HashingReader(file), os.fstat(file.fileno()).st_size, owner, parameters)
+            size = os.fstat(file.fileno()).st_size
+            checkpoint, trainer, records = _read(_HashingReader(file), size, owner, parameters)
     except OSError as error:
         raise Unusable(f"cannot be read: {error.strerror}") from error
-    if found[0].round != number:
-        raise Unusable(f"was renamed: it is the checkpoint of round {found[0].round}")
-    return found
+    if checkpoint.round != number:
+        raise Unusable(f"was renamed: it is the checkpoint of round {checkpoint.round}")
+    return checkpoint, trainer, records
 
 
 class _HashingReader:
@@ -254,9 +255,12 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
         values = int(head["parameters"])
         trainer_bytes = None if head["trainer"] is None else int(head["trainer"])
         results_bytes = int(head["results"])
-        number, records, has_update = int(head["round"]), int(head["records"]), bool(head["update"])
-        released, mixed = int(head["released"]), bool(head.get("mixed", True))
-        found_owner = Owner.of(head)
+        number = int(head["round"])
+        records = int(head["records"])
+        has_update = bool(head["update"])
+        released = int(head["released"])
+        mixed = bool(head.get("mixed", True))
+        file_owner = Owner.of(head)
     except INVALID_JSON_VALUE as error:
         raise Unusable("is damaged in its head") from error
     # Checked before memory is allocated: a damaged head may name any size.
@@ -268,10 +272,10 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
     # Results prove nothing without the signed statements about them, which are not stored.
     file.skip(results_bytes)
     trainer = None if trainer_bytes is None else file.read(trainer_bytes)
-    found = file.digest.digest()
-    if file.read(len(found)) != found:
+    digest = file.digest.digest()
+    if file.read(len(digest)) != digest:
         raise Unusable("is damaged: its SHA-256 does not match its content")
-    owner.verify(found_owner)
+    owner.verify(file_owner)
     if values != parameters:
         raise Foreign(f"is of a model with {values} parameters, but this model has {parameters}")
     return Checkpoint(Round(number), base, update, released, mixed=mixed), trainer, records
@@ -304,12 +308,12 @@ class Checkpoints:
     log is pruned.
     """
 
-    def __init__(self, lock: int, log: UploadLog, found: "_Found", parameters: int, keep: int) -> None:
+    def __init__(self, lock: int, log: UploadLog, newest: "_Newest", parameters: int, keep: int) -> None:
         self._folder = log.path.parent
         self._lock = lock
         self._log = log
-        self._rounds = found.rounds
-        self._damaged = found.damaged
+        self._rounds = newest.rounds
+        self._damaged = newest.damaged
         self._parameters = parameters
         self._keep = keep
         self._writing = threading.Lock()
@@ -339,8 +343,7 @@ class Checkpoints:
 
         Raises:
             InvalidConfig: another process uses the folder; or the upload log or every checkpoint is damaged, missing,
-            or
-                belongs to another peer or charter. Nothing is changed then.
+                or belongs to another peer or charter. Nothing is changed then.
             StoreFailed: the folder cannot be written.
         """
         if keep < 1:
@@ -350,26 +353,25 @@ class Checkpoints:
         try:
             owner = Owner(charter.hex(), peer)
             contents = read_upload_log(folder, owner)
-            found = _find_checkpoint(folder, owner, initial.size, contents)
-            notes = list(found.notes)
+            newest = _find_checkpoint(folder, owner, initial.size, contents)
+            notes = list(newest.notes)
             if contents.torn:
-                contents = _with_lost_record(contents, found.checkpoint, rho, steps)
+                contents = _with_lost_record(contents, newest.checkpoint, rho, steps)
                 notes.append(
                     f"{folder / UPLOAD_LOG_FILE}: a crash cut its last record short; "
                     f"round {contents.records[-1].round} counts as uploaded, because it may have been"
                 )
             resumed = None
-            if found.checkpoint is not None or contents.records:
-                resumed = resume(found.checkpoint or Checkpoint(Round(0), initial, None), contents.records)
+            if newest.checkpoint is not None or contents.records:
+                resumed = resume(newest.checkpoint or Checkpoint(Round(0), initial, None), contents.records)
                 resumed = replace(resumed, above=max(resumed.above, contents.newest - 1))
-            # Left by crashes during a write. One more than `keep` stays: the upload log may not refer to the newest
-            # yet.
-            surplus = [checkpoint_path(folder, number) for number in found.rounds[: -keep - 1]]
+            # Left by crashes during a write. One more than `keep` stays: the log may not refer to the newest yet.
+            surplus = [checkpoint_path(folder, number) for number in newest.rounds[: -keep - 1]]
             for left in [*folder.glob(".*.tmp"), *surplus]:
                 with suppress(OSError):
                     left.unlink()
             log = UploadLog(folder / UPLOAD_LOG_FILE, owner, contents)
-            return Opened(cls(lock, log, found, initial.size, keep), resumed, found.trainer, notes)
+            return Opened(cls(lock, log, newest, initial.size, keep), resumed, newest.trainer, notes)
         except BaseException:
             os.close(lock)
             raise
@@ -421,7 +423,8 @@ class Checkpoints:
         for vector in (checkpoint.base, checkpoint.update):
             if vector is not None and vector.shape != (self._parameters,):
                 raise OutOfTurn(f"a checkpoint of shape {list(vector.shape)} for a model of [{self._parameters}]")
-        path, log = checkpoint_path(self._folder, checkpoint.round), self._log
+        path = checkpoint_path(self._folder, checkpoint.round)
+        log = self._log
         replace_durably(path, encode_checkpoint(log.owner, checkpoint, trainer, log.contents.total))
         rounds = sorted({*self._rounds, checkpoint.round})
         self._rounds = rounds[-self._keep :]
@@ -448,7 +451,7 @@ def verify_state(folder: Path, charter: bytes, peer: PeerId, parameters: int) ->
     """Check that a peer can go on from its state folder, and change nothing; see `Checkpoints.open`.
 
     Raises:
-        InvalidConfig: it cannot.
+        InvalidConfig: the upload log or every checkpoint is damaged, missing, or of another peer or charter.
     """
     owner = Owner(charter.hex(), peer)
     _find_checkpoint(folder, owner, parameters, read_upload_log(folder, owner))
@@ -466,7 +469,7 @@ def _lock(folder: Path) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _Newest:
     """The newest intact checkpoint, and what else is in the folder.
 
     Attributes:
@@ -484,13 +487,12 @@ class _Found:
     notes: list[str]
 
 
-def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogContents) -> _Found:
+def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogContents) -> _Newest:
     """Find the newest intact checkpoint.
 
     Raises:
         InvalidConfig: there are checkpoints, or there should be, and none can be used; or the upload log is older than
-        the
-            checkpoint.
+            the checkpoint.
     """
     paths = checkpoint_paths(folder)
     faults, damaged = [], []
@@ -510,12 +512,12 @@ def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogC
         if number < contents.newest and not faults:
             faults.append(f"{folder}: the checkpoint of round {contents.newest} is missing")
         rounds = sorted(number for number, _ in paths[position:])
-        return _Found(checkpoint, trainer, rounds, damaged, [f"{fault}; using {path.name}" for fault in faults])
+        return _Newest(checkpoint, trainer, rounds, damaged, [f"{fault}; using {path.name}" for fault in faults])
     if contents.newest >= 0 and not paths:
         faults.append(f"{folder}: the checkpoint of round {contents.newest} is missing")
     if faults:
         raise InvalidConfig(f"{', and '.join(faults[:KEEP])}: no checkpoint can be used; {recovery_advice(folder)}")
-    return _Found(None, None, [], [], [])
+    return _Newest(None, None, [], [], [])
 
 
 def _with_lost_record(contents: LogContents, checkpoint: Checkpoint | None, rho: float, steps: int) -> LogContents:

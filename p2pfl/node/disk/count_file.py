@@ -21,7 +21,7 @@ def kept_count(run: Path, charter: bytes) -> int | None:
     """Return the count with which a run folder began under a charter; None if it has not begun.
 
     Raises:
-        InvalidConfig: it has begun, and the count is missing or damaged.
+        InvalidConfig: the training has begun, and the count is missing or damaged.
     """
     folder = run / STATE_FOLDER
     owner = read_owner(folder)
@@ -45,7 +45,7 @@ def keep_count(run: Path, charter: bytes, count: int) -> None:
 
     Raises:
         InvalidConfig: another process has begun with another count meanwhile.
-        StoreFailed: it cannot be written.
+        StoreFailed: the count cannot be written.
     """
     folder = run / STATE_FOLDER
     if not (folder / UPLOAD_LOG_FILE).exists():

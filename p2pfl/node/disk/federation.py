@@ -55,7 +55,8 @@ def open_federation(path: Path) -> Federation:
 
 def task_faults(path: Path, charter: Charter) -> list[str]:
     """Return what is wrong with a charter's task, algorithm and initial model, one line each."""
-    faults, task = list[str](), None
+    faults: list[str] = []
+    task = None
     try:
         task = load_agreed_task(charter, path.parent)
         verify_terms(task.task, charter.training, charter.averaging, charter.example_budget is not None)

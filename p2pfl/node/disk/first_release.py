@@ -24,7 +24,9 @@ _KEYS = {
     "examples": "noise clip epsilon delta samples_min",
     "deadlines": "start round heartbeat silence absent",
 }
+"""The keys of each table that release 0.1 knows; "" is the top. `key=a|b` means that it knows only these values."""
 _TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar10-resnet mnist femnist shakespeare"
+"""The built-in tasks of release 0.1."""
 
 
 def oldest_release(charter: BaseCharter) -> tuple[str, str]:
@@ -52,7 +54,7 @@ def needs_new_release(charter: BaseCharter) -> str:
 
 def without_unused_keys(table: str, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return a table of a charter without the empty keys that release 0.1 lacks, so that its digests stay the same."""
-    known = {entry.partition("=")[0] for entry in _KEYS[table].split()}
+    known = _known_keys(table)
     kept = {key: value for key, value in values.items() if value is not None or key in known}
     for key, value in kept.items():
         if key == "columns":
@@ -62,10 +64,20 @@ def without_unused_keys(table: str, values: Mapping[str, Any]) -> dict[str, Any]
     return kept
 
 
+def _known_keys(table: str) -> dict[str, list[str]]:
+    """Return the keys that release 0.1 knows in a table, each with its allowed values; none where any is allowed."""
+    known = {}
+    for entry in _KEYS[table].split():
+        key, _, allowed = entry.partition("=")
+        known[key] = allowed.split("|") if allowed else []
+    return known
+
+
 def _unknown(table: str, values: Mapping[str, Any], path: str) -> Iterator[str]:
-    known = dict(entry.partition("=")[::2] for entry in _KEYS[table].split())
+    """Yield the dotted names of the settings in a table that release 0.1 would refuse. Each begins with `path`."""
+    known = _known_keys(table)
     for key, value in values.items():
-        if key not in known or (known[key] and str(value) not in known[key].split("|")):
+        if key not in known or (known[key] and str(value) not in known[key]):
             yield f"{path}{key}"
         elif key == "columns":
             for name, column in value.items():

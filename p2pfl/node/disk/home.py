@@ -64,7 +64,7 @@ class Dataset:
         """Return the file of its table.
 
         Raises:
-            InvalidConfig: it names none.
+            InvalidConfig: the data set names no table.
         """
         if not isinstance(path := self.data.get("path"), str | os.PathLike):
             raise InvalidConfig(f"the data set {self.name} names no table; give it a path in peer.toml")
@@ -78,7 +78,7 @@ class Dataset:
         """Check that a job on its table reads every key: the operator may have meant another as a limit.
 
         Raises:
-            InvalidConfig: it has another key.
+            InvalidConfig: the data set has a key that the job would ignore.
         """
         if keys := self.task_keys():
             known = ", ".join((*TABLE_KEYS, *DatasetLimits.model_fields))
@@ -149,7 +149,8 @@ class Home:
         Raises:
             InvalidConfig: `peer.toml` has no such data set, or one of its limits is wrong.
         """
-        where, known = str(self.path / self.file), self.config.datasets
+        where = str(self.path / self.file)
+        known = self.config.datasets
         if name != DEFAULT_DATASET and name not in known:
             others = f", or choose one of {', '.join(known)}" if known else ""
             raise InvalidConfig(f"{where}: has no data set {name!r}; add a table [datasets.NAME] with its path{others}")
@@ -157,7 +158,8 @@ class Home:
         limits = {key: values.pop(key) for key in DatasetLimits.model_fields if key in values}
         checked = validate(DatasetLimits, limits, f"{where}: datasets.{name}")
         if slip := next(_misspelled_limits(known.get(name, {})), None):
-            raise InvalidConfig(f"{where}: datasets.{name}: {slip[0]} would limit nothing; write {slip[1]} beside path")
+            key, limit = slip
+            raise InvalidConfig(f"{where}: datasets.{name}: {key} would limit nothing; write {limit} beside path")
         return Dataset(name, self._with_absolute_paths(values), checked)
 
     def _with_absolute_paths(self, data: Mapping[str, Any]) -> dict[str, Any]:
@@ -263,9 +265,8 @@ def with_multiaddresses(config: PeerConfig, where: str) -> PeerConfig:
     Raises:
         InvalidConfig: an address cannot be used; the message begins with `where`.
     """
-    listen, announce = (
-        tuple(check_address(address, where) for address in addresses) for addresses in (config.listen, config.announce)
-    )
+    listen = tuple(check_address(address, where) for address in config.listen)
+    announce = tuple(check_address(address, where) for address in config.announce)
     return config.model_copy(update={"listen": listen, "announce": announce})
 
 
@@ -312,7 +313,8 @@ def remember_charter(home: Home, charter: Path) -> bool:
         return False
     key = "next" if has_run(home) else "charter"
     with suppress(InvalidConfig):  # there is no present one
-        key = "next" if continues(load_any_charter(charter), load_any_charter(home.charter_path)) else key
+        if continues(load_any_charter(charter), load_any_charter(home.charter_path)):
+            key = "next"
     noted = os.path.relpath(charter.resolve(), home.path.resolve())
     if getattr(home.config, key) == noted:
         return False

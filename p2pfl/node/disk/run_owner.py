@@ -30,12 +30,15 @@ def run_folder(base: Path, charter: BaseCharter) -> Path:
         base: the folder that `run` in `peer.toml` names. The first charter gets it.
         charter: the charter.
     """
-    digest, base = charter.hash().hex(), base if base.name else base.absolute()  # "." has no name to extend
+    digest = charter.hash().hex()
+    if not base.name:  # "." has no name to extend
+        base = base.absolute()
     second = base.with_name(f"{base.name}-{charter.version}")
     names = (base, second, second.with_name(f"{second.name}-{digest[:8]}"))
     owners = [owner_of(name) for name in names]
-    chosen = owners.index(digest) if digest in owners else owners.index("") if "" in owners else -1
-    return names[chosen]
+    if digest in owners:
+        return names[owners.index(digest)]
+    return names[owners.index("")] if "" in owners else names[-1]
 
 
 def has_finished(run: Path, charter: BaseCharter) -> bool:

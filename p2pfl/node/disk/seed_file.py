@@ -39,7 +39,7 @@ def keep_seed(run: Path, seed: int, configured: int) -> list[str]:
     """Store the seed of a training that begins or goes on; return warnings.
 
     Raises:
-        StoreFailed: it cannot be written.
+        StoreFailed: the seed cannot be written.
     """
     path = run / STATE_FOLDER / SEED_FILE
     if path.exists():

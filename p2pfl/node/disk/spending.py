@@ -66,8 +66,8 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
     versions = [(charter, spent), *earlier_spending(home, charter)]
     if present.member is not None and (budget := charter.budget) is not None:
         # In zCDP, costs add up (Bun and Steinke 2016, arXiv 1605.02065).
-        is_noisy = all(each.budget is not None for each, _ in versions)
-        total = budget.spent(sum(each.rho for _, each in versions)) if is_noisy else math.inf
+        is_noisy = all(version.budget is not None for version, _ in versions)
+        total = budget.spent(sum(cost.rho for _, cost in versions)) if is_noisy else math.inf
         present = replace(present, member=replace(present.member, total=total))
     if present.example is not None and (examples := charter.example_budget) is not None:
         total = total_epsilon(examples, [(each.example_budget, cost.steps) for each, cost in versions])
@@ -102,7 +102,8 @@ def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Sp
         InvalidConfig: an upload log is damaged.
     """
     for run in earlier_runs(home):
-        before, owner = home_of_run(home, run), read_owner(run / STATE_FOLDER)
+        before = home_of_run(home, run)
+        owner = read_owner(run / STATE_FOLDER)
         # A change of release 0.1 kept all settings of privacy, so a charter that is gone had the present ones.
         charter = present if before is None else load_any_charter(before.charter_path)
         if owner is not None and isinstance(charter, Charter) and charter.rounds:
@@ -117,7 +118,8 @@ def spendings_of(charter: Charter, spent: Spent) -> Spendings:
         uploads = round(spent.rho / budget.rho)
         left = max(0, charter.rounds - uploads)
         member = Spending(budget.epsilon, budget.delta, budget.spent(spent.rho), uploads, left, budget.spent(spent.rho))
-        rho, of_any = spent.rho, budget.spent(spent.rho, 4.0)
+        rho = spent.rho
+        of_any = budget.spent(spent.rho, 4.0)  # replacing data moves a sum twice as far as removing it
     if examples is not None:
         rounds = -(-spent.steps // examples.steps)
         left = max(0, charter.rounds - rounds)

@@ -63,7 +63,7 @@ def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
         P2pflError: a file cannot be read or written.
     """
     make_folder(following)
-    if own := next((path for name in (MODEL_FILE, CARRIED_FILE) if (path := previous / name).exists()), None):
+    if own := first_file(previous, MODEL_FILE, CARRIED_FILE):
         link(own, following / CARRIED_FILE)
     if (previous / BEST_FILE).exists():
         link(previous / BEST_FILE, following / BEST_FILE)
@@ -72,10 +72,15 @@ def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
         replace_durably(following / CONTRIBUTORS_FILE, [json.dumps(dict.fromkeys(names, -1)).encode()])
     (following / START_FILE).unlink(missing_ok=True)
     # Who has adopted no average under the earlier charter still has the one that it began with.
-    last = next((path for name in (AVERAGE_FILE, OFFERED_FILE) if (path := previous / name).exists()), None)
+    last = first_file(previous, AVERAGE_FILE, OFFERED_FILE)
     if last is not None and initial is not None:
         rounds = metadata_in(last).get("rounds", "0") if last.name == AVERAGE_FILE else "0"
         write_over(initial, last, following / OFFERED_FILE, {"rounds": rounds})
+
+
+def first_file(folder: Path, *names: str) -> Path | None:
+    """Return the first of these files that a folder has; None if it has none of them."""
+    return next((folder / name for name in names if (folder / name).exists()), None)
 
 
 def write_start(charter: Charter, common: Path, run: Path) -> None:
@@ -105,21 +110,23 @@ def write_over(
     Raises:
         P2pflError: a file cannot be read or written, or the average has other tensors than the model.
     """
-    # such as the tokenizer; see `p2pfl.learning.starting_point`
+    # What the model carries, such as its tokenizer, stays; see `p2pfl.learning.starting_point`.
     metadata = {key: value for key, value in metadata_in(model).items() if key.startswith("carried.")} | metadata
-    with open_tensors(model) as (below, own), open_tensors(average) as (above, theirs):
-        sources = {name: (below, own[name]) for name in sorted(own, key=lambda name: own[name][2:])}
+    with open_tensors(model) as (model_file, own), open_tensors(average) as (average_file, theirs):
+        in_order = sorted(own, key=lambda name: (own[name].start, own[name].end))
+        sources = {name: (model_file, own[name]) for name in in_order}
         for name in theirs.keys() if only is None else theirs.keys() & only:
             tensor = theirs[name]
             # The tensors of `only` are personal, and a member's head may have a size of its own.
             if name not in own or own[name].dtype != tensor.dtype or (only is None and own[name].shape != tensor.shape):
                 raise InvalidConfig(f"{average}: has other tensors than {model}")
-            sources[name] = above, tensor
+            sources[name] = average_file, tensor
         header: dict[str, Any] = {"__metadata__": metadata}
         end = 0
         for name, (_, tensor) in sources.items():
-            place = [end, end := end + tensor.end - tensor.start]
-            header[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": place}
+            start = end
+            end += tensor.end - tensor.start
+            header[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": [start, end]}
         text = json.dumps(header, ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode()
         padded = text + b" " * (-len(text) % 8)
         values = (piece for source in sources.values() for piece in pieces_of(*source))  # a standing peer stays small
@@ -130,7 +137,7 @@ def link(source: Path, target: Path) -> None:
     """Give a file a second name, or copy it. Models are only ever replaced whole, so both names keep their content.
 
     Raises:
-        StoreFailed: neither is possible.
+        StoreFailed: the file can be neither linked nor copied.
     """
     temporary = target.with_name(f".{target.name}.tmp")
     try:

@@ -30,23 +30,23 @@ class Owner:
         """Return the owner that is named in a file's head."""
         return cls(str(head["charter"]), str(head["peer"]))
 
-    def verify(self, found: "Owner") -> None:
+    def verify(self, named: "Owner") -> None:
         """Check that a file belongs to this owner.
 
         Raises:
-            Foreign: it does not.
+            Foreign: the file names another charter or peer.
         """
-        if found.charter != self.charter:
-            raise Foreign(f"belongs to charter {found.charter[:12]}…, but this peer runs under {self.charter[:12]}…")
-        if found.peer != self.peer:
-            raise Foreign(f"belongs to peer {found.peer}, but this peer is {self.peer}")
+        if named.charter != self.charter:
+            raise Foreign(f"belongs to charter {named.charter[:12]}…, but this peer runs under {self.charter[:12]}…")
+        if named.peer != self.peer:
+            raise Foreign(f"belongs to peer {named.peer}, but this peer is {self.peer}")
 
 
 def verify_format(head: dict[str, Any]) -> None:
     """Check that this version reads the format that a file's head names.
 
     Raises:
-        Unusable: it does not.
+        Unusable: the head names another format.
     """
     if head["format"] != FORMAT:
         raise Unusable(
@@ -70,8 +70,6 @@ def checkpoint_path(folder: Path, number: int) -> Path:
 
 def checkpoint_paths(folder: Path) -> list[tuple[int, Path]]:
     """Return the rounds and paths of a folder's checkpoints, the newest first."""
-    numbers = [path.stem.removeprefix("round-") for path in folder.glob("round-*.checkpoint")]
-    return [
-        (number, checkpoint_path(folder, number))
-        for number in sorted((int(text) for text in numbers if text.isdecimal()), reverse=True)
-    ]
+    texts = [path.stem.removeprefix("round-") for path in folder.glob("round-*.checkpoint")]
+    numbers = sorted((int(text) for text in texts if text.isdecimal()), reverse=True)
+    return [(number, checkpoint_path(folder, number)) for number in numbers]

@@ -25,14 +25,17 @@ from p2pfl.crypto.keyfile import (
 )
 from p2pfl.crypto.sm2 import PRIVATE_BYTES, Sm2SigningKey
 
-KEY_MODE, FOLDER_MODE = 0o600, 0o700
+KEY_MODE = 0o600
+FOLDER_MODE = 0o700
 LOCK_FILE = ".lock"
 LOCK_SECONDS = 5.0
 """How long `exclusive` waits for processes that only look at the lock. A guess: each takes microseconds."""
 PASSPHRASE_VARIABLE = "P2PFL_PASSPHRASE"  # noqa: S105 - the name of a variable
 PASSPHRASE_FILE_VARIABLE = "P2PFL_PASSPHRASE_FILE"  # noqa: S105 - likewise
-CREDENTIALS_VARIABLE, CREDENTIAL = "CREDENTIALS_DIRECTORY", "p2pfl-passphrase"
-"""The variable with systemd's folder of credentials, and the file in it; see LoadCredential in systemd.exec(5)."""
+CREDENTIALS_VARIABLE = "CREDENTIALS_DIRECTORY"
+"""The variable with systemd's folder of credentials; see LoadCredential in systemd.exec(5)."""
+CREDENTIAL = "p2pfl-passphrase"
+"""The file in that folder."""
 MAX_PASSPHRASE = 4096
 """Largest size of a passphrase's file, in bytes."""
 
@@ -41,7 +44,7 @@ def read_bytes(path: Path, what: str) -> bytes:
     """Read a file; `what` names its content in error messages.
 
     Raises:
-        InvalidConfig: it cannot be read.
+        InvalidConfig: the file cannot be read.
     """
     try:
         return path.read_bytes()
@@ -72,7 +75,7 @@ def sha256_of(path: Path, what: str) -> str:
     """Return the SHA-256 of a file, in hexadecimal.
 
     Raises:
-        InvalidConfig: it cannot be read.
+        InvalidConfig: the file cannot be read.
     """
     return hashlib.sha256(read_bytes(path, what)).hexdigest()
 
@@ -258,7 +261,7 @@ def ask_passphrase(file: Path | None, path: Path, environment: Mapping[str, str]
     systemd's credential `p2pfl-passphrase`, the terminal.
 
     Raises:
-        InvalidConfig: none of them exists, or the file is readable for others.
+        InvalidConfig: there is no source of the passphrase, or its file is readable for others.
     """
     if file is not None:
         return _read_passphrase(file, 0o077)
@@ -266,9 +269,10 @@ def ask_passphrase(file: Path | None, path: Path, environment: Mapping[str, str]
         return _read_passphrase(Path(named), 0o077)
     if PASSPHRASE_VARIABLE in environment:
         return environment[PASSPHRASE_VARIABLE].encode()
-    if (folder := environment.get(CREDENTIALS_VARIABLE)) and (credential := Path(folder) / CREDENTIAL).exists():
+    credentials = environment.get(CREDENTIALS_VARIABLE)
+    if credentials and Path(credentials, CREDENTIAL).exists():
         # systemd grants the unit's user access by an ACL, which shows in the group's bits of the mode.
-        return _read_passphrase(credential, 0o007)
+        return _read_passphrase(Path(credentials, CREDENTIAL), 0o007)
     if sys.stdin.isatty():
         return getpass.getpass(f"passphrase of {path}: ").encode()
     raise InvalidConfig(
@@ -281,7 +285,8 @@ def _read_passphrase(file: Path, others: int) -> bytes:
     """Read a passphrase from a file; `others` are the bits of the file's mode that must not be set."""
     try:
         with file.open("rb") as opened:
-            mode, text = os.fstat(opened.fileno()).st_mode, opened.read(MAX_PASSPHRASE + 1)
+            mode = os.fstat(opened.fileno()).st_mode
+            text = opened.read(MAX_PASSPHRASE + 1)
     except OSError as error:
         raise InvalidConfig(f"{file}: the passphrase cannot be read: {error.strerror}") from error
     except ValueError as error:

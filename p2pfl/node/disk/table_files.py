@@ -27,7 +27,7 @@ def verify_output(path: Path, source: Path | None = None) -> None:
     """Check that there is a folder for a file, before anything is computed for it.
 
     Raises:
-        InvalidConfig: there is none, or the file is the `source` of the results.
+        InvalidConfig: the folder does not exist, or the file is the `source` of the results.
     """
     if source is not None and path.exists() and source.exists() and path.samefile(source):
         raise InvalidConfig(f"{path}: is the table to score, which would be lost; name another file with --output")

@@ -29,7 +29,7 @@ def open_tensors(path: Path) -> Iterator[tuple[BinaryIO, dict[str, Stored]]]:
     """Give the open file, and its tensors by name. They stay together, even if the file is replaced meanwhile.
 
     Raises:
-        InvalidConfig: it is no safetensors file.
+        InvalidConfig: the file is missing, or no safetensors file.
     """
     with ExitStack() as stack:
         try:
@@ -40,13 +40,11 @@ def open_tensors(path: Path) -> Iterator[tuple[BinaryIO, dict[str, Stored]]]:
             raise InvalidConfig(f"{path}: is missing, or no model; get it again, or restore your backup") from error
         header.pop("__metadata__", None)
         first = file.tell()
-        yield (
-            file,
-            {
-                name: Stored(each["dtype"], each["shape"], *(first + at for at in each["data_offsets"]))
-                for name, each in header.items()
-            },
-        )
+        stored = {}
+        for name, entry in header.items():
+            start, end = entry["data_offsets"]
+            stored[name] = Stored(entry["dtype"], entry["shape"], first + start, first + end)
+        yield file, stored
 
 
 def tensors_in(path: Path) -> dict[str, Stored]:
@@ -59,7 +57,7 @@ def tensors_digest(path: Path, names: Collection[str] | None = None) -> str:
     """Return the SHA-256 of a file's tensors, or of those with these names. Metadata and order do not change it.
 
     Raises:
-        InvalidConfig: it is no safetensors file, or lacks one of them.
+        InvalidConfig: the file is no safetensors file, or lacks one of the named tensors.
     """
     digest = hashlib.sha256(b"p2pfl/tensors/1")
     with open_tensors(path) as (file, stored):

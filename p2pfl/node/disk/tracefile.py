@@ -87,12 +87,12 @@ class TraceReader:
     def __init__(self, path: Path, skip: bool = False) -> None:
         self._path = path
         self._offset = 0
-        self._number: int | None = None
+        self._inode: int | None = None
         """The inode of the file that was read last; a renamed file keeps it."""
         self._is_first = not skip
         if skip and path.exists():
-            found = path.stat()
-            self._offset, self._number = found.st_size, found.st_ino
+            status = path.stat()
+            self._offset, self._inode = status.st_size, status.st_ino
 
     def read_new(self) -> Iterator[Entry]:
         """Yield the entries written since the last call, without a line that is still being written.
@@ -100,16 +100,16 @@ class TraceReader:
         Raises:
             Malformed: a line is not an entry; the next call continues after it.
         """
-        older, current = _number(older_of(self._path)), _number(self._path)
+        older, current = _inode(older_of(self._path)), _inode(self._path)
         if self._is_first and older is not None:
-            self._number = older
+            self._inode = older
         self._is_first = False
-        if older is not None and older == self._number:
+        if older is not None and older == self._inode:
             yield from self._read(older_of(self._path))  # the rest of the file that was renamed
         if current is None:
             return
-        if current != self._number:
-            self._offset, self._number = 0, current
+        if current != self._inode:
+            self._offset, self._inode = 0, current
         yield from self._read(self._path)
 
     def _read(self, path: Path) -> Iterator[Entry]:
@@ -126,7 +126,7 @@ class TraceReader:
             yield decode_entry(line.decode(errors="replace"))
 
 
-def _number(path: Path) -> int | None:
+def _inode(path: Path) -> int | None:
     return path.stat().st_ino if path.exists() else None
 
 
@@ -166,5 +166,7 @@ def _beginnings(path: Path) -> Iterator[Event]:
             for line in lines:
                 if line.startswith(wanted):
                     with suppress(Malformed):
-                        yield (event := decode_entry(line.decode(errors="replace")).event)
-                        wanted = (STARTED,) if isinstance(event, RoundEnded) else wanted
+                        event = decode_entry(line.decode(errors="replace")).event
+                        yield event
+                        if isinstance(event, RoundEnded):
+                            wanted = (STARTED,)

@@ -103,8 +103,8 @@ class LogContents:
         last: dict[type, LogRecord] = {}
         for record in sorted(self.records, key=lambda record: record.round):
             last[type(record)] = record
-        kept = tuple(r for r in self.records if r.round >= oldest or r is last[type(r)])
-        gone = [r for r in self.records if not any(r is each for each in kept)]
+        kept = tuple(record for record in self.records if record.round >= oldest or record is last[type(record)])
+        gone = [record for record in self.records if not any(record is each for each in kept)]
         return LogContents(
             kept,
             self.total - len(kept),
@@ -174,7 +174,7 @@ def parse_upload_log(content: bytes, owner: Owner) -> LogContents:
     """Decode an upload log.
 
     Raises:
-        Unusable: it is damaged before its last frame, or belongs to another owner.
+        Unusable: the log is damaged before its last frame, or belongs to another owner.
     """
     bodies, torn = _split_frames(content)
     if not bodies:
@@ -203,7 +203,8 @@ def render_upload_log(owner: Owner, contents: LogContents) -> tuple[bytes, bytes
         head["rho"] = contents.pruned
     if contents.pruned_steps:
         head["steps"] = contents.pruned_steps
-    content, digest = UPLOAD_LOG_MAGIC, hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
+    content = UPLOAD_LOG_MAGIC
+    digest = hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
     for body in [json.dumps(head).encode(), *map(_encode, contents.records)]:
         frame, digest = make_frame(digest, body)
         content += frame
@@ -217,7 +218,8 @@ def _split_frames(content: bytes) -> tuple[list[bytes], bool]:
     if not content.startswith(UPLOAD_LOG_MAGIC[: len(content)]):
         raise Unusable("is not an upload log, or its first bytes are damaged")
     bodies: list[bytes] = []
-    at, digest = len(UPLOAD_LOG_MAGIC), hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
+    at = len(UPLOAD_LOG_MAGIC)
+    digest = hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
     while at < len(content):
         head = content[at : at + 8]
         if len(head) < 8 or not any(content[at:]):
@@ -228,7 +230,8 @@ def _split_frames(content: bytes) -> tuple[list[bytes], bool]:
         body_at = at + 8
         if len(content) < body_at + length + len(digest):
             return bodies, True
-        body, at = content[body_at : body_at + length], body_at + length + len(digest)
+        body = content[body_at : body_at + length]
+        at = body_at + length + len(digest)
         digest = _chain(digest, head, body)
         if content[at - len(digest) : at] != digest:
             raise Unusable(f"is damaged between bytes {body_at} and {at}, in record {len(bodies)}")
@@ -302,7 +305,9 @@ class UploadLog:
         self.contents = contents
         self._guard = threading.Lock()
         self._failure: StoreFailed | None = None
-        self._file, self._size, self._digest = -1, 0, b""
+        self._file = -1
+        self._size = 0
+        self._digest = b""
         self._rewrite(contents)
 
     def append(self, record: LogRecord) -> None:
@@ -323,7 +328,8 @@ class UploadLog:
                     with suppress(OSError):
                         os.ftruncate(self._file, self._size)
                     raise store_failed(self.path, error) from error
-            self._size, self._digest = self._size + len(frame), digest
+            self._size += len(frame)
+            self._digest = digest
             self.contents = replace(self.contents, records=(*self.contents.records, record))
 
     def prune(self, oldest: int, newest: int) -> None:
@@ -350,7 +356,10 @@ class UploadLog:
             except OSError as error:
                 raise store_failed(self.path, error) from error
         self.close()
-        self._file, self._size, self._digest, self.contents = file, len(content), digest, contents
+        self._file = file
+        self._size = len(content)
+        self._digest = digest
+        self.contents = contents
 
     @contextmanager
     def _stopping_at_failure(self) -> Iterator[None]:

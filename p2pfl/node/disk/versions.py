@@ -18,9 +18,10 @@ def keep_charter(home: Home) -> None:
     """Copy the present charter with its files into the member's folder, if it is elsewhere: its run still needs it.
 
     Raises:
-        P2pflError: it cannot be read or written.
+        P2pflError: the charter cannot be read, or its copy cannot be written.
     """
-    charter, source = load_any_charter(home.charter_path), home.charter_path.parent
+    charter = load_any_charter(home.charter_path)
+    source = home.charter_path.parent
     if source.resolve().parent != home.path.resolve():
         folder = home.path / f"charter-{charter.version}-{charter.hash().hex()[:8]}"
         make_folder(folder)
@@ -55,10 +56,10 @@ def runs_before(home: Home, charter: Charter) -> list[tuple[Path, Home | None]]:
     """Return the runs whose model a charter goes on with, the oldest first, each with its `home_of_run`."""
     if charter.continues is None and "rounds" not in metadata_in(home.charter_path.parent / charter.model.file):
         return []
-    found = []
+    runs = []
     for run in earlier_runs(home):
         before = home_of_run(home, run)
         earlier = None if before is None else load_any_charter(before.charter_path)
         if earlier is None or (getattr(earlier, "task", None) == charter.task and earlier.version < charter.version):
-            found.append((run, before))
-    return found
+            runs.append((run, before))
+    return runs

@@ -26,7 +26,8 @@ def read_warnings(run: Path) -> list[str]:
 
 def add_warning(run: Path, warning: str) -> None:
     """Keep a warning, unless it is known. This never fails: only some rows cause a warning, and none may end a run."""
-    known, line = read_warnings(run), printable(warning)
+    known = read_warnings(run)
+    line = printable(warning)
     if line in known or len(known) >= MAX_WARNINGS:
         return
     with suppress(InvalidConfig):

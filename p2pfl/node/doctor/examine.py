@@ -68,32 +68,34 @@ def examine(
         tell: called with a line that names the missing members, whenever they change.
     """
     environment = environment or Environment()
-    found = list(own_checks.version_findings(environment))
+    findings = list(own_checks.version_findings(environment))
     try:
         home = open_home(config)
         home = home if is_held(home.run_path) else upcoming(home)
     except InvalidConfig as error:
-        found.append(failed("settings", error))
-        return Report("", tuple(found), f"p2pfl init NAME, or p2pfl doctor with a member's folder instead of {config}")
-    found.append(Finding("settings", Level.OK, f"{home.path / home.file}: member {home.config.name}"))
-    found += policy_findings(home)
+        findings.append(failed("settings", error))
+        return Report(
+            "", tuple(findings), f"p2pfl init NAME, or p2pfl doctor with a member's folder instead of {config}"
+        )
+    findings.append(Finding("settings", Level.OK, f"{home.path / home.file}: member {home.config.name}"))
+    findings += policy_findings(home)
     charter, unreadable = _read_charter(home)
-    found += [*own_checks.extras_findings(home, charter, environment), *unreadable]
-    identity, findings = own_checks.key_findings(home, charter)
-    found += findings
+    findings += [*own_checks.extras_findings(home, charter, environment), *unreadable]
+    identity, of_keys = own_checks.key_findings(home, charter)
+    findings += of_keys
     if charter is not None:
-        found.append(own_checks.crypto_finding(charter, environment))
-        found += own_checks.charter_findings(home, charter, identity)
+        findings.append(own_checks.crypto_finding(charter, environment))
+        findings += own_checks.charter_findings(home, charter, identity)
     if isinstance(charter, Charter):
-        found.append(own_checks.disk_finding(home, charter, environment))
-    found += [*own_checks.port_findings(home), *monitoring_findings(home)]
-    found.append(own_checks.announce_finding(home, charter))
+        findings.append(own_checks.disk_finding(home, charter, environment))
+    findings += [*own_checks.port_findings(home), *monitoring_findings(home)]
+    findings.append(own_checks.announce_finding(home, charter))
     if isinstance(charter, Charter):
-        found += own_checks.training_findings(home, charter, environment)
+        findings += own_checks.training_findings(home, charter, environment)
     # After the last round the other members may be gone.
     if charter and identity is not None and _is_member(home, charter, identity) and not is_finished(home, charter):
-        found += _visit_members(home, charter, identity, environment, wait, tell)
-    return Report(home.config.name, tuple(found), _next(home, charter, found))
+        findings += _visit_members(home, charter, identity, environment, wait, tell)
+    return Report(home.config.name, tuple(findings), _next(home, charter, findings))
 
 
 def _read_charter(home: Home) -> tuple[BaseCharter | None, list[Finding]]:
@@ -140,7 +142,8 @@ def _visit_members(
 def _next(home: Home, charter: BaseCharter | None, findings: list[Finding]) -> str:
     failures = sum(finding.level is Level.FAIL for finding in findings)
     if failures:
-        return f"correct the {f'{failures} checks' if failures > 1 else 'check'} marked FAIL, and run this again"
+        checks = f"{failures} checks" if failures > 1 else "check"
+        return f"correct the {checks} marked FAIL, and run this again"
     if charter is None or charter_faults(charter):
         return f"p2pfl status {quoted(home.path)} shows who has not signed the charter"
     if is_finished(home, charter):

@@ -50,7 +50,8 @@ class Finding:
     def line(self) -> str:
         """Return the finding as a line of text."""
         where = f"{self.check} of {self.member}" if self.member else self.check
-        return f"{self.level:<5}{where}: {self.what}{f'; {self.todo}' if self.todo else ''}"
+        line = f"{self.level:<5}{where}: {self.what}"
+        return f"{line}; {self.todo}" if self.todo else line
 
 
 def failed(check: str, error: P2pflError, member: str = "") -> Finding:

@@ -43,18 +43,19 @@ def member_findings(
         in_force: whether all members have signed. Before that, a member that does not answer is only a warning.
         listened: whether this member could be dialed back during the visits.
     """
-    found: list[Finding] = []
+    findings: list[Finding] = []
     silent = [name for name, visit in visits.items() if _is_silent(visit)]
     if len(silent) > 1 and all(name in silent or _all_are(NoRoute, visit) for name, visit in visits.items()):
-        found.append(_way_out_finding(in_force))
+        findings.append(_way_out_finding(in_force))
     for name in sorted(visits):
         visit = visits[name]
-        found += _reach_findings(name, visit, in_force)
+        findings += _reach_findings(name, visit, in_force)
         if visit.answers is not None:
-            found.append(link_finding(charter, name, visit.answers))
-            found += _version_findings(charter, name, visit.answers.info, environment)
-            found += [_firewall_finding(name, visit.answers, environment)] if listened else []
-    return [*found, *_clock_findings(visits)]
+            findings.append(link_finding(charter, name, visit.answers))
+            findings += _version_findings(charter, name, visit.answers.info, environment)
+            if listened:
+                findings.append(_firewall_finding(name, visit.answers, environment))
+    return [*findings, *_clock_findings(visits)]
 
 
 def _is_silent(visit: Visit) -> bool:
@@ -136,12 +137,12 @@ def link_finding(charter: BaseCharter, name: str, answers: Answers) -> Finding:
 
 
 def _version_findings(charter: BaseCharter, name: str, info: MemberInfo, environment: Environment) -> list[Finding]:
-    found = []
+    findings = []
     if info.charter != charter.hash():
         what = f"runs under charter {info.charter.hex()[:16]}, but this member under {charter.hash().hex()[:16]}"
-        found.append(Finding("charter", Level.FAIL, what, _COMPARE_CHARTERS, name))
+        findings.append(Finding("charter", Level.FAIL, what, _COMPARE_CHARTERS, name))
     else:
-        found.append(Finding("charter", Level.OK, f"the same: {info.charter.hex()[:16]}", member=name))
+        findings.append(Finding("charter", Level.OK, f"the same: {info.charter.hex()[:16]}", member=name))
     release = printable(info.release)
     both = f"runs p2pfl {release}, but this member {environment.release}"
     try:
@@ -149,12 +150,12 @@ def _version_findings(charter: BaseCharter, name: str, info: MemberInfo, environ
     except WrongVersion:
         what = f"{both}: their protocol versions, {info.wire} and {environment.wire}, are incompatible"
         todo = _update(info.wire.highest < environment.wire.lowest, name)
-        return [*found, Finding("versions", Level.FAIL, what, todo, name)]
+        return [*findings, Finding("versions", Level.FAIL, what, todo, name)]
     if release != environment.release:
         what = f"{both}; they use protocol version {common}"
         todo = _update(_numbers(release) < _numbers(environment.release), name)
-        return [*found, Finding("versions", Level.WARN, what, todo, name)]
-    return [*found, Finding("versions", Level.OK, f"runs p2pfl {release}, as this member", member=name)]
+        return [*findings, Finding("versions", Level.WARN, what, todo, name)]
+    return [*findings, Finding("versions", Level.OK, f"runs p2pfl {release}, as this member", member=name)]
 
 
 def _update(theirs: bool, name: str) -> str:
@@ -174,8 +175,9 @@ def _firewall_finding(name: str, answers: Answers, environment: Environment) -> 
         return Finding("firewall", Level.WARN, f"cannot dial back {reasons}", "another of our addresses works", name)
     todo = (
         f"{_cause(failures, environment)}, or announce an address through a relay: two members that cannot be dialed "
+        "never connect"
     )
-    return Finding("firewall", Level.WARN, f"cannot dial this member back: {reasons}", f"{todo}never connect", name)
+    return Finding("firewall", Level.WARN, f"cannot dial this member back: {reasons}", todo, name)
 
 
 def _cause(failures: Sequence[DialResult], environment: Environment) -> str:
@@ -186,7 +188,8 @@ def _cause(failures: Sequence[DialResult], environment: Environment) -> str:
     for each in failures:
         with suppress(InvalidConfig):  # the other member repeats our addresses, so they may be anything
             parsed = parse(each.address)
-            announced |= {parsed.host} if parsed.is_ip and not parsed.relay else set()
+            if parsed.is_ip and not parsed.relay:
+                announced.add(parsed.host)
     if announced and not announced & environment.ips():
         return "this machine has another address, so a router with NAT stands before it: have it forward that port"
     if all(each.reason.startswith(NO_ANSWER) for each in failures):
@@ -196,30 +199,32 @@ def _cause(failures: Sequence[DialResult], environment: Environment) -> str:
 
 def _clock_findings(visits: Mapping[str, Visit]) -> list[Finding]:
     """Compare all clocks, this machine's included, with their median. Of two clocks, either may be wrong."""
-    found = {name: visit.answers for name, visit in visits.items() if visit.answers is not None}
-    if not found:
+    answers = {name: visit.answers for name, visit in visits.items() if visit.answers is not None}
+    if not answers:
         return []
-    median = statistics.median([0.0, *(each.ahead for each in found.values())]) if len(found) > 1 else 0.0
+    median = statistics.median([0.0, *(answer.ahead for answer in answers.values())]) if len(answers) > 1 else 0.0
     lines = []
     if (level := _clock_level(median)) is not Level.OK:
-        what = f"this machine's clock is {_offset(-median)} the median of all {len(found) + 1} clocks"
+        what = f"this machine's clock is {_offset(-median)} the median of all {len(answers) + 1} clocks"
         lines.append(Finding("clock", level, what, _SET_CLOCK))
-    for name, each in sorted(found.items()):
-        off = each.ahead - median
-        if (level := _clock_level(max(0.0, abs(off) - each.within))) is not Level.OK:
-            what = f"{_offset(off)} the median of all {len(found) + 1} clocks"
-            if len(found) == 1:
+    for name, answer in sorted(answers.items()):
+        off = answer.ahead - median
+        if (level := _clock_level(max(0.0, abs(off) - answer.within))) is not Level.OK:
+            what = f"{_offset(off)} the median of all {len(answers) + 1} clocks"
+            if len(answers) == 1:
                 what = f"{_offset(off)} this machine's clock: one of the two is wrong"
             lines.append(Finding("clock", level, what, _SET_CLOCK, name))
     if lines:
         return lines
-    largest = max(abs(each.ahead) for each in found.values())
-    members = "member" if len(found) == 1 else f"{len(found)} members"
+    largest = max(abs(answer.ahead) for answer in answers.values())
+    members = "member" if len(answers) == 1 else f"{len(answers)} members"
     return [Finding("clock", Level.OK, f"within {largest:.2g} s of the {members} that answered")]
 
 
 def _clock_level(off: float) -> Level:
-    return Level.FAIL if abs(off) > CLOCK_FAIL else Level.WARN if abs(off) > CLOCK_WARN else Level.OK
+    if abs(off) > CLOCK_FAIL:
+        return Level.FAIL
+    return Level.WARN if abs(off) > CLOCK_WARN else Level.OK
 
 
 def _offset(ahead: float) -> str:

@@ -107,12 +107,12 @@ def key_findings(home: Home, charter: BaseCharter | None) -> tuple[Identity | No
                 Finding("keys", Level.FAIL, f"{home.identity_path}: the private key is missing", lost_key(home))
             ]
         return None, [failed("keys", error)]
-    found = [Finding("keys", Level.OK, f"{home.identity_path}: {identity.peer_id}, readable only for its owner")]
+    findings = [Finding("keys", Level.OK, f"{home.identity_path}: {identity.peer_id}, readable only for its owner")]
     for folder in (home.path, home.run_path):
         if folder.exists() and folder.stat().st_mode & 0o002:
             what = f"{folder}: every user of this machine can write there"
-            found.append(Finding("keys", Level.WARN, what, f"run `chmod o-w {quoted(folder)}`"))
-    return identity, found
+            findings.append(Finding("keys", Level.WARN, what, f"run `chmod o-w {quoted(folder)}`"))
+    return identity, findings
 
 
 def crypto_finding(charter: BaseCharter, environment: Environment) -> Finding:
@@ -183,7 +183,8 @@ def _signature_findings(home: Home, charter: BaseCharter) -> Iterator[Finding]:
 
 def disk_finding(home: Home, charter: Charter, environment: Environment) -> Finding:
     """Check that the disk has room for a whole run."""
-    model, vectors = 4 * charter.model.parameters, vectors_of(charter.training, charter.averaging)
+    model = 4 * charter.model.parameters
+    vectors = vectors_of(charter.training, charter.averaging)
     every = home.config.history_every
     copies = -(-charter.rounds // every) if every else 0
     # One more than KEEP: old checkpoints are deleted only once the new one is written.
@@ -204,7 +205,8 @@ def disk_finding(home: Home, charter: Charter, environment: Environment) -> Find
 
 def port_findings(home: Home) -> Iterator[Finding]:
     """Check that this member's peer can listen at its addresses, or does so already."""
-    progress, runs = None, is_held(home.run_path)
+    runs = is_held(home.run_path)
+    progress = None
     with suppress(InvalidConfig):
         progress = read_progress(home.run_path / STATUS_FILE) if runs else None
     for address in home.config.listen:
@@ -283,9 +285,9 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
         yield Finding("training", Level.OK, "a script of this member trains, with p2pfl.join; it was not tried")
         return
     table = charter.task.table
-    found = [] if table is None else list(_table_findings(home, table, translates=charter.task.is_tabular_3))
-    yield from found
-    if any(finding.level is Level.FAIL for finding in found):
+    findings = [] if table is None else list(_table_findings(home, table, translates=charter.task.is_tabular_3))
+    yield from findings
+    if any(finding.level is Level.FAIL for finding in findings):
         return
     try:
         task = task_of_member(task, charter, home.data)
@@ -300,13 +302,15 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
     columns = "; the columns match the charter" if table is not None else ""
     what = f"{len(data.train)} training examples, {len(data.test)} held out{columns}"
     if isinstance(task, LoopTask):
-        what = f"the task has opened its data{f': {len(data.train)} training examples' if len(data.train) else ''}"
+        what = "the task has opened its data"
+        if len(data.train):
+            what += f": {len(data.train)} training examples"
     if charter.averaging.weights == "samples":
         what += f"; a weight of {weight:.2g} in averages"
     yield Finding("data", Level.OK, what)
-    found = list(trainer_findings(home, charter, task, data))
-    yield from found
-    if any(finding.check == "training" for finding in found):
+    findings = list(trainer_findings(home, charter, task, data))
+    yield from findings
+    if any(finding.check == "training" for finding in findings):
         return
     if isinstance(task, LoopTask):  # a round may take hours
         what = f"the task's own loop is set up; each round of it must end within {charter.deadlines.round:g} s"
@@ -326,10 +330,11 @@ def _table_findings(home: Home, table: TableTerms, *, translates: bool) -> Itera
             yield from _translation_findings(home, Path(file), table)
         elif isinstance(file, str):
             with reading_of(home.data):
-                found = check_table(Path(file), table, with_inputs=False)
-            for fault in found.problems:
+                checked = check_table(Path(file), table, with_inputs=False)
+            for fault in checked.problems:
                 yield Finding("data", Level.FAIL, fault.problem, fault.advice)
-            for warning in () if found.faults else (line for each in found.profiles for line in each.warnings):
+            warnings = [] if checked.faults else [line for profile in checked.profiles for line in profile.warnings]
+            for warning in warnings:
                 what, todo = problem_and_advice(warning)
                 yield Finding("data", Level.WARN, f"{Path(file).name}: {what}", todo)
         elif key == "path":
@@ -355,12 +360,14 @@ def _translation_findings(home: Home, file: Path, table: TableTerms) -> Iterator
 
 def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environment: Environment) -> Finding:
     """Time the local steps of a round on the CPU and on each GPU."""
-    threads, chosen = home.config.threads, str(device_of(home.config.device))
+    threads = home.config.threads
+    chosen = str(device_of(home.config.device))
     torch.set_num_threads(threads)
     times, steps = {}, {}
     for name in dict.fromkeys(("cpu", *accelerators(), chosen)):
         steps[name], times[name], loss = _time_steps(home, charter, task, data, environment, torch.device(name))
-    seconds, terms = times[chosen], charter.training
+    seconds = times[chosen]
+    terms = charter.training
     what = "a local step works" if math.isnan(loss) else f"a local step works: loss {loss:.4g}"  # none under noise
     what += f"; the {terms.local_steps} of a round take about {times['cpu']:.2g} s"
     what += f" on {threads} of {environment.cores()} cores"
@@ -388,7 +395,8 @@ def _time_steps(
         readings.append(environment.stopwatch())
         return readings[-1]
 
-    terms, noise = charter.training, ExampleNoise.of(charter, os.urandom)
+    terms = charter.training
+    noise = ExampleNoise.of(charter, os.urandom)
     make = Trainer if noise is None else partial(PrivateTrainer, example_noise=noise)
     trainer = make(
         task,

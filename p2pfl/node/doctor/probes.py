@@ -71,8 +71,11 @@ class Visits:
         listens: bool,
         peer_runs: bool,
     ) -> None:
-        self._home, self._charter, self._environment = home, charter, environment
-        self._listens, self._peer_runs = listens, peer_runs
+        self._home = home
+        self._charter = charter
+        self._environment = environment
+        self._listens = listens
+        self._peer_runs = peer_runs
         self._others = [member for member in charter.members if member.peer_id != identity.peer_id]
         own_channel = charter.security.channel == "suite"
         terms = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
@@ -157,7 +160,8 @@ class Visits:
             self._visits[member.name] = await self._visited(member)
 
     async def _visited(self, member: Member) -> Visit:
-        peer, failures = PeerId(member.peer_id), {}
+        peer = PeerId(member.peer_id)
+        failures: dict[str, Exception] = {}
         connected = False
         for address in member.addresses[:MAX_ADDRESSES]:
             if connected and self._peer_runs:

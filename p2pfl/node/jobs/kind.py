@@ -403,7 +403,7 @@ def kind_named(name: str) -> Kind[Any]:
     """Return a kind of job.
 
     Raises:
-        InvalidConfig: this release does not know it.
+        InvalidConfig: this release does not know the kind.
     """
     if name not in KINDS:
         raise InvalidConfig(f"kind: {name!r} is not known to this release; the kinds are {', '.join(KINDS)}")

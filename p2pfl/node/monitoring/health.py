@@ -117,11 +117,12 @@ class Endpoint:
         names: the host names it answers to, besides addresses.
     """
 
-    def __init__(
-        self, pages: Mapping[str, Callable[[], Page]], address: str, names: Sequence[str] = ()
-    ) -> None:  # fmt: skip
-        self._pages, self._address, self._names = pages, address, names
+    def __init__(self, pages: Mapping[str, Callable[[], Page]], address: str, names: Sequence[str] = ()) -> None:
+        self._pages = pages
+        self._address = address
+        self._names = names
         self._clients: dict[trio.CancelScope, None] = {}
+        """The open connections, the oldest first."""
 
     async def serve(self, listeners: Sequence[trio.SocketListener]) -> None:
         """Accept connections until cancelled."""

@@ -67,8 +67,8 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
             why = f": {reason}" if reason else ""
             text = f"connected to {neighbor}" if up else f"lost the connection to {neighbor}{why}"
             return logging.INFO if up else logging.WARNING, text, {"neighbor": neighbor, "up": up, "reason": reason}
-        case MemberChanged(member, standing):
-            return logging.INFO, f"{member} is {standing}", {"member": member, "standing": standing}
+        case MemberChanged(member, presence):
+            return logging.INFO, f"{member} is {presence}", {"member": member, "standing": presence}
         case MemberConvicted(member, lie, round):
             text = f"excluded {member}: it {lie} in round {round}, which its own signatures prove"
             return logging.WARNING, text, {"member": member, "lie": lie, "round": round}
@@ -82,8 +82,12 @@ def describe(event: Event) -> tuple[int, str, dict[str, Any]] | None:
         case Note(text):
             return logging.INFO, text, {}
         case PeerFinished(outcome, round, agreed, reason):
-            level = logging.ERROR if outcome == "failed" else logging.WARNING if reason else logging.INFO
-            text = f"{outcome} after {round} rounds{f': {reason}' if reason else ''}"
+            level = logging.WARNING if reason else logging.INFO
+            if outcome == "failed":
+                level = logging.ERROR
+            text = f"{outcome} after {round} rounds"
+            if reason:
+                text += f": {reason}"
             return level, text, {"outcome": outcome, "round": round, "agreed": agreed, "reason": reason}
     return None
 
@@ -125,7 +129,8 @@ def logging_to(config: LoggingConfig, folder: Path) -> Iterator[None]:
     handler.addFilter(Bounded())
     level = logging.getLevelNamesMapping()[config.level.upper()]
     handler.setLevel(level)
-    ours, before = logging.getLogger("p2pfl"), logging.getLogger("p2pfl").level
+    ours = logging.getLogger("p2pfl")
+    before = ours.level
     ours.setLevel(level)
     for name in LOGGERS:
         logging.getLogger(name).addHandler(handler)
@@ -174,14 +179,16 @@ class Bounded(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._began, self._passed, self._dropped = 0.0, 0, 0
+        self._began = 0.0
+        self._passed = self._dropped = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to write a line."""
         if not 0 <= record.created - self._began < PERIOD:
             if self._dropped:
                 record.msg, record.args = f"{self._dropped} lines before this one were left out; {_text(record)}", ()
-            self._began, self._passed, self._dropped = record.created, 0, 0
+            self._began = record.created
+            self._passed = self._dropped = 0
         if self._passed >= MAX_LINES:
             self._dropped += 1
             return False

@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from p2pfl.core.privacy import Budget
 from p2pfl.core.trace import Event, LinkChanged, RoundEnded, State
 from p2pfl.node.monitoring.health import Page, Remembered, text_page
-from p2pfl.node.monitoring.status_file import STANDINGS, Progress
+from p2pfl.node.monitoring.status_file import PRESENCES, Progress
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 IN_ROUNDS = (State.TRAINING, State.AVERAGING, State.SETTLING)
@@ -171,11 +171,11 @@ class Metrics(Collector):
 
     def _of_members(self) -> Iterator[Metric]:
         facts, members = self._facts, self._facts.progress().members
-        standings = Counter(dict.fromkeys((*STANDINGS.values(), UNKNOWN), 0))
-        standings.update(members.get(name, UNKNOWN) for name in facts.others)
+        presences = Counter(dict.fromkeys((*PRESENCES.values(), UNKNOWN), 0))
+        presences.update(members.get(name, UNKNOWN) for name in facts.others)
         count = GaugeMetricFamily("p2pfl_members", "Number of other members, by presence.", labels=["standing"])
-        for standing, number in standings.items():
-            count.add_metric([standing], number)
+        for presence, number in presences.items():
+            count.add_metric([presence], number)
         yield count
         reachable = GaugeMetricFamily("p2pfl_member_reachable", "1 for members that can be reached.", labels=["member"])
         for name in facts.others:

@@ -129,9 +129,14 @@ class Status:
         """Return the status as values that JSON can hold."""
         values = asdict(replace(self, peer=None, changes=()))
         values["changes"] = [
-            {"id": one.id, "version": one.charter.version, "state": one.state}
-            | {"proposers": one.proposers, "waits_for": one.waits_for}
-            for one in self.changes
+            {
+                "id": change.id,
+                "version": change.charter.version,
+                "state": change.state,
+                "proposers": change.proposers,
+                "waits_for": change.waits_for,
+            }
+            for change in self.changes
         ]
         return values | {"peer": None if self.peer is None else self.peer.model_dump(mode="json")}
 
@@ -152,7 +157,8 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
     """
     home = home if is_held(home.run_path) else upcoming(home)
     name, run = home.config.name, home.run_path
-    charter, fault = None, ""
+    charter = None
+    fault = ""
     try:
         charter = load_any_charter(home.charter_path)
     except InvalidConfig as error:
@@ -161,7 +167,8 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
     running = is_held(run) or (charter is not None and training is None and has_peer(home))
     changes = () if charter is None else tuple(Drafts(home, charter).all())
     finished = charter is not None and is_finished(home, charter)
-    peer, digest = None, "" if charter is None else charter.hash().hex()
+    peer = None
+    digest = "" if charter is None else charter.hash().hex()
     try:
         peer = read_progress(run / STATUS_FILE)
     except InvalidConfig as error:
@@ -177,7 +184,7 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         peer = _with_missing(peer, training)
     others = [] if charter is None else [other for other in charter.names() if other != name]
     seen = {} if peer is None or not running else peer.members
-    found = Status(
+    status = Status(
         member=name,
         folder=str(home.path),
         running=running,
@@ -195,16 +202,17 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         changes=changes,
     )
     absent = None if training is None else training.deadlines.absent
-    step = next_step(found, absent) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
+    step = next_step(status, absent) if home.identity_path.exists() else f"the private key is missing: {lost_key(home)}"
     if not running and has_peer(home):
         step = STARTING
-    return replace(found, next=step)
+    return replace(status, next=step)
 
 
 def _with_missing(peer: Progress, charter: Charter) -> Progress:
     """Note for whom a round waits, also before the peer itself gives up on them: that takes `deadlines.round`."""
-    away = tuple(sorted(name for name, standing in peer.members.items() if standing == "away"))
-    averaging, is_in_round = charter.averaging, peer.state in (State.TRAINING, State.AVERAGING, State.SETTLING)
+    away = tuple(sorted(name for name, presence in peer.members.items() if presence == "away"))
+    averaging = charter.averaging
+    is_in_round = peer.state in (State.TRAINING, State.AVERAGING, State.SETTLING)
     if peer.waiting or not is_in_round or averaging.masks == "off" or averaging.topology != "groups":
         return peer
     is_short = len(charter.members) - len(away) < min_survivors(charter)
@@ -242,7 +250,7 @@ def what_others_see(charter: BaseCharter) -> str:
     """Return the warning for a charter under which another member can see what this one sends; empty for all others."""
     is_pair = len({*charter.names(), *charter.awaited()}) == 2
     if not isinstance(charter, Charter):
-        return "two members: the other one can take its own part out of any sum, and then has yours" * is_pair
+        return "two members: the other one can take its own part out of any sum, and then has yours" if is_pair else ""
     if charter.averaging.masks == "on":
         return ""
     if is_pair:
@@ -257,20 +265,28 @@ def shortest(path: Path) -> Path:
 
 def charter_status(path: Path, charter: BaseCharter) -> CharterStatus:
     """Return who has signed a charter, and what keeps it from being in force."""
-    faults, without = tuple(charter_faults(charter)), member_faults(charter)
-    signed = tuple(name for name in charter.names() if name not in without)
-    unsigned = tuple(sorted(without))
-    digest = charter.hash().hex()
-    found = CharterStatus(str(path), charter.name, charter.version, digest, not faults, signed, unsigned, faults)
-    protection = charter.averaging.protection or 1 if isinstance(charter, Charter) else 1
-    return replace(
-        found, protection=protection, has_task=isinstance(charter, Charter), others_see=what_others_see(charter)
+    faults = tuple(charter_faults(charter))
+    unsigned = member_faults(charter)
+    protection = charter.averaging.protection if isinstance(charter, Charter) else None
+    return CharterStatus(
+        path=str(path),
+        federation=charter.name,
+        version=charter.version,
+        hash=charter.hash().hex(),
+        in_force=not faults,
+        signed=tuple(name for name in charter.names() if name not in unsigned),
+        unsigned=tuple(sorted(unsigned)),
+        faults=faults,
+        protection=protection or 1,
+        has_task=isinstance(charter, Charter),
+        others_see=what_others_see(charter),
     )
 
 
 def next_step(status: Status, absent: float | None = None) -> str:
     """Return the next command to run, or what to wait for; `absent` is the charter's `deadlines.absent`."""
-    charter, following, folder = status.charter, status.following, quoted(status.folder)
+    charter, following = status.charter, status.following
+    folder = quoted(status.folder)
     if charter is None:
         return f"p2pfl charter join CHARTER --config {folder}, with the draft you were sent"
     start = f"p2pfl peer --config {folder}" if charter.has_task else f"p2pfl serve {folder}"
@@ -280,8 +296,10 @@ def next_step(status: Status, absent: float | None = None) -> str:
         return _while_running(status.peer, absent)
     if status.finished:
         return f"p2pfl evaluate {folder}"
-    if (step := _towards_force(charter, status.member, status.folder)) or status.peer is None:
-        return step or f"p2pfl doctor {folder}, then {start}"
+    if step := _towards_force(charter, status.member, status.folder):
+        return step
+    if status.peer is None:
+        return f"p2pfl doctor {folder}, then {start}"
     return f"p2pfl peer --config {folder}, which goes on with round {status.peer.rounds}"
 
 
@@ -353,7 +371,8 @@ def _model_status(path: Path) -> ModelStatus | None:
             about = file.metadata() or {}
     except (OSError, SafetensorError):
         about = {}
-    rounds, contributors = about.get("rounds", ""), tuple(filter(None, about.get("contributors", "").split(",")))
+    rounds = about.get("rounds", "")
+    contributors = tuple(filter(None, about.get("contributors", "").split(",")))
     return ModelStatus(str(path), path.stat().st_size, int(rounds) if rounds.isdecimal() else None, contributors)
 
 

@@ -37,7 +37,7 @@ PERIOD = 1.0
 """Shortest time between two writes, in seconds. A guess."""
 LONGEST_PERIOD = 10.0
 """Time after which the file is written even without news, in seconds, so that a reader can tell a peer that hangs."""
-STANDINGS = {"here": "reachable", "late": "late", "unreachable": "away", "left": "left"}
+PRESENCES = {"here": "reachable", "late": "late", "unreachable": "away", "left": "left"}
 """Words of the trace for a member's presence, and those of the status file."""
 
 
@@ -107,8 +107,8 @@ def fold(progress: Progress, event: Event) -> Progress:
         case StateChanged(state, _):
             waiting = () if progress.state == State.LINKING else progress.waiting
             return progress.model_copy(update={"state": str(state), "waiting": waiting})
-        case MemberChanged(member, standing):
-            return _with_member(progress, member, STANDINGS.get(standing, standing))
+        case MemberChanged(member, presence):
+            return _with_member(progress, member, PRESENCES.get(presence, presence))
         case LinkChanged(neighbor, up, _) if up or progress.members.get(neighbor) != "left":
             return _with_member(progress, neighbor, "reachable" if up else "away")
         case MemberConvicted(member, lie, round):
@@ -134,8 +134,8 @@ def fold(progress: Progress, event: Event) -> Progress:
     return progress
 
 
-def _with_member(progress: Progress, member: str, standing: str) -> Progress:
-    return progress.model_copy(update={"members": {**progress.members, member: standing}})
+def _with_member(progress: Progress, member: str, presence: str) -> Progress:
+    return progress.model_copy(update={"members": {**progress.members, member: presence}})
 
 
 class StatusWriter:
@@ -192,7 +192,7 @@ def read_progress(path: Path) -> Progress | None:
     """Read a status file; None if there is none.
 
     Raises:
-        InvalidConfig: its content is not that of a status file.
+        InvalidConfig: the file is too large, or no status file.
     """
     if not path.exists():
         return None

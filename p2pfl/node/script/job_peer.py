@@ -47,7 +47,7 @@ class JobPeer:
         """Return a connection to the job's process; None if the job is done.
 
         Raises:
-            P2pflError: it has ended in another way.
+            P2pflError: the job has ended without a result.
         """
         if self._job.state.is_open:
             self._verify_serving()

@@ -94,10 +94,18 @@ class Joined:
     """
 
     def __init__(
-        self, peer: PeerProcess | JobPeer, model: nn.Module, keep: Sequence[Any], evaluate: Evaluate | None,
+        self,
+        peer: PeerProcess | JobPeer,
+        model: nn.Module,
+        keep: Sequence[Any],
+        evaluate: Evaluate | None,
         examples: int | None,
-    ) -> None:  # fmt: skip
-        self._peer, self._model, self._keep, self._evaluate, self._examples = peer, model, keep, evaluate, examples
+    ) -> None:
+        self._peer = peer
+        self._model = model
+        self._keep = keep
+        self._evaluate = evaluate
+        self._examples = examples
         self._channel: Channel | None = None
         self._loss: float | None = None
         self._read_charter()
@@ -124,7 +132,8 @@ class Joined:
                     answer = {"metrics": self._metrics()}
                     continue
                 self._restore(request.pop("kept"))
-                before, self._loss = self._fingerprints(), None
+                before = self._fingerprints()
+                self._loss = None
                 yield request["round"]
                 answer = self._trained(before)
             self.disconnect()
@@ -141,7 +150,9 @@ class Joined:
         charter = load_charter(path)
         self._keys, self._own = match(self._model, charter, path.parent / charter.model.file)
         terms = charter.training
-        self.rounds, self.local_steps, self.batch_size = terms.rounds, terms.local_steps, terms.batch_size
+        self.rounds = terms.rounds
+        self.local_steps = terms.local_steps
+        self.batch_size = terms.batch_size
 
     def _load(self, tensors: Mapping[str, Tensor]) -> None:
         state = state_of_model(self._model)
@@ -152,12 +163,12 @@ class Joined:
     def _metrics(self) -> dict[str, float]:
         modes = [(module, module.training) for module in self._model.modules()]
         self._model.eval()
-        found = {} if self._evaluate is None else self._evaluate(self._model)
+        metrics = {} if self._evaluate is None else self._evaluate(self._model)
         for module, was_training in modes:
             module.training = was_training
-        if not isinstance(found, Mapping):
-            raise InvalidConfig(f"p2pfl.join: evaluate returned {type(found).__name__}; return a dict of numbers")
-        return {str(name): torch.as_tensor(value, dtype=torch.float64).item() for name, value in found.items()}
+        if not isinstance(metrics, Mapping):
+            raise InvalidConfig(f"p2pfl.join: evaluate returned {type(metrics).__name__}; return a dict of numbers")
+        return {str(name): torch.as_tensor(value, dtype=torch.float64).item() for name, value in metrics.items()}
 
     def _restore(self, kept: Mapping[str, Any]) -> None:
         if not kept:

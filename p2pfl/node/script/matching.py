@@ -18,16 +18,18 @@ def match(model: nn.Module, charter: Charter, initial: Path) -> tuple[dict[str, 
         The key in `state_of_model` for each of the charter's names; and which personal tensors have other shapes.
 
     Raises:
-        InvalidConfig: they differ. The message has the first difference.
+        InvalidConfig: the two models differ. The message has the first difference.
     """
     try:
         with safe_open(initial, "pt") as file:
             shapes = {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 - no mapping
     except (OSError, SafetensorError) as error:
         raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
-    state, theirs = state_of_model(model), {bare(name): name for name in shapes}
+    state = state_of_model(model)
+    theirs = {bare(name): name for name in shapes}
     keys = {theirs[bare(key)]: key for key in state if bare(key) in theirs}
-    covered, own = {id(state[key]) for key in keys.values()}, []  # one name stands for tied weights
+    covered = {id(state[key]) for key in keys.values()}  # one name stands for tied weights
+    own = []
     for key, tensor in state.items():
         name = theirs.get(bare(key))
         if nn.parameter.is_lazy(tensor):

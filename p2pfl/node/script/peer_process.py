@@ -35,7 +35,8 @@ class PeerProcess:
         self._folder = folder.absolute()  # the script may change its working folder
         self._child: subprocess.Popen[bytes] | None = None
         self._output = self.home().run_path / OUTPUT_FILE
-        self._was_running, charter = False, load_any_charter(self.home().charter_path)
+        self._was_running = False
+        charter = load_any_charter(self.home().charter_path)
         if not isinstance(charter, Charter):
             raise InvalidConfig(
                 f"{folder}: its charter has no training of its own; name a job: p2pfl.join(..., job=ID)"
@@ -101,6 +102,9 @@ class PeerProcess:
             self._child = subprocess.Popen(  # noqa: S603 - this program
                 # With -P, no file of the script's folder takes the place of a module.
                 [sys.executable, "-P", "-m", "p2pfl", "peer", "--quiet", "--config", str(self._folder)],
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=os.environ | {SCRIPT: str(os.getpid())},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=os.environ | {SCRIPT: str(os.getpid())},
                 start_new_session=True,  # Ctrl-C is for the script
-            )  # fmt: skip
+            )

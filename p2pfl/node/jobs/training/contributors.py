@@ -9,7 +9,7 @@ from p2pfl.node.disk.store import replace_durably
 
 
 class Contributors:
-    """The first such round of each member. It is kept in a file, because a trace is cut and a peer restarts."""
+    """Each member's first round in such a sum. It is kept in a file, because a trace is cut and a peer restarts."""
 
     def __init__(self, path: Path, me: str) -> None:
         self._path, self._me = path, me

@@ -154,7 +154,8 @@ def _tell_costs(request: Request, draft: Charter) -> None:
 def _new(request: Request, given: _JobFile) -> Charter:
     task = _task(request, given)
     source, version = source_and_version(task)
-    sections, epsilon = given.sections(), _epsilon(request, given, source, version)
+    sections = given.sections()
+    epsilon = _epsilon(request, given, source, version)
     if epsilon != "none":
         sections = with_noise(sections, epsilon)
     table = _table(request, given, has_noise="privacy" in sections)
@@ -165,9 +166,17 @@ def _new(request: Request, given: _JobFile) -> Charter:
     start = None if given.start is None else request.beside / given.start
     # Whoever names a version of the task may have members with the release that brought it, which knows no seed.
     draft = draft_charter(
-        request.files, "job", task, sections, given.seed, table, request.dataset.data, start=start, tell=request.tell,
+        request.files,
+        "job",
+        task,
+        sections,
+        given.seed,
+        table,
+        request.dataset.data,
+        start=start,
+        tell=request.tell,
         names_seed=version is None,
-    )  # fmt: skip
+    )
     if given.task.sha256 not in (None, draft.task.sha256):
         raise InvalidConfig(f"the job: task.sha256 is not that of {task}; correct it, or remove it")
     return draft if given.model is None else _with_model(request, draft, given.model)
@@ -346,7 +355,8 @@ def _continued_terms(before: Charter, given: _JobFile) -> dict[str, Any]:
     values = before.model_dump(exclude_none=True) if given.epsilon is None else with_epsilon(before, given.epsilon)
     for key in ("members", "signatures", "salts", "contributions"):
         values.pop(key, None)
-    values, examples = merged(values, given.sections()), given.example_settings()
+    values = merged(values, given.sections())
+    examples = given.example_settings()
     if "samples_min" in examples and "rate" not in examples:
         values = merged(values, {"privacy": {"examples": {"rate": None}}})
     follows = (asks_for_noise or has_least_noise(before)) and "noise" not in examples

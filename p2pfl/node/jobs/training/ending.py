@@ -37,7 +37,8 @@ def take_fetched(home: Home, initial: Path) -> None:
 
 def mark_unjudged(home: Home, reason: str) -> str:
     """Write into this member's model that its own data has not checked it, and return that warning."""
-    model, warning = home.run_path / MODEL_FILE, NOT_JUDGED.format(reason=reason)
+    model = home.run_path / MODEL_FILE
+    warning = NOT_JUDGED.format(reason=reason)
     write_over(model, model, model, metadata_in(model) | {"warning": warning})
     return warning
 

@@ -21,13 +21,16 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.jobs.training.start_model import PROOF_BYTES, named_by_enough, stream_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE
 
+RECEIVED_FILE = "received.safetensors"
+
 
 async def offer_result(
     home: Home, charter: Charter, identity: Identity, wait: float, tell: Callable[[str], None]
 ) -> None:
     """Answer members who ask for the result, for `wait` seconds. `tell` is called with each who has fetched it."""
-    transport, server = transport_under(home, charter, identity), DraftServer(None, Averages(home, charter), charter)
-    told = set[PeerId]()
+    transport = transport_under(home, charter, identity)
+    server = DraftServer(None, Averages(home, charter), charter)
+    told: set[PeerId] = set()
     async with transport.run(home.config.listen, ignore_lane, ignore_refusal), trio.open_nursery() as nursery:
         transport.set_stream_handler(PROTOCOL, server.serve)
         nursery.start_soon(transport.keep_reachable, home.config.announce)
@@ -50,14 +53,26 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
         P2pflError: a file cannot be written, or the network cannot be used at all.
     """
     others = {PeerId(member.peer_id): member for member in charter.members if member.peer_id != identity.peer_id}
-    transport, until = transport_under(home, charter, identity), trio.current_time() + wait
-    named, received = dict[PeerId, Start](), home.run_path / "received.safetensors"
-    initial, result = home.charter_path.parent / charter.model.file, Start()
+    transport = transport_under(home, charter, identity)
+    until = trio.current_time() + wait
+    named: dict[PeerId, Start] = {}
+    received = home.run_path / RECEIVED_FILE
+    initial = home.charter_path.parent / charter.model.file
 
     async def ask(peer: PeerId) -> None:
         with suppress(RemoteError, TransportError):  # it does not run
             async with stream_to(transport, others[peer]) as stream:
                 named[peer] = await fetch_result(stream)
+
+    async def receive(chosen: Start) -> bool:
+        """Fetch an average from one of the members who name it; return whether one has sent it."""
+        largest = initial.stat().st_size + PROOF_BYTES
+        for peer in [peer for peer, start in named.items() if start == chosen]:
+            with suppress(RemoteError, TransportError, InvalidConfig):  # another one has it too
+                async with stream_to(transport, others[peer]) as stream:
+                    await fetch_file(stream, AVERAGE_FILE, received, chosen.sha256, largest)
+                return True
+        return False
 
     make_folder(home.run_path)
     async with transport.run((), ignore_lane, ignore_refusal):
@@ -66,30 +81,28 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
                 for peer in others:
                     nursery.start_soon(ask, peer)
             chosen = named_by_enough(charter, Start(), named)
-            for peer in [peer for peer, start in named.items() if start == chosen != Start()]:
-                with suppress(RemoteError, TransportError, InvalidConfig):  # another one has it too
-                    async with stream_to(transport, others[peer]) as stream:
-                        await fetch_file(
-                            stream, AVERAGE_FILE, received, chosen.sha256, initial.stat().st_size + PROOF_BYTES
-                        )
-                    result = chosen
-                    break
-            if result != Start() or trio.current_time() >= until:
+            is_received = chosen != Start() and await receive(chosen)
+            if is_received or trio.current_time() >= until:
                 break
             await trio.sleep(RETRY)
-    names = sorted(
-        others[peer].name for peer, start in named.items() if Start() != start and result in (Start(), start)
-    )
-    if result != Start():
-        run = home.run_path
-        own = next(path for path in (run / MODEL_FILE, run / CARRIED_FILE, initial) if path.exists())
-        about = {"charter": charter.hash().hex(), "member": home.config.name, "rounds": str(result.rounds)}
-        write_over(own, received, run / MODEL_FILE, about)
-        received.replace(run / AVERAGE_FILE)
-        trace = TraceWriter(run / TRACE_FILE, lambda: (0, 0), home.config.logging.trace_bytes)
-        trace.write(Note(f"fetched the result that {', '.join(names)} name"))
-        trace.write(PeerFinished("done", result.rounds, agreed=True, reason=FETCHED))
-        trace.close()
-        (run / STATUS_FILE).unlink(missing_ok=True)  # of a peer that came too late
-        write_atomic(run / FINISHED_FILE, f"{about['charter']}\n".encode())
-    return result, names
+    if not is_received:
+        return Start(), sorted(others[peer].name for peer, start in named.items() if start != Start())
+    names = sorted(others[peer].name for peer, start in named.items() if start == chosen)
+    _finish_run(home, charter, chosen.rounds, names)
+    return chosen, names
+
+
+def _finish_run(home: Home, charter: Charter, rounds: int, names: list[str]) -> None:
+    """Leave the run folder as if the peer had ended with the average in `RECEIVED_FILE`, which `names` name."""
+    run = home.run_path
+    initial = home.charter_path.parent / charter.model.file
+    own = next(path for path in (run / MODEL_FILE, run / CARRIED_FILE, initial) if path.exists())
+    about = {"charter": charter.hash().hex(), "member": home.config.name, "rounds": str(rounds)}
+    write_over(own, run / RECEIVED_FILE, run / MODEL_FILE, about)
+    (run / RECEIVED_FILE).replace(run / AVERAGE_FILE)
+    trace = TraceWriter(run / TRACE_FILE, lambda: (0, 0), home.config.logging.trace_bytes)
+    trace.write(Note(f"fetched the result that {', '.join(names)} name"))
+    trace.write(PeerFinished("done", rounds, agreed=True, reason=FETCHED))
+    trace.close()
+    (run / STATUS_FILE).unlink(missing_ok=True)  # of a peer that came too late
+    write_atomic(run / FINISHED_FILE, f"{about['charter']}\n".encode())

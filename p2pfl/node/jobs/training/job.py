@@ -23,7 +23,7 @@ from p2pfl.core.verdict import SAFE_DELTA, Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
-from p2pfl.node.disk.charter_file import render_charter
+from p2pfl.node.disk.charter_file import files_of, render_charter
 from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
 from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE
@@ -103,7 +103,8 @@ class Training(Kind[Charter]):
 
     def cost(self, charter: Charter) -> Mapping[str, float]:
         """Return the epsilon of all its rounds. A larger delta than the usual one buys no smaller epsilon."""
-        budget, examples, cost = charter.budget, charter.example_budget, {}
+        budget, examples = charter.budget, charter.example_budget
+        cost = {}
         if budget is not None:
             budget = replace(budget, delta=min(SAFE_DELTA, budget.delta))
             cost["member"] = budget.spent(charter.rounds * budget.rho) if charter.rounds else 0.0
@@ -137,7 +138,8 @@ class Training(Kind[Charter]):
 
     def check(self, job: OwnJob[Charter]) -> Checked:
         """Check the terms, and read this member's data."""
-        of_terms, report = self.check_terms(job), data_report(job)
+        of_terms = self.check_terms(job)
+        report = data_report(job)
         warnings = (*report.warnings, *_full_batches(job.charter, report.examples), *of_terms.warnings)
         warnings += _doubted_start(job)
         return Checked(report.notes, warnings)
@@ -230,15 +232,24 @@ KIND = Training()
 
 def home_of(job: OwnJob[Charter]) -> Home:
     """Write the charter and a `peer.toml` into the folder of a job in force, and return it as a member's folder."""
-    path, config = job.folder / CONFIG_FILE, job.home.config
+    path = job.folder / CONFIG_FILE
+    config = job.home.config
     seed = 0  # a secret one for each job, whatever the member has set; see `p2pfl.node.disk.seed_file`
     log = config.logging.model_copy(update={"file": Path(config.logging.file).name})
     data = with_kept_answers(job.home.path, job.dataset.data) if job.charter.task.is_tabular_3 else job.dataset.data
     values = {
-        "charter": f"files/{RESERVED_FILE}", "next": "", "run": RUN_FOLDER, "seed": seed, "logging": log,
-        "identity": os.path.relpath(job.home.identity_path, job.folder), "announce": (), "mdns": False,
-        "datasets": {}, "approve": (), "data": data,
-    }  # fmt: skip
+        "charter": f"files/{RESERVED_FILE}",
+        "next": "",
+        "run": RUN_FOLDER,
+        "seed": seed,
+        "logging": log,
+        "identity": os.path.relpath(job.home.identity_path, job.folder),
+        "announce": (),
+        "mdns": False,
+        "datasets": {},
+        "approve": (),
+        "data": data,
+    }
     own = config.model_copy(update=values)
     for target, text in ((job.files / RESERVED_FILE, render_charter(job.charter)), (path, render_config(own))):
         if not target.exists() or target.read_bytes() != text.encode():
@@ -248,17 +259,16 @@ def home_of(job: OwnJob[Charter]) -> Home:
 
 def _verify_files(job: Job[Charter]) -> None:
     """Check that the proposal has the charter's files and no other: a task could import one that nobody has read."""
-    task, model = job.charter.task, job.charter.model
-    hashes = {model.file: model.sha256} | (
-        {} if task.source in BUILT_IN else {task.source.rpartition(":")[0]: task.sha256}
-    )
+    task = job.charter.task
+    hashes = files_of(job.charter)
     names = {path.name for path in job.files.iterdir() if path.is_file()} - {TERMS_FILE}
     if differing := names ^ hashes.keys():
         raise InvalidConfig(f"the proposal's files are not those that its terms name: {min(differing)}; refuse it")
     for name, sha256 in hashes.items():
         if sha256_of(job.files / name, "a file of the proposal") != sha256:
             raise InvalidConfig(f"the proposal's file {name} is not the one that its terms name; refuse it")
-    if task.source not in BUILT_IN and not _is_utf8(job.files / (name := task.source.rpartition(":")[0])):
+    name = task.source.rpartition(":")[0]
+    if task.source not in BUILT_IN and not _is_utf8(job.files / name):
         raise InvalidConfig(
             f"{name}: Python would not read it as UTF-8, so it may run other code than people see; its proposer must "
             "save it as UTF-8, with LF or CRLF, and without a line that names another coding"
@@ -266,7 +276,7 @@ def _verify_files(job: Job[Charter]) -> None:
 
 
 def _is_utf8(path: Path) -> bool:
-    """Under `# coding: utf-7`, a comment can hold a line break and code."""
+    """Return whether Python reads a file as UTF-8. Under `# coding: utf-7`, a comment can hide a line of code."""
     # Python ends a line at a lone CR. `tokenize` would miss a coding after it, and a terminal hides the code before it.
     if re.search(rb"\r(?!\n)", path.read_bytes()):
         return False

@@ -34,7 +34,8 @@ from p2pfl.node.jobs.training.setup import Peer
 
 def shared_names(charter: Charter, task: Task) -> set[str]:
     """Return the names of the tensors that members average: no personal ones, constants or integer buffers."""
-    algorithm, names = algorithm_of(charter.training, charter.averaging), layout(make_model(task)).names
+    algorithm = algorithm_of(charter.training, charter.averaging)
+    names = layout(make_model(task)).names
     return {name for name in names if not (isinstance(algorithm, PartialSharing) and algorithm.stays(name))}
 
 
@@ -81,16 +82,19 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
     Raises:
         RemoteError: the content proves no average, or one beyond the norm bound around this peer's last average.
     """
-    plan, masks = peer.plan, peer.masks()
+    plan = peer.plan
+    masks = peer.masks()
     if not isinstance(plan, GroupPlan):
         raise Malformed("sent the proof of an average, but this charter has none")
     round, average = verify_average(plan, Keyring(peer.signer, peer.federation.charter), masks, content)
-    initial, own = peer.initial.take(), next(_checkpoints(peer), None)
+    initial = peer.initial.take()
+    own = next(_checkpoints(peer), None)
     bounds = Bounds(plan, initial, masks, peer.weight)
     if own is not None:
         bounds.steps.resume(initial, own)
     # A liar can prove the far average that it has caused, and that all others have moved back.
-    if bounds.step(average, round, Carried(initial) if own is None else Carried.from_checkpoint(own))[1] > 1:
+    carried = Carried(initial) if own is None else Carried.from_checkpoint(own)
+    if bounds.step(average, round, carried)[1] > 1:  # its distance, as a multiple of the bound
         raise Malformed("sent an average that is farther from this member's last one than the norm bound allows")
     _write(peer, round + 1, average, path)
     return round + 1

@@ -61,7 +61,7 @@ def listen(folder: Path) -> socket.socket:
     """Return the socket on which a peer awaits its script.
 
     Raises:
-        InvalidConfig: it cannot be made, or another peer waits there.
+        InvalidConfig: the socket cannot be made, or another peer waits there.
     """
     if (other := connect(folder)) is not None:
         other.close()

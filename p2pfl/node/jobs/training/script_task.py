@@ -40,7 +40,8 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
     Raises:
         InvalidConfig: a script cannot train under this charter.
     """
-    joined, parent = JoinedScript(task), os.environ.get(SCRIPT)
+    joined = JoinedScript(task)
+    parent = os.environ.get(SCRIPT)
     if not trains:
         if not (run / HELLO_FILE).exists():
             return task
@@ -98,7 +99,9 @@ class _Link:
             except OSError:
                 channel.close()
             else:
-                self._channel, self.is_new, self.lacks_state = channel, True, True
+                self._channel = channel
+                self.is_new = True
+                self.lacks_state = True
 
     def ask(self, request: dict[str, object]) -> dict[str, Any] | None:
         """Return the script's answer; None if it is gone."""
@@ -146,7 +149,8 @@ class JoinedScript(LoopTask):
 
     def train(self, model: nn.Module, round: int) -> Any:
         """Let the script train. If it dies meanwhile, the next one gets the same round."""
-        link, answer = self._p2pfl_link, None
+        link = self._p2pfl_link
+        answer = None
         while answer is None:
             link.wait()
             kept = self._kept if link.lacks_state else {}

@@ -72,7 +72,7 @@ class InitialVector:
         """Return the vector, and forget it.
 
         Raises:
-            RuntimeError: it was taken before.
+            RuntimeError: the vector was taken before.
         """
         vector, self._vector = self._vector, None
         if vector is None:
@@ -164,9 +164,21 @@ class Peer:
         is_served = transport is not None
         transport = transport or _own_transport(home, charter, signer, 4 * initial.size)
         return cls(
-            home, federation, transport, signer, trainer, initial, started, plan, weight, data, seed, data.notes,
-            is_served, count,
-        )  # fmt: skip
+            home=home,
+            federation=federation,
+            transport=transport,
+            signer=signer,
+            trainer=trainer,
+            initial=initial,
+            started=started,
+            plan=plan,
+            weight=weight,
+            data=data,
+            seed=seed,
+            notes=data.notes,
+            is_served=is_served,
+            count=count,
+        )
 
     def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
         """Return the peer's protocol, at round 0 or where `resume` says."""
@@ -188,8 +200,9 @@ class Peer:
         chosen = suite(charter.security.suite, clock=time.perf_counter)
         audit = averaging.audit == "full"
         ranges = self.trainer.ranges if isinstance(self.trainer, MaskedTrainer) else 0
-        noise, most = noise_of(charter), averaging.max_change
-        return MaskTerms(chosen, RING_BITS, averaging.clip, os.urandom, most, audit, noise, ranges)
+        return MaskTerms(
+            chosen, RING_BITS, averaging.clip, os.urandom, averaging.max_change, audit, noise_of(charter), ranges
+        )
 
     def chartered_addresses(self) -> dict[PeerId, tuple[str, ...]]:
         """Return the addresses of all other members that the charter gives."""
@@ -204,7 +217,8 @@ def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: in
     from p2pfl.node.libp2p.circuits import Needs  # noqa: PLC0415 - a job's process needs no libp2p
     from p2pfl.node.libp2p.host import Libp2pTransport  # noqa: PLC0415
 
-    site, needs = Site.of(home.config, home.path), Needs(model_bytes, charter.deadlines.round)
+    site = Site.of(home.config, home.path)
+    needs = Needs(model_bytes, charter.deadlines.round)
     return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
 
 
@@ -249,7 +263,8 @@ def trainer_of(
         InvalidConfig: the terms conflict with each other, the task or the data; or `device` is not here.
     """
     verify_copies(task, data)
-    noise, device = ExampleNoise.of(charter, os.urandom, count), device_of(home.config.device)
+    noise = ExampleNoise.of(charter, os.urandom, count)
+    device = device_of(home.config.device)
     trainer = make_trainer(task, data, charter.training, charter.averaging, seed, noise, device)
     return for_sums(trainer, charter)
 

@@ -92,6 +92,8 @@ async def stream_to(transport: PeerTransport, member: Member) -> AsyncIterator[D
 
 
 class _Handover:
+    """One peer's questions and answers about the model to begin with; see `agreed_start`."""
+
     def __init__(
         self,
         home: Home,
@@ -101,14 +103,17 @@ class _Handover:
         absent: Collection[str],
         tell: Callable[[str], None],
     ) -> None:
-        self._home, self._charter, self._tell = home, charter, tell
+        self._home = home
+        self._charter = charter
+        self._tell = tell
         self._others = {PeerId(member.peer_id): member for member in charter.members}
         del self._others[identity.peer_id]
         # New members have no model, so nobody needs to wait for them.
         self._awaited = {peer for peer, member in self._others.items() if not veterans or member.name in veterans}
         self._absent = {peer for peer, member in self._others.items() if member.name in absent}
         self._transport = transport_under(home, charter, identity)
-        self._offered, self._initial = home.run_path / OFFERED_FILE, home.charter_path.parent / charter.model.file
+        self._offered = home.run_path / OFFERED_FILE
+        self._initial = home.charter_path.parent / charter.model.file
         self._own = start_in(self._offered)
         self._starts: dict[PeerId, Start] = {}
         self._tried: set[PeerId] = set()
@@ -133,7 +138,8 @@ class _Handover:
 
     async def _settle(self) -> None:
         """Ask the others until all have answered, or until there is a model and the rest takes too long."""
-        began, told = trio.current_time(), False
+        began = trio.current_time()
+        has_told = False
         while True:
             async with trio.open_nursery() as nursery:
                 for peer in self._others:
@@ -141,7 +147,8 @@ class _Handover:
             is_latest = await self._take_named()
             if self._own != Start():
                 await self._take_proven()
-            has_model, waited = self._own != Start(), trio.current_time() - began
+            has_model = self._own != Start()
+            waited = trio.current_time() - began
             missing = self._awaited - self._starts.keys() - (self._absent if has_model else set())
             # Members that stopped in different rounds name the same average once they have checked its proof.
             is_open = not has_model and len({*self._starts.values()} - {Start()}) > 1
@@ -153,14 +160,15 @@ class _Handover:
             if is_due and (await self._take_median() or (not missing and self._may_go_on())):
                 return
             if is_late:
-                only = ", ".join(sorted(self._others[peer].name for peer in self._offers()))
+                answering = ", ".join(sorted(self._others[peer].name for peer in self._offers()))
+                only = f": only {answering}" if answering else ""
                 raise TransportError(
-                    f"too few members with the trained model answer{only and f': only {only}'}; start the peer when "
+                    f"too few members with the trained model answer{only}; start the peer when "
                     "more of them run, or p2pfl fetch if their training has ended; if no other member has the model, "
                     "p2pfl charter next passes it on"
                 )
-            if missing and not told:
-                told = True
+            if missing and not has_told:
+                has_told = True
                 names = sorted(self._others[peer].name for peer in missing)
                 patience = PATIENCE if has_model else self._charter.deadlines.start
                 who = f"version {self._charter.version}: waits at most {patience:g} s for {', '.join(names)}"
@@ -205,14 +213,16 @@ class _Handover:
         """
         if start_in(self._offered.with_name(CARRIED_FILE)).rounds > 0:
             return True
-        offers, colluders = self._offers(), max(1, self._charter.averaging.colluders)
+        offers = self._offers()
+        colluders = max(1, self._charter.averaging.colluders)
         if self._charter.averaging.topology != "groups":
             return len(offers) <= colluders
         return not offers or len(offers) <= colluders < len(self._starts) - len(offers)
 
     async def _take_median(self) -> bool:
         """Begin with the median of the members' averages, where no two are equal; return False if too few send one."""
-        needed, largest = needed_for_median(self._charter), self._initial.stat().st_size + PROOF_BYTES
+        needed = needed_for_median(self._charter)
+        largest = self._initial.stat().st_size + PROOF_BYTES
         if len(self._offers()) < needed:
             return False
         with tempfile.TemporaryDirectory(prefix=".received-", dir=self._home.run_path) as folder:
@@ -267,6 +277,7 @@ class _Handover:
             self._own = start_in(self._offered)
 
     def _begin(self) -> None:
+        """Write the model to begin with, unless it is there already or is the initial one."""
         carried = self._offered.with_name(CARRIED_FILE)
         if self._own != Start():
             write_start(self._charter, self._offered, self._home.run_path)
@@ -288,7 +299,7 @@ class _Handover:
 
     def _note(self, **values: object) -> None:
         """Write the status file, as the running peer will."""
-        now, charter = time.time(), self._charter.hash().hex()
-        progress = Progress(written_at=now, started_at=now, charter=charter, state=State.LINKING)
+        now = time.time()
+        progress = Progress(written_at=now, started_at=now, charter=self._charter.hash().hex(), state=State.LINKING)
         text = progress.model_copy(update=values).model_dump_json(indent=1)
         write_quickly(self._home.run_path / STATUS_FILE, text.encode())

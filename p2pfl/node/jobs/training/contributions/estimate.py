@@ -32,7 +32,8 @@ from p2pfl.studies.contributions import above_chance, made_up_rows, pooled_produ
 
 def estimate(job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) -> None:
     """Note this member's value in its record, or else why it has none. The training goes on in both cases."""
-    record, folder = read_record(job.folder), job.folder / FOLDER
+    record = read_record(job.folder)
+    folder = job.folder / FOLDER
     if record.value is not None or record.problem:
         return
     make_folder(folder)
@@ -44,7 +45,8 @@ def estimate(job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) 
     try:
         if not (folder / BASIS_FILE).exists():
             _add_up(job, task, data, runtime, min_rows)
-        note(job.folder, value=value_of(task, folder / MODEL_FILE, json.loads((folder / BASIS_FILE).read_bytes())))
+        basis = json.loads((folder / BASIS_FILE).read_bytes())
+        note(job.folder, value=value_of(task, folder / MODEL_FILE, basis))
     except (RoundFailed, NoAnswer) as error:
         note(job.folder, problem=str(error))
 
@@ -64,7 +66,10 @@ def _digest(data: Data) -> str:
 
 
 def _train_alone(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime) -> None:
-    terms, rounds, model = job.charter.training, job.charter.rounds, make_model(task)
+    """Train a model on this member's rows alone; save it, and note its metrics."""
+    terms = job.charter.training
+    rounds = job.charter.rounds
+    model = make_model(task)
     load_model(job.files / job.charter.model.file, model)
     training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, secrets.randbits(63), terms.patience or 0)
     vector = flatten(model)
@@ -82,26 +87,30 @@ def _train_alone(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime)
 
 def _add_up(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime, min_rows: int) -> None:
     """Agree with all members on the basis, and write it."""
-    charter, record, folder = job.charter, read_record(job.folder), job.folder / FOLDER
+    charter = job.charter
+    record = read_record(job.folder)
+    folder = job.folder / FOLDER
     if record.rows != _digest(data):
         raise RoundFailed("the rows have changed since the job began, and two sums would show the change")
     if record.starts >= MAX_STARTS:
         raise RoundFailed(f"the sum has started {MAX_STARTS} times")
     note(job.folder, starts=record.starts + 1)
-    own = np.frombuffer(bytes.fromhex(sha256_of(folder / MODEL_FILE, "the own model")), "<u8")
+    own_hash = np.frombuffer(bytes.fromhex(sha256_of(folder / MODEL_FILE, "the own model")), "<u8")
     inputs, targets = data.test.inputs.double().numpy(), data.test.targets.numpy()
 
-    def basis(seat: StudyMember) -> Sums[bytes]:
+    def basis(member: StudyMember) -> Sums[bytes]:
         # The hashes come first. A free rider could else train on the made-up rows.
-        hashes = yield SumRequest("models", own * (np.arange(seat.members) == seat.place)[:, None].astype(np.uint64))
+        is_own_row = (np.arange(member.members) == member.place)[:, None]  # so the sum has a row for each member
+        hashes = yield SumRequest("models", own_hash * is_own_row.astype(np.uint64))
         models = {name: each.astype("<u8").tobytes().hex() for name, each in zip(charter.names(), hashes, strict=True)}
         try:
-            products = yield from pooled_products(seat, inputs, targets, len(task.classes))
+            products = yield from pooled_products(member, inputs, targets, len(task.classes))
         except NoAnswer as error:  # All members find it, and end in the usual way.
             return json.dumps({"no_answer": str(error)}).encode()
         return json.dumps({"format": 1, "job": job.id, "models": models, "products": products.tolist()}).encode()
 
-    names, me = dict(zip(charter.roster(), charter.names(), strict=True)), charter.names().index(job.member)
+    names = dict(zip(charter.roster(), charter.names(), strict=True))
+    me = charter.names().index(job.member)
     party = Party(charter.hash(), charter.roster()[me], names, min_rows, record.starts, 16 * inputs.nbytes)
     machine = StudyMachine(
         party, suite(charter.security.suite), basis, os.urandom, endings_in(folder), runtime.progress

@@ -15,7 +15,10 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
 
-FOLDER, MODEL_FILE, BASIS_FILE, RECORD_FILE = "contributions", "alone.safetensors", "basis.json", "record.json"
+FOLDER = "contributions"
+MODEL_FILE = "alone.safetensors"
+BASIS_FILE = "basis.json"
+RECORD_FILE = "record.json"
 
 
 class Record(Settings):
@@ -49,6 +52,5 @@ def read_record(job: Path) -> Record:
 
 def note(job: Path, **values: object) -> None:
     """Change the record durably."""
-    write_atomic(
-        job / FOLDER / RECORD_FILE, read_record(job).model_copy(update=values).model_dump_json().encode(), KEY_MODE
-    )
+    record = read_record(job).model_copy(update=values)
+    write_atomic(job / FOLDER / RECORD_FILE, record.model_dump_json().encode(), KEY_MODE)

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.contribution_terms import settle
+from p2pfl.core.contribution_terms import ContributionTerms, settle
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.node.jobs.kind import OwnJob
-from p2pfl.node.jobs.training.contributions.record import read_record
+from p2pfl.node.jobs.training.contributions.record import Record, read_record
 from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
 LIMITS = (
@@ -77,37 +77,64 @@ def statement_of(job: OwnJob[Charter], run: Path, ends: Mapping[str, End]) -> St
         raise InvalidConfig(
             f"job {job.id[:8]} has no contributions; propose a training on a table with --contributions"
         )
-    charter, record, names = job.charter, read_record(job.folder), job.charter.names()
-    figures = {name: ends[name].figures if name in ends else {} for name in names}
-    # Each figure is a member's claim, so none may exceed what an honest member can have.
+    record = read_record(job.folder)
     classes = len(job.charter.task.table.target.classes or ())
-    best = 0.5 if classes == 2 else 1.0
-    values = {name: min(max(each["value"], 0.0), best) for name, each in figures.items() if "value" in each}
-    rounds = {name: int(min(max(each.get("summed", 0), 0), charter.rounds)) for name, each in figures.items()}
-    accounts = settle({name: values.get(name, 0.0) for name in names}, rounds, terms.fees_of(names), terms.price)
-    members = {
-        name: Part(
-            values.get(name), rounds[name], each.share, each.cost / 100, each.fee / 100, each.payment / 100,
-            figures[name].get("sent"), figures[name].get("seconds"),
-        )
-        for name, each in accounts.items()
-        if values
-    }  # fmt: skip
+    members = _parts(job.charter, terms, classes, ends)
+    waits_for = tuple(name for name in job.charter.names() if name not in ends)
+    warnings = []
+    if record.problem:
+        warnings.append(f"This member has no value: {record.problem}.")
+    if waits_for:
+        warnings.append(f"Provisional until {', '.join(waits_for)} has ended.")
+    warnings += _doubts(job, record, members, ends)
 
-    waits_for = tuple(name for name in names if name not in ends)
-    warnings = [f"This member has no value: {record.problem}."] * bool(record.problem)
-    warnings += [f"Provisional until {', '.join(waits_for)} has ended."] * bool(waits_for)
-    warnings += ["No member's model is better than guessing, so nobody has a share."] * ({*values.values()} == {0.0})
-    for name in (name for name in members if name in ends):
-        if name not in values:
-            warnings.append(f"{name} has reported no value, and so has no share.")
-        elif job.member in values and ends[name].digests != ends[job.member].digests:
-            warnings.append(f"{name} has signed other pooled sums than this member; ask for an audit.")
-        if rounds[name] + record.absent.get(name, 0) > charter.rounds:
-            warnings.append(f"{name} claims {rounds[name]} rounds, but was absent in {record.absent[name]}.")
-
-    metric, progress = {0: "r2", 2: "auc"}.get(classes, "accuracy"), read_progress(run / STATUS_FILE)
+    metric = {0: "r2", 2: "auc"}.get(classes, "accuracy")
+    progress = read_progress(run / STATUS_FILE)
     together = progress.metrics.get(metric) if progress is not None and progress.outcome == "done" else None
     alone = record.alone.get(metric)
     benefit = None if together is None or alone is None else together - alone
     return Statement(members, waits_for, metric, together, alone, benefit, tuple(warnings))
+
+
+def _parts(charter: Charter, terms: ContributionTerms, classes: int, ends: Mapping[str, End]) -> dict[str, Part]:
+    """Return each member's line; none if nobody has reported a value."""
+    names = charter.names()
+    figures = {name: ends[name].figures if name in ends else {} for name in names}
+    # Each figure is a member's claim, so none may exceed what an honest member can have.
+    best = 0.5 if classes == 2 else 1.0
+    values = {name: min(max(each["value"], 0.0), best) for name, each in figures.items() if "value" in each}
+    rounds = {name: int(min(max(each.get("summed", 0), 0), charter.rounds)) for name, each in figures.items()}
+    accounts = settle({name: values.get(name, 0.0) for name in names}, rounds, terms.fees_of(names), terms.price)
+    if not values:
+        return {}
+    return {
+        name: Part(
+            value=values.get(name),
+            rounds=rounds[name],
+            share=account.share,
+            cost=account.cost / 100,  # accounts are kept in hundredths
+            fee=account.fee / 100,
+            payment=account.payment / 100,
+            sent_bytes=figures[name].get("sent"),
+            processor_seconds=figures[name].get("seconds"),
+        )
+        for name, account in accounts.items()
+    }
+
+
+def _doubts(job: OwnJob[Charter], record: Record, members: Mapping[str, Part], ends: Mapping[str, End]) -> list[str]:
+    """Return a warning for each value that is missing, and for each claim that contradicts what this member saw."""
+    values = {name: part.value for name, part in members.items() if part.value is not None}
+    warnings = []
+    if set(values.values()) == {0.0}:
+        warnings.append("No member's model is better than guessing, so nobody has a share.")
+    for name, part in members.items():
+        if name not in ends:
+            continue
+        if name not in values:
+            warnings.append(f"{name} has reported no value, and so has no share.")
+        elif job.member in values and ends[name].digests != ends[job.member].digests:
+            warnings.append(f"{name} has signed other pooled sums than this member; ask for an audit.")
+        if part.rounds + record.absent.get(name, 0) > job.charter.rounds:
+            warnings.append(f"{name} claims {part.rounds} rounds, but was absent in {record.absent[name]}.")
+    return warnings

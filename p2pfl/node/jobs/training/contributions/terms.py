@@ -19,22 +19,26 @@ from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, no
 
 MAX_MEMBERS = 64
 
-MAX_WIDTH, MAX_TESTS = 256, 1 << 23
-"""The most inputs and classes, and the most tests for small cells; both keep one sum below its limit."""
+MAX_WIDTH = 256
+"""The most inputs and classes. With `MAX_TESTS`, it keeps one sum below its limit."""
+MAX_TESTS = 1 << 23
+"""The most tests for small cells."""
 
 
 def with_contributions(summary: Summary, job: Job[Charter], terms: ContributionTerms) -> Summary:
     """Return a training's six lines with what contributions add to them."""
     fees = terms.fees_of(job.charter.names())
     listed = ", ".join(f"{name} {fee:,.2f}" for name, fee in fees.items())
-    money = f"; fees: {listed}; each round in a sum earns {terms.price:g}, and the rest is divided by shares"
+    members = summary.members
+    if any(fees.values()):
+        members += f"; fees: {listed}; each round in a sum earns {terms.price:g}, and the rest is divided by shares"
     return summary._replace(
         sends=f"{summary.sends}; for contributions, masked sums over your held-out rows",
         others_learn=f"{summary.others_learn}; the exact means and covariances of all members' held-out rows, by "
         f"class; sums over fewer than {terms.min_rows} rows of others are left out, but differences can show them; "
         "HOW GOOD YOUR DATA IS, as one number that the whole consortium sees, with your rounds, bytes and processor "
         "time",
-        members=summary.members + money * any(fees.values()),
+        members=members,
     )
 
 
@@ -42,11 +46,13 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     """Check that contributions can be computed for any members with which the job may run.
 
     Raises:
-        InvalidConfig: they cannot, or the fees may not cover the costs.
+        InvalidConfig: contributions cannot be computed for these terms, or the fees may not cover the costs.
     """
     from p2pfl.tables.input_layout import InputLayout  # noqa: PLC0415 - a standing peer reads no tables
 
-    charter, table, names = job.charter, job.charter.task.table, job.charter.names()
+    charter = job.charter
+    table = charter.task.table
+    names = charter.names()
     fewest = max(1, charter.averaging.colluders) + 2
     if job.min_members < fewest or len(names) > MAX_MEMBERS:
         raise InvalidConfig(
@@ -55,15 +61,17 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     if job.continues is not None:
         raise InvalidConfig("contributions do not apply with --continue: all members would begin with a good model")
     width = 0 if table is None else InputLayout.of(table).width + (len(table.target.classes or ()) or 2)
-    if width > MAX_WIDTH or width * (width + 1) // 2 * len(names) * (terms.min_rows - 1) > MAX_TESTS:
+    pairs = width * (width + 1) // 2
+    if width > MAX_WIDTH or pairs * len(names) * (terms.min_rows - 1) > MAX_TESTS:
         raise InvalidConfig(
             f"the model has {width} inputs and classes, too many for contributions; name fewer --columns"
         )
     if terms.min_rows < (floor := job.dataset.limits.min_rows):
         raise InvalidConfig(f"the data set {job.dataset.name} needs contributions.min_rows = {floor}; propose it so")
-    for name in sorted(terms.fees.keys() - {*names}):
-        raise InvalidConfig(f"contributions.fees: {name} is not invited; the invited are {', '.join(names)}")
+    if strangers := terms.fees.keys() - {*names}:
+        raise InvalidConfig(f"contributions.fees: {min(strangers)} is not invited; the invited are {', '.join(names)}")
     most = terms.price * charter.rounds
+    # The worst case for each possible number of members is that those with the lowest fees take part.
     spare = sorted(hundredths(fee) - hundredths(most) for fee in terms.fees_of(names).values())
     if min([*accumulate(spare)][job.min_members - 1 :]) < 0:
         raise InvalidConfig(
@@ -95,7 +103,8 @@ def published(job: OwnJob[Charter], trace: Path, result: Result, **costs: float)
         return result
     summed: dict[int, RoundEnded] = {}
     for entry in TraceReader(trace).read_new():
-        if not isinstance(ended := entry.event, RoundEnded) or ended.round >= job.charter.rounds or ended.settling:
+        ended = entry.event
+        if not isinstance(ended, RoundEnded) or ended.round >= job.charter.rounds or ended.settling:
             continue
         # On a fixed graph without masks, a round has no outcome.
         if ended.outcome in ("full", "partial") or (not ended.outcome and ended.heard):
