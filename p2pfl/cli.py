@@ -152,7 +152,8 @@ def _with_values(arguments: Sequence[str]) -> Iterator[str]:
     """Yield the arguments, and the usual value of `--liar` where it has none: typer knows no optional values."""
     for place, argument in enumerate(arguments):
         yield argument
-        if argument == "--liar" and (arguments[place + 1 : place + 2] or ["-"])[0].startswith("-"):
+        following = arguments[place + 1 : place + 2]
+        if argument == "--liar" and (not following or following[0].startswith("-")):
             yield EACH
 
 

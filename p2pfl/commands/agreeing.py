@@ -87,7 +87,8 @@ def propose(
     for setting in changes:
         if setting.partition("=")[0].partition(".")[0] in ("version", "continues", "invited", "members"):
             raise InvalidConfig(f"--set {setting}: a change sets that itself; use --remove, or p2pfl invite")
-    drafts, any_rounds = Drafts(home), rounds is None and not any(one.startswith("training.rounds=") for one in changes)
+    drafts = Drafts(home)
+    any_rounds = rounds is None and not any(setting.startswith("training.rounds=") for setting in changes)
     before = [change for change in drafts.open() if drafts.name in change.proposers]
     begun = begin_change(home, with_settings(draft, {}, changes), home.identity(), any_rounds=any_rounds)
     for change in before:
@@ -109,7 +110,9 @@ def close_change(
     from p2pfl.node.disk.home import change_settings, open_home
     from p2pfl.node.disk.port_lock import has_peer
 
-    drafts, name, short = Drafts(home), home.config.name, change.id[:SHORT_ID]
+    drafts = Drafts(home)
+    name = home.config.name
+    short = change.id[:SHORT_ID]
     if change.state == "in force":
         raise InvalidConfig(f"{short}: all its members have signed it; to undo it, propose another change")
     if verb == "withdraw" and change.proposers and name not in change.proposers:
@@ -126,8 +129,12 @@ def close_change(
     if has_peer(home):
         say("the running peer tells the others")
         return
-    until, missing = time.monotonic() + wait, {*drafts.present.names()} - {name}
-    while (missing := missing - {*visit_members(home)}) and time.monotonic() < until:
+    until = time.monotonic() + wait
+    missing = {*drafts.present.names()} - {name}
+    while True:
+        missing -= {*visit_members(home)}
+        if not missing or time.monotonic() >= until:
+            break
         time.sleep(RETRY)
     if missing:
         say(f"not reached: {', '.join(sorted(missing))}; they learn it when your peer runs, or from those who know")
@@ -222,7 +229,10 @@ def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
     from p2pfl.commands.text.change import describe_change
     from p2pfl.node.disk.charter_file import load_any_charter
 
-    if not is_in_force(home) or (present := load_any_charter(home.charter_path)).hash() == draft.hash():
+    if not is_in_force(home):
+        return []
+    present = load_any_charter(home.charter_path)
+    if present.hash() == draft.hash():
         return []
     change = change_at(home, path)
     # What is shown must be what is signed, also if the file has changed meanwhile.

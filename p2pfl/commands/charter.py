@@ -165,13 +165,13 @@ def _draft_columns(files: Sequence[Path], target: str, options: "ReadOptions") -
     from p2pfl.tables.draft import draft_columns
     from p2pfl.tables.summary import Described, describe_table
 
-    found = {
-        str(file): Described(load_summary(file))
-        if file.suffix.lower() == SUFFIX
-        else describe_table(file, target, options)
-        for file in files
-    }
-    return draft_columns(found, target)
+    described = {}
+    for file in files:
+        if file.suffix.lower() == SUFFIX:
+            described[str(file)] = Described(load_summary(file))
+        else:
+            described[str(file)] = describe_table(file, target, options)
+    return draft_columns(described, target)
 
 
 @charter_app.command("from", epilog="Next: p2pfl charter show, then every member runs p2pfl charter join.")
@@ -187,7 +187,8 @@ def charter_from(
     from p2pfl.node.charter.new_charter import draft_charter
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 
-    chosen, path = load(scenario, changes or ()), folder / CHARTER_FILE
+    chosen = load(scenario, changes or ())
+    path = folder / CHARTER_FILE
     if path.exists():
         raise InvalidConfig(f"{path}: exists already; name another folder")
     terms, left_out = draft_terms(chosen)
@@ -219,7 +220,8 @@ def charter_next(
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.switch import write_next_initial
 
-    path, home = folder / CHARTER_FILE, open_home(config)
+    path = folder / CHARTER_FILE
+    home = open_home(config)
     if path.exists():
         raise InvalidConfig(f"{path}: exists already; name another folder")
     known = open_federation(home.charter_path)
@@ -266,14 +268,14 @@ def charter_show(charter: CharterFile = Path("charter.toml"), as_json: AsJson = 
     from p2pfl.node.monitoring.status import charter_status
 
     known = load_any_charter(charter)
-    stands = charter_status(charter, known)
+    status = charter_status(charter, known)
     where = quoted(charter)
     following = f"p2pfl charter sign {where}, if you agree; p2pfl charter check {where} says what is missing"
-    if stands.in_force:
+    if status.in_force:
         following = _IN_FORCE
     if as_json:
-        signed = {"signed": stands.signed, "unsigned": stands.unsigned}
-        faults = {"in_force": stands.in_force, "faults": stands.faults}
+        signed = {"signed": status.signed, "unsigned": status.unsigned}
+        faults = {"in_force": status.in_force, "faults": status.faults}
         terms = {"terms": known.terms(), **charter_verdict_json(known)}
         emit({**named(charter, known), **faults, **signed, **terms, "next": following})
         return
@@ -295,8 +297,8 @@ def charter_diff(
     from p2pfl.node.disk.charter_file import load_any_charter
 
     known = load_any_charter(second)
-    found = compare(load_any_charter(first), known)
-    if not found.is_same:
+    difference = compare(load_any_charter(first), known)
+    if not difference.is_same:
         following = "agree on one of the two; every member joins and signs it"
     elif member_faults(known):
         where = quoted(second)
@@ -304,14 +306,14 @@ def charter_diff(
     else:
         following = f"p2pfl charter check {quoted(second)}"
     if as_json:
-        emit({"first": str(first), "second": str(second), **found.to_json(), "next": following})
+        emit({"first": str(first), "second": str(second), **difference.to_json(), "next": following})
     else:
-        for line in found.lines():
+        for line in difference.lines():
             say(line)
-        short = [digest[:16] for digest in found.hashes]
-        say(f"same settings and members: {short[0]}" if found.is_same else f"different: {short[0]} -> {short[1]}")
+        short = [digest[:16] for digest in difference.hashes]
+        say(f"same settings and members: {short[0]}" if difference.is_same else f"different: {short[0]} -> {short[1]}")
         say(f"next: {following}")
-    if not found.is_same:
+    if not difference.is_same:
         raise typer.Exit(1)
 
 

@@ -86,8 +86,13 @@ def charter_sign(
     home = open_home(config)
     draft = load_any_charter(charter)
     changed = differences(home, charter, draft)
-    for line in () if as_json else (*changed, *filter(None, [what_others_see(draft)]), *charter_verdict_lines(draft)):
-        say(line)
+    if not as_json:
+        for line in changed:
+            say(line)
+        if warning := what_others_see(draft):
+            say(warning)
+        for line in charter_verdict_lines(draft):
+            say(line)
     signed = sign_draft(home, charter, draft)
     moved = remember_charter(home, charter)
     faults = charter_faults(signed)
@@ -141,9 +146,10 @@ def charter_merge(
 
     paths = list(dict.fromkeys([charter, *map(charter_file, copies)]))
     merged = merge_charters({str(path): load_any_charter(path) for path in paths})
-    found, faults = merged.charter, charter_faults(merged.charter)
-    save_charter(charter, found)
-    if found.awaited():
+    draft = merged.charter
+    faults = charter_faults(draft)
+    save_charter(charter, draft)
+    if draft.awaited():
         following = f"the members who are missing run p2pfl charter join {quoted(charter)} --config THEIR-FOLDER"
     elif faults:
         following = f"every member runs p2pfl charter sign {quoted(charter)} --config THEIR-FOLDER"
@@ -152,8 +158,8 @@ def charter_merge(
     if as_json:
         emit(
             {
-                **named(charter, found),
-                "members": found.names(),
+                **named(charter, draft),
+                "members": draft.names(),
                 "changed": merged.changed,
                 "void_signatures": merged.void,
                 "in_force": not faults,
@@ -166,7 +172,7 @@ def charter_merge(
         say(f"the copies have different entries of {name}; the last one counts")
     if merged.void:
         say_removed(merged.void)
-    say(f"{charter}: {len(found.members)} members: {', '.join(found.names())}")
+    say(f"{charter}: {len(draft.members)} members: {', '.join(draft.names())}")
     say(f"not in force yet: {'; '.join(faults)}" if faults else "all members have signed: the charter is in force")
     say(f"next: {following}")
 

@@ -107,15 +107,24 @@ def propose(
     settings = merged({key: value for key, value in named.items() if value is not None}, settings_from(changes or ()))
     tell = _aside if as_json else say
     job = Consortium(folder).propose(
-        file, dataset=dataset, members=member, min_members=min_members, title=title, note=note, continues=continues,
-        options=settings_from(option or (), "--option"), tell=tell, settings=settings,
-    )  # fmt: skip
+        file,
+        dataset=dataset,
+        members=member,
+        min_members=min_members,
+        title=title,
+        note=note,
+        continues=continues,
+        options=settings_from(option or (), "--option"),
+        tell=tell,
+        settings=settings,
+    )
     if not as_json:
         show_proposed(job)
     if wait:
         finished = job.wait(tell=tell).finished()
-        for line in () if as_json else job.implementation.describe(finished):
-            say(line)
+        if not as_json:
+            for line in job.implementation.describe(finished):
+                say(line)
     if as_json:
         emit(job.view().to_json() | {"judgment": job.judgment().to_json()})
 
@@ -130,7 +139,8 @@ def show_proposed(job: "JobHandle") -> None:
     """Print a job that this member has just proposed: its id, its six lines, and what happens next."""
     from p2pfl.commands.text.jobs import terms_lines
 
-    view, folder = job.view(), quoted(job.consortium.file.home.path)
+    view = job.view()
+    folder = quoted(job.consortium.file.home.path)
     say(f"proposed job {job.id[:8]}: {view.kind}: {view.title}")
     for line in terms_lines(job):
         say(line)
@@ -175,14 +185,14 @@ def jobs(
     if (change := consortium.change(job)) is not None:
         _show_change(consortium, change, as_json=as_json)
         return
-    found = _arrived_job(consortium, job)
+    handle = _arrived_job(consortium, job)
     if wait:
-        found.wait(tell=_aside)
+        handle.wait(tell=_aside)
     if as_json:
-        emit(job_json(found))
+        emit(job_json(handle))
     else:
-        say_all(describe_job(found))
-    if wait and found.view().state != "done":
+        say_all(describe_job(handle))
+    if wait and handle.view().state != "done":
         raise typer.Exit(1)
 
 
@@ -257,8 +267,9 @@ def approve(
     from p2pfl.commands.text.jobs import heading, terms_lines
     from p2pfl.core.settings import settings_from
 
-    found, asks = _job(folder, job), sys.stdin.isatty() and not yes
-    say_all([*heading(found.view()), *terms_lines(found)])
+    handle = _job(folder, job)
+    asks = sys.stdin.isatty() and not yes
+    say_all([*heading(handle.view()), *terms_lines(handle)])
     if asks:
         typer.confirm("check this member's data, and approve it?", abort=True)
 
@@ -269,12 +280,12 @@ def approve(
             typer.confirm("approve it all the same?", abort=True)
 
     named = {"id": id_columns, "consent": consent, "min_rows": min_rows}
-    options = settings_from(option or (), "--option") | {
-        key: value for key, value in named.items() if value is not None
-    }
-    view = found.approve(dataset, confirm=confirm, options=options).view()
-    say(f"approved job {found.id[:8]}; {view.status() if view.waits_for != (view.proposer,) else 'all have answered'}")
-    _remind(found)
+    given = {key: value for key, value in named.items() if value is not None}
+    options = settings_from(option or (), "--option") | given
+    view = handle.approve(dataset, confirm=confirm, options=options).view()
+    status = "all have answered" if view.waits_for == (view.proposer,) else view.status()
+    say(f"approved job {handle.id[:8]}; {status}")
+    _remind(handle)
 
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
@@ -282,9 +293,9 @@ def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
     """Refuse a job, for good. If it runs, this member's peer leaves it. Also for a change of the charter."""
     if _closes_change(folder, job, "refuse", reason):
         return
-    found = _job(folder, job).refuse(reason)
-    say(f"refused job {found.id[:8]}")
-    _remind(found)
+    handle = _job(folder, job).refuse(reason)
+    say(f"refused job {handle.id[:8]}")
+    _remind(handle)
 
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
@@ -292,14 +303,14 @@ def withdraw(folder: Folder, job: JobId, reason: Reason = "") -> None:
     """Take this member's proposal or change back, as long as it is not in force."""
     if _closes_change(folder, job, "withdraw", reason):
         return
-    found = _job(folder, job).withdraw(reason)
-    say(f"withdrew job {found.id[:8]}")
-    _remind(found)
+    handle = _job(folder, job).withdraw(reason)
+    say(f"withdrew job {handle.id[:8]}")
+    _remind(handle)
 
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
 def start(folder: Folder, job: JobId) -> None:
     """Start this member's proposal with those who have approved so far, and without those who are silent."""
-    found = _job(folder, job).start()
-    say(f"job {found.id[:8]} starts with {', '.join(found.view().members)}")
-    _remind(found)
+    handle = _job(folder, job).start()
+    say(f"job {handle.id[:8]} starts with {', '.join(handle.view().members)}")
+    _remind(handle)

@@ -12,7 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.node.jobs.training.contributions.statement import Statement
+    from p2pfl.node.jobs.training.contributions.statement import Part, Statement
 
 contributions_app = typer.Typer()
 
@@ -60,28 +60,35 @@ def contributions(
 def _check(folder: Path, *, as_json: bool) -> None:
     from p2pfl.report.contribution_audit import check_evidence
 
-    found = check_evidence(folder)
+    evidence = check_evidence(folder)
     if as_json:
-        emit({"verified": True, **asdict(found)})
+        emit({"verified": True, **asdict(evidence)})
         return
-    say(f"{found.member}'s value {found.value:.4f} follows from the model that it named before the sum")
-    say(f"the same hashes and sums are signed by {', '.join(found.witnesses)}")
+    say(f"{evidence.member}'s value {evidence.value:.4f} follows from the model that it named before the sum")
+    say(f"the same hashes and sums are signed by {', '.join(evidence.witnesses)}")
     say_all(
-        [f"ask another member whether version {number} has the code {code}" for number, code in found.codes.items()]
+        [f"ask another member whether version {number} has the code {code}" for number, code in evidence.codes.items()]
     )
     say("verified")
+
+
+def _cells(part: "Part") -> list[str]:
+    return [
+        "-" if part.value is None else f"{part.value:.3f}",
+        str(part.rounds),
+        f"{100 * part.share:.1f} %",
+        f"{part.cost:,.2f}",
+        f"{part.fee:,.2f}",
+        f"{part.payment:+,.2f}",
+        "-" if part.sent_bytes is None else f"{part.sent_bytes / 1e6:.3g} MB",
+        "-" if part.processor_seconds is None else f"{part.processor_seconds:.3g} s",
+    ]
 
 
 def statement_lines(statement: "Statement") -> list[str]:
     """Return a statement for a terminal."""
     rows = [["member", "value", "rounds", "share", "cost", "fee", "payment", "sent", "processor"]]
-    for name, part in statement.members.items():
-        rows.append([
-            name, "-" if part.value is None else f"{part.value:.3f}", str(part.rounds), f"{100 * part.share:.1f} %",
-            f"{part.cost:,.2f}", f"{part.fee:,.2f}", f"{part.payment:+,.2f}",
-            "-" if part.sent_bytes is None else f"{part.sent_bytes / 1e6:.3g} MB",
-            "-" if part.processor_seconds is None else f"{part.processor_seconds:.3g} s",
-        ])  # fmt: skip
+    rows += [[name, *_cells(part)] for name, part in statement.members.items()]
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
     table = ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
     lines = [*table, "a member receives a positive payment, and pays a negative one"] if statement.members else []

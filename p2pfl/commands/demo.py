@@ -122,7 +122,8 @@ def demo(
             return
         # Peers load torch and libp2p while the charter is made here.
         preload()
-        (_run_liars if liar else _run)(
+        run_training = _run_liars if liar else _run
+        run_training(
             path,
             run is None,
             debug=bool(context.obj),
@@ -164,8 +165,10 @@ def _run_jobs(context: typer.Context, kind: str, path: Path, numbered: bool, sui
         is_given = context.params[str(each.name)] not in (each.default, (), [])
         if is_given and each.opts[0].lstrip("-") not in (kind, "run", "suite", "seed"):
             raise InvalidConfig(f"{each.opts[0]} does not apply to --{kind}; leave it out")
-    if seed < 0 or (not numbered and path.exists() and any(path.iterdir())):
-        raise InvalidConfig("--seed must not be negative" if seed < 0 else f"{path}: is not empty; name a new folder")
+    if seed < 0:
+        raise InvalidConfig("--seed must not be negative")
+    if not numbered and path.exists() and any(path.iterdir()):
+        raise InvalidConfig(f"{path}: is not empty; name a new folder")
     path.parent.mkdir(parents=True, exist_ok=True)
     import_module(f"p2pfl.demo.{kind}").run_demo(first_free(path) if numbered else path, suite, seed, say)
 
@@ -213,8 +216,8 @@ def _run_liars(path: Path, numbered: bool, *, debug: bool, liar: str, **settings
     path.parent.mkdir(parents=True, exist_ok=True)
     path = first_free(path) if numbered else path
     for lie in (HONEST, *(DEMO_LIES if liar == EACH else (liar,))):
-        found = run_liar(path / lie.replace(" ", "-"), DemoSettings(liar=lie, **settings), debug)
-        for line in finding_lines(lie, found):
+        outcome = run_liar(path / lie.replace(" ", "-"), DemoSettings(liar=lie, **settings), debug)
+        for line in finding_lines(lie, outcome):
             say(line)
     say(f"traces and models are in {path}")
 
@@ -236,7 +239,7 @@ def verify_wire_command(
     from p2pfl.demo.wire.verify import verify_wire
 
     path = run or Path("runs") / time.strftime("wire-%Y%m%d-%H%M%S")
-    found = verify_wire(path, pcap, rounds=rounds, terms={"security": {"suite": suite}})
-    show(found)
-    if not found.passed:
+    outcome = verify_wire(path, pcap, rounds=rounds, terms={"security": {"suite": suite}})
+    show(outcome)
+    if not outcome.passed:
         raise typer.Exit(1)

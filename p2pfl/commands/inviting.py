@@ -129,11 +129,10 @@ def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "Draf
         say("the draft has changed: whoever has joined it runs p2pfl join again, with the same invitation")
     for name in sorted({*invited} & {*drafts.present.names()}):
         say(f"{name} is a member already: it has to join again, and its present key is void then")
-    store = (
-        own.desk
-        if own and not (options.members or options.changes or free)
-        else propose(home, options.changes, invite=invited)
-    )
+    if own and not (options.members or options.changes or free):
+        store = own.desk
+    else:
+        store = propose(home, options.changes, invite=invited)
     if own is not None and store.invitation is None and (earlier := own.desk.invitation) is not None:
         store.keep(earlier)
     return store
@@ -157,7 +156,8 @@ def _first_draft(home: "Home", options: _DraftOptions, free: str | None) -> "tup
         options = options._replace(target=str(asked).strip() or None)
     home = with_table(home) if options.target else home
     values: dict[str, Any] = {"name": options.name} if options.name else {}
-    values |= {"invited": sorted({home.config.name, *options.members})} if options.members else {}
+    if options.members:
+        values["invited"] = sorted({home.config.name, *options.members})
     store.path.parent.mkdir(exist_ok=True)
     # A change that is refused must leave the initial model as it is.
     with tempfile.TemporaryDirectory(prefix=".draft-", dir=store.path.parent) as made:
@@ -252,7 +252,8 @@ def _invitation(home: "Home", store: "DraftStore") -> "Invitation":
     """Return the invitation to a draft. It is made once, and kept beside the draft."""
     from p2pfl.core.invitation import CHANNEL_BYTES, SECRET_BYTES, Invitation
 
-    draft, addresses = store.read(), tuple(home.config.announce)
+    draft = store.read()
+    addresses = tuple(home.config.announce)
     if (known := store.invitation) is not None:
         own = draft.member(home.config.name)
         if own is not None and own.peer_id == known.peer:  # its address may have been corrected, or the draft

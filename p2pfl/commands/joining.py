@@ -182,8 +182,11 @@ def change(
     if not is_in_force(home):
         raise InvalidConfig(f"{home.charter_path}: is not in force, so there is nothing to change; edit the draft")
     verify_key(home)
-    name, addresses = home.config.name, address_settings(announce, listen, home)
-    gone = {*(remove or ()), *([name] if leave else ())}
+    name = home.config.name
+    addresses = address_settings(announce, listen, home)
+    gone = set(remove or ())
+    if leave:
+        gone.add(name)
     has_terms = bool(gone or changes or rounds is not None)
     own = next((each for each in Drafts(home).open() if name in each.proposers), None)
     if withdraw or refuse:
@@ -198,6 +201,7 @@ def change(
     if not (own or announce or has_terms):
         raise InvalidConfig("nothing to change; name --announce, --leave, --remove, --rounds or --set")
     moved = replace(home, config=with_multiaddresses(home.config.model_copy(update=addresses), "--announce"))
+    # Without new terms, the command goes on with this member's open draft, if that can still take the addresses.
     if own and not has_terms and (not addresses or (name in own.members and not is_too_late_to_move(moved, own))):
         desk = own.desk
     else:
@@ -237,7 +241,8 @@ def fetch(
 
     home = under_present_charter(open_home(folder))
     verify_key(home)
-    charter, identity = load_charter(home.charter_path), home.identity()
+    charter = load_charter(home.charter_path)
+    identity = home.identity()
     name = own_membership(home, charter, identity).name
     if offer and not is_finished(home, charter):
         raise InvalidConfig(f"{name} has not finished this training, so it has no result; leave out --offer to get it")
@@ -275,7 +280,9 @@ def _close(home: "Home", own: "Change | None", refuse: str | None, reason: str, 
         close_change(home, _named(_open_changes(home), refuse, "--refuse"), "refuse", reason, wait)
         return
     desk = pending(home)  # release 0.1 did not note who proposed a draft
-    if (own := own or (change_at(home, desk.path) if desk and desk.path.exists() else None)) is None:
+    if own is None and desk is not None and desk.path.exists():
+        own = change_at(home, desk.path)
+    if own is None:
         raise InvalidConfig(f"{home.config.name} has no open change; to decline that of another, use --refuse")
     close_change(home, own, "withdraw", reason, wait)
 
@@ -296,15 +303,15 @@ def _open_changes(home: "Home") -> "list[Change]":
 
 
 def _named(changes: "Sequence[Change]", word: str, option: str) -> "Change":
+    """Return the one change that `word` means, as a proposer's name or else as the beginning of an id."""
     from p2pfl.commands.text.change import change_line
 
-    found = [each for each in changes if word in each.proposers] or [
-        each for each in changes if each.id.startswith(word)
-    ]
-    if len(found) != 1:
+    meant = [change for change in changes if word in change.proposers]
+    meant = meant or [change for change in changes if change.id.startswith(word)]
+    if len(meant) != 1:
         listed = " | ".join(map(change_line, changes)) or "none"
         raise InvalidConfig(f"{option} {word}: names no single open change; open: {listed}")
-    return found[0]
+    return meant[0]
 
 
 def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | None":
@@ -313,7 +320,8 @@ def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | N
     from p2pfl.crypto.charter import comparison_code, is_code
     from p2pfl.node.charter.drafts import Drafts
 
-    drafts, name = Drafts(home), home.config.name
+    drafts = Drafts(home)
+    name = home.config.name
     changes = _open_changes(home)
     if word is None and (binding := drafts.settle()) is not None and name in binding.members:
         return binding.desk
@@ -324,10 +332,13 @@ def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | N
     if word is not None:
         return _named(changes, word, "--draft").desk
     matching = [each for each in changes if code is not None and is_code(code, each.charter)]
-    if len(changes := matching or changes) <= 1:
-        for each in [] if changes else drafts.all():
+    changes = matching or changes
+    if len(changes) == 1:
+        return changes[0].desk
+    if not changes:
+        for each in drafts.all():
             say(f"closed    {change_line(each)}")
-        return changes[0].desk if changes else None
+        return None
     for each in changes:
         for line in describe_change(drafts.present, each):
             say(line)

@@ -38,9 +38,9 @@ def scenario_list() -> None:
     from p2pfl.lab.settings.scenario_files import load, names
 
     for name in names():
-        found = load(name)
-        say(f"{name}{f' (p2pfl sweep {name})' if found.sweep else ''}")
-        say(f"    {found.description}")
+        scenario = load(name)
+        say(f"{name} (p2pfl sweep {name})" if scenario.sweep else name)
+        say(f"    {scenario.description}")
 
 
 @scenario_app.command("explain", epilog="Next: p2pfl simulate FILE.")
@@ -143,21 +143,19 @@ def sweep(
         event_writer()
     _describe(chosen)
     with going_on("sweep"), progress_bar("runs") as watch:
-        found = run_sweep(
-            chosen, runs, jobs=jobs, device=device, watch=watch, backend=backend, address=address
-        )  # fmt: skip
+        swept = run_sweep(chosen, runs, jobs=jobs, device=device, watch=watch, backend=backend, address=address)
     if tensorboard:
-        _write_events(found.runs, found.folder)
-    if found.runs:
-        comparison = compare_runs(found.runs)
-        files = save_comparison(comparison, found.folder)
+        _write_events(swept.runs, swept.folder)
+    if swept.runs:
+        comparison = compare_runs(swept.runs)
+        files = save_comparison(comparison, swept.folder)
         show(comparison)
-        say(f"{counted(len(found.runs), 'run')} in {found.folder}, {found.found} of them from earlier sweeps")
+        say(f"{counted(len(swept.runs), 'run')} in {swept.folder}, {swept.found} of them from earlier sweeps")
         say(f"table and figures: {', '.join(file.name for file in files)}")
-    for point, reason in found.failures.items():
+    for point, reason in swept.failures.items():
         say(f"failed: {point}: {reason}")
-    if found.failures:
-        raise RoundFailed(f"{len(found.failures)} of {len(found.failures) + len(found.runs)} runs failed")
+    if swept.failures:
+        raise RoundFailed(f"{len(swept.failures)} of {len(swept.failures) + len(swept.runs)} runs failed")
 
 
 @lab_app.command(epilog="Next: p2pfl report RUN draws one run again.")

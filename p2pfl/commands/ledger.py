@@ -57,7 +57,8 @@ def ledger(
 
 
 def _confirm(consortium: "Consortium", *, yes: bool) -> None:
-    file, compared = consortium.file, consortium.peer.compared
+    file = consortium.file
+    compared = consortium.peer.compared
     if not file.is_restored:
         say("this folder does not seem restored, so there is nothing to confirm")
         return
@@ -90,12 +91,12 @@ def verify(
     from p2pfl.commands.text.ledger import audit_lines
     from p2pfl.node.consortium.audit import audit
 
-    found = audit(file, model, code or ())
+    report = audit(file, model, code or ())
     if as_json:
-        summary = None if found.summary is None else found.summary._asdict()
-        judgment = None if found.judgment is None else found.judgment.to_json()
-        emit({"verified": not found.findings, **vars(found), "summary": summary, "judgment": judgment})
+        summary = None if report.summary is None else report.summary._asdict()
+        judgment = None if report.judgment is None else report.judgment.to_json()
+        emit({"verified": not report.findings, **vars(report), "summary": summary, "judgment": judgment})
     else:
-        say_all(audit_lines(found))
-    if found.findings:
+        say_all(audit_lines(report))
+    if report.findings:
         raise typer.Exit(1)

@@ -95,7 +95,9 @@ def peer(
 
     if folder is not None and config != Path("peer.toml"):
         raise InvalidConfig("name the member's folder once: as the argument, or with --config")
-    config, has_next_charter, absent = folder or config, True, frozenset[str]()
+    config = folder or config
+    has_next_charter = True
+    absent: frozenset[str] = frozenset()
     tell = (lambda _: None) if quiet else say
     with as_peer(config, tell):
         # torch takes seconds to load, in which other commands must know of this peer already.
@@ -126,7 +128,8 @@ def _run_shown(prepared: "Peer") -> "Ended":
 
     home, charter = prepared.home, prepared.federation.charter
     masked = charter.averaging.masks == "on"
-    name, reader = home.config.name, TraceReader(home.run_path / TRACE_FILE, skip=True)
+    name = home.config.name
+    reader = TraceReader(home.run_path / TRACE_FILE, skip=True)
     with (
         LiveView([name], charter.rounds, Console(highlight=False), str(home.run_path), masked=masked) as view,
         following(reader, name, view),
@@ -176,21 +179,21 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.monitoring.status import status_of
 
-    found = status_of(open_home(folder))
-    if found.running and found.charter is not None and found.charter.in_force and not found.charter.has_task:
+    state = status_of(open_home(folder))
+    if state.running and state.charter is not None and state.charter.in_force and not state.charter.has_task:
         from p2pfl.node.consortium.client import Consortium
 
         linked = Consortium(folder).peer.linked  # only a training keeps a status file
-        found = replace(found, members={name: "reachable" if name in linked else "away" for name in found.members})
+        state = replace(state, members={name: "reachable" if name in linked else "away" for name in state.members})
     if failed := _failed_check(folder):
         step = f"job {failed} has failed its check here: p2pfl jobs {quoted(folder)} {failed} says why"
-        found = replace(found, next=step if found.is_idle else f"{found.next}; also, {step}")
+        state = replace(state, next=step if state.is_idle else f"{state.next}; also, {step}")
     if as_json:
-        emit(found.to_json())
+        emit(state.to_json())
         return
-    for line in describe_status(found, time.time()):
+    for line in describe_status(state, time.time()):
         say(line)
-    say(f"next: {found.next}")
+    say(f"next: {state.next}")
 
 
 def _failed_check(folder: Path) -> str:

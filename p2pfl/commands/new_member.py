@@ -81,7 +81,8 @@ def answered(given: str | None, question: str, option: str, choices: Sequence[st
     if given:
         return given
     if not sys.stdin.isatty():
-        raise InvalidConfig(f"{option} is missing; {': '.join([question, *filter(None, [', '.join(choices)])])}")
+        missing = f"{option} is missing; {question}"
+        raise InvalidConfig(f"{missing}: {', '.join(choices)}" if choices else missing)
     if not choices:
         return str(typer.prompt(question)).strip()
     answer = ""
@@ -172,9 +173,10 @@ def address_settings(
     from p2pfl.node.disk.addresses import check_address, is_unspecified
     from p2pfl.node.network.addresses import parse
 
-    ports = set[int]()
+    ports: set[int] = set()
     for address in announce or ():
-        if is_unspecified(checked := check_address(address, "--announce")):
+        checked = check_address(address, "--announce")
+        if is_unspecified(checked):
             raise InvalidConfig(
                 f"--announce: {address} stands for all addresses of a machine, so nobody can dial it; announce the "
                 "name or the address at which the others reach this peer"
@@ -231,12 +233,12 @@ def verify_table(home: "Home", charter: Path, remedy: str) -> None:
     home = with_table(home)
     path = home.data["path"]
     with reading_of(home.data):
-        found = check_table(Path(path), table)
-    for fault in found.faults:
+        checked = check_table(Path(path), table)
+    for fault in checked.faults:
         say(f"- {fault}")
-    if found.faults:
+    if checked.faults:
         raise InvalidConfig(
-            f"{quoted(path)}: does not fit the charter: {counted(len(found.faults), 'problem')}; correct the table, or "
+            f"{quoted(path)}: does not fit the charter: {counted(len(checked.faults), 'problem')}; correct the table, or "
             f"{remedy}, and run the same command again"
         )
-    say(f"{path}: fits the charter: {found.rows} rows")
+    say(f"{path}: fits the charter: {checked.rows} rows")

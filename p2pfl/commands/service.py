@@ -158,8 +158,8 @@ def install(
     say(f"next: {control} daemon-reload && {control} enable --now {quoted(path.absolute()) if output else name}")
 
 
-def _backslashed(found: re.Match[str]) -> str:
-    return f"\\{found[0]}"
+def _backslashed(special: re.Match[str]) -> str:
+    return f"\\{special[0]}"
 
 
 def _has_no_task(home: "Home") -> bool:
@@ -208,12 +208,15 @@ def unit_for(
         # In older systemd it allows the clock's device, and by that forbids all others (systemd issue 18142).
         clock="ProtectClock=yes\n" if home.config.device == "cpu" else "",
     )
+    command = "serve --quiet" if serve else "peer --quiet --config"
+    if serve and with_page:
+        command += " --page"
     return UNIT.format(
         member=home.config.name,
         user=f"User={folder.owner()}\nGroup={folder.group()}\n" if is_system else "",
         folder=_escaped(folder),
         program=" ".join(map(_word, _program())),
-        command="serve --quiet" + " --page" * with_page if serve else "peer --quiet --config",
+        command=command,
         environment="" if environment is None else f"EnvironmentFile=-{_escaped(environment)}\n",
         jobs=JOBS if serve else "",
         config=_word(folder / home.file),
@@ -228,8 +231,8 @@ def _program() -> tuple[Path | str, ...]:
     script = Path(sys.executable).with_name("p2pfl")
     if script.exists():
         return (script,)
-    found = shutil.which("p2pfl")
-    return (Path(found),) if found else (sys.executable, "-m", "p2pfl")
+    installed = shutil.which("p2pfl")
+    return (Path(installed),) if installed else (sys.executable, "-m", "p2pfl")
 
 
 def _escaped(path: Path | str) -> str:

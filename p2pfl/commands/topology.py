@@ -77,9 +77,7 @@ def topology(
         for option, value in (("--group-size", group_size), ("--alpha-min", alpha_min)):
             if value is not None:
                 raise InvalidConfig(f"{option}: applies to masked groups and stars only; leave it out for {name}")
-        schedule = analyze_schedule(
-            name, peers, seed=seed, colluders=colluders, parameters=parameters, options=chosen
-        )  # fmt: skip
+        schedule = analyze_schedule(name, peers, seed=seed, colluders=colluders, parameters=parameters, options=chosen)
         report_json, table = schedule.to_json(), render_schedule(schedule)
     else:
         graph = analyze(

@@ -208,9 +208,15 @@ def rehearse(
     default_action = "train" if target else "count"
     terms = _terms(action or default_action, given)
     report = rehearse_files(
-        files, terms, {"id": ids, "columns": columns or ()}, {"id": partner_id or ids},
-        suite=suite, options=read_options(config), output=output, progress=_progress_printer(),
-    )  # fmt: skip
+        files,
+        terms,
+        {"id": ids, "columns": columns or ()},
+        {"id": partner_id or ids},
+        suite=suite,
+        options=read_options(config),
+        output=output,
+        progress=_progress_printer(),
+    )
     if as_json:
         emit(report.model_dump(exclude_none=True))
         return

@@ -19,7 +19,9 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, write_atomic
 
-PAGE_FOLDER, PORT_FILE, ADDRESS = "page", "port", "127.0.0.1"
+PAGE_FOLDER = "page"
+PORT_FILE = "port"
+ADDRESS = "127.0.0.1"
 SECONDS = {"link": 24 * 3600, "session": 30 * 24 * 3600}
 """How long each lasts at most. Guesses: a link may be passed to a colleague, and proposals come every few weeks."""
 

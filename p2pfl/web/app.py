@@ -40,7 +40,12 @@ from p2pfl.web.access import Access
 from p2pfl.web.guard import COOKIE, Guard
 from p2pfl.web.language import LANGUAGES, reword, translate
 
-REFRESH_SECONDS, PER_PAGE, MAX_SENT = 4, 100, 1000
+REFRESH_SECONDS = 4
+PER_PAGE = 100
+MAX_SENT = 1000
+"""How many sent forms are remembered."""
+MAX_IDLE = 4
+"""How many readers of the ledger are kept for later requests."""
 
 
 def _as_text(value: object) -> object:
@@ -50,9 +55,13 @@ def _as_text(value: object) -> object:
 
 
 TEMPLATES = jinja2.Environment(
-    loader=jinja2.PackageLoader("p2pfl.web"), autoescape=True, undefined=jinja2.StrictUndefined, finalize=_as_text,
-    trim_blocks=True, lstrip_blocks=True,
-)  # fmt: skip
+    loader=jinja2.PackageLoader("p2pfl.web"),
+    autoescape=True,
+    undefined=jinja2.StrictUndefined,
+    finalize=_as_text,
+    trim_blocks=True,
+    lstrip_blocks=True,
+)
 TEMPLATES.globals |= {"layout": charts.layout, "answer_of": content.answer_of, "FORMS": forms.FORMS}
 TEMPLATES.filters |= {
     "number": number_text,
@@ -107,17 +116,31 @@ class Visit:
 
     def show(self, screen: str, status: int = 200, *, is_live: bool = False, **values: Any) -> Response:
         """Render a screen. One that `is_live` loads itself again, unless the reader has paused that."""
-        is_paused, consortium = bool(self.get("paused")), self.consortium
+        consortium = self.consortium
+        is_paused = bool(self.get("paused"))
         here = "/".join(self.request.scope["path"].split("/")[3:])
         kept = "".join(f"{key}={quote(self.get(key))}&" for key in ("dataset", "page", "paused") if self.get(key))
         views = consortium.views()
         common = {
-            "_": partial(translate, self.language), "reword": partial(reword, self.language), "visit": self,
-            "base": self.base, "language": self.language, "screen": screen, "here": quote(here), "kept": kept,
-            "me": consortium.name, "charter": consortium.file.charter, "views": views, "error": "", "unread": None,
-            "waiting": [view for view in views if view.waits_for_you], "is_live": is_live, "is_paused": is_paused,
-            "is_restored": consortium.file.is_restored, "datasets": content.dataset_names(consortium),
-        }  # fmt: skip
+            "_": partial(translate, self.language),
+            "reword": partial(reword, self.language),
+            "visit": self,
+            "base": self.base,
+            "language": self.language,
+            "screen": screen,
+            "here": quote(here),
+            "kept": kept,
+            "me": consortium.name,
+            "charter": consortium.file.charter,
+            "views": views,
+            "error": "",
+            "unread": None,
+            "waiting": [view for view in views if view.waits_for_you],
+            "is_live": is_live,
+            "is_paused": is_paused,
+            "is_restored": consortium.file.is_restored,
+            "datasets": content.dataset_names(consortium),
+        }
         headers = {"refresh": str(REFRESH_SECONDS)} if is_live and not is_paused else {}
         return HTMLResponse(TEMPLATES.get_template(f"{screen}.html").render(common | values), status, headers)
 
@@ -131,8 +154,10 @@ class Visit:
 
     def paged(self, items: list[Any]) -> dict[str, Any]:
         """Return the part of a long list that the address asks for, its number, and whether there is more."""
-        page = int(self.get("page")) if self.get("page").isdecimal() and len(self.get("page")) < 9 else 0
-        return {"items": items[page * PER_PAGE :][:PER_PAGE], "page": page, "more": len(items) > (page + 1) * PER_PAGE}
+        asked = self.get("page")
+        page = int(asked) if asked.isdecimal() and len(asked) < 9 else 0
+        end = (page + 1) * PER_PAGE
+        return {"items": items[end - PER_PAGE : end], "page": page, "more": len(items) > end}
 
 
 def overview(visit: Visit) -> Response:
@@ -145,7 +170,8 @@ def overview(visit: Visit) -> Response:
 
 def inbox(visit: Visit) -> Response:
     """List what waits for this member."""
-    return visit.show("inbox", is_live=True, changes=[c for c in visit.consortium.changes() if c.state == "open"])
+    changes = [change for change in visit.consortium.changes() if change.state == "open"]
+    return visit.show("inbox", is_live=True, changes=changes)
 
 
 def jobs(visit: Visit) -> Response:
@@ -174,7 +200,8 @@ def _terms(job: JobHandle) -> Job[Any]:
 def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
     """Show a job: what it does, the members' answers, and its progress or its result."""
     job = visit.job()
-    view, values = job.view(), dict[str, Any](summary=None, code={}, proposed={}, columns=(), fault="", outcome=None)
+    view = job.view()
+    values: dict[str, Any] = {"summary": None, "code": {}, "proposed": {}, "columns": (), "fault": "", "outcome": None}
     fields = forms.approval_fields(view.kind)
     try:
         terms = _terms(job)
@@ -189,7 +216,8 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
             values["columns"] = content.columns_of(visit.consortium, visit.dataset())
     except P2pflError as error:
         values["fault"] = str(error)
-    is_ending = view.state is State.DONE and bool({*view.members} & {*visit.consortium.peer.linked} - {*view.ended})
+    still_running = {*view.members} - {*view.ended}
+    is_ending = view.state is State.DONE and not still_running.isdisjoint(visit.consortium.peer.linked)
     has_form = view.waits_for_you and values["summary"] is not None
     is_live = status == 200 and not has_form and (view.state.is_open or is_ending)
     entries = visit.consortium.file.find(job.id)
@@ -200,7 +228,8 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
 
 def job_file(visit: Visit) -> Response:
     """Give one of the files that a job's screen offers."""
-    job, name = visit.job(), visit.request.path_params["name"]
+    job = visit.job()
+    name = visit.request.path_params["name"]
     offered = content.proposed_files(_terms(job))
     source = offered.get(name) or content.outcome_of(job).files.get(name)
     if source is None:
@@ -210,10 +239,11 @@ def job_file(visit: Visit) -> Response:
 
 def _download(name: str, source: Path | Callable[[], bytes]) -> Response:
     # Never as its own type: a browser would run a page that another member has sent as a task.
-    headers, kind = {"content-disposition": f"attachment; filename*=utf-8''{quote(name)}"}, "application/octet-stream"
-    return (
-        FileResponse(source, 200, headers, kind) if isinstance(source, Path) else Response(source(), 200, headers, kind)
-    )
+    kind = "application/octet-stream"
+    headers = {"content-disposition": f"attachment; filename*=utf-8''{quote(name)}"}
+    if isinstance(source, Path):
+        return FileResponse(source, 200, headers, kind)
+    return Response(source(), 200, headers, kind)
 
 
 def kinds(visit: Visit) -> Response:
@@ -231,6 +261,17 @@ def form_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
     except P2pflError as error:
         values["error"] = str(error)
     return visit.show("form", status, kind=kind, once=secrets.token_hex(8), **values | more)
+
+
+def _error_screen(session: str, language: str, error: BaseException) -> Response:
+    if isinstance(error, P2pflError):
+        status, why = 400, str(error)
+    else:
+        # The log does not get the error's text, which may quote data.
+        sys.stderr.write(f"the page: {type(error).__name__}\n{''.join(traceback.format_tb(error.__traceback__))}")
+        status, why = 500, missing_extra(error) or f"{type(error).__name__}: {error}"
+    values = {"language": language, "_": partial(translate, language), "error": reword(language, why)}
+    return HTMLResponse(TEMPLATES.get_template("error.html").render(values, base=f"/{session}/{language}"), status)
 
 
 class Page:
@@ -256,7 +297,7 @@ class Page:
             yield consortium
         finally:
             self._idle.append(consortium)
-            del self._idle[:-4]
+            del self._idle[:-MAX_IDLE]
 
     def route(self, path: str, screen: Callable[[Visit], Response], method: str = "GET") -> Route:
         """Return the route of a screen. Whatever goes wrong in it is shown as one line."""
@@ -268,30 +309,24 @@ class Page:
                 with self._consortium() as consortium:
                     return screen(Visit(request, consortium, language, parse_qs(text.decode(errors="replace"))))
             except (Exception, SystemExit) as error:  # noqa: BLE001 - the check of data runs a task's own code
-                if not (is_known := isinstance(error, P2pflError)):  # without its text, which may quote data
-                    sys.stderr.write(
-                        f"the page: {type(error).__name__}\n{''.join(traceback.format_tb(error.__traceback__))}"
-                    )
-                why = str(error) if is_known else missing_extra(error) or f"{type(error).__name__}: {error}"
-                values = {"language": language, "_": partial(translate, language), "error": reword(language, why)}
-                base = f"/{request.path_params['session']}/{language}"
-                return HTMLResponse(
-                    TEMPLATES.get_template("error.html").render(values, base=base), 400 if is_known else 500
-                )
+                return _error_screen(request.path_params["session"], language, error)
 
         return Route(f"/{{session}}/{{language}}/{path}", endpoint, methods=[method])
 
     def answer(self, visit: Visit) -> Response:
         """Approve, refuse, withdraw or start a job."""
-        job, verb = visit.job(), visit.get("do")
+        job = visit.job()
+        verb = visit.get("do")
         try:
             if verb == "approve":
                 options = forms.values_of(forms.approval_fields(job.kind), visit.filled).get("options")
                 with self._checking:
                     if job.waits_for_you or visit.consortium.name not in job.approved:  # else it is a double click
                         job.approve(visit.dataset(), options=options, confirm=partial(visit.confirm, always=False))
-            elif verb in ("refuse", "withdraw"):
-                (job.refuse if verb == "refuse" else job.withdraw)(visit.get("reason").strip())
+            elif verb == "refuse":
+                job.refuse(visit.get("reason").strip())
+            elif verb == "withdraw":
+                job.withdraw(visit.get("reason").strip())
             elif verb == "start":
                 job.start()
         except Unread as unread:
@@ -302,17 +337,24 @@ class Page:
 
     def propose(self, visit: Visit) -> Response:
         """Show what a filled form would propose; once that has been read, propose it."""
-        kind, once, told = visit.request.path_params["kind"], visit.get("once")[:64], list[str]()
+        kind = visit.request.path_params["kind"]
+        once = visit.get("once")[:64]
+        told: list[str] = []
         if kind not in forms.FORMS or visit.get("do") == "edit":
             return form_screen(visit)
         try:
             values, options = forms.job_of(kind, visit.filled)
             with self._checking:
-                job = self._sent.get(once) or visit.consortium.propose(
-                    values, dataset=visit.dataset(), options=options, tell=told.append,
-                    confirm=partial(visit.confirm, always=True),
-                ).id  # fmt: skip
-                self._sent = dict([*self._sent.items(), *[(once, job)] * bool(once)][-MAX_SENT:])
+                job = self._sent.get(once)
+                if job is None:
+                    confirm = partial(visit.confirm, always=True)
+                    job = visit.consortium.propose(
+                        values, dataset=visit.dataset(), options=options, tell=told.append, confirm=confirm
+                    ).id
+                if once:
+                    self._sent[once] = job
+                if len(self._sent) > MAX_SENT:
+                    del self._sent[next(iter(self._sent))]
         except Unread as unread:
             unread.told = told
             return form_screen(visit, 202, unread=unread)
@@ -333,11 +375,19 @@ def _entrance(request: Request) -> Response:
 
 def application(config: Path, signer: Signer) -> Guard:
     """Return the page of the member with this `peer.toml`, as an ASGI application."""
-    page, style = Page(config, signer), files("p2pfl.web").joinpath("templates/style.css").read_bytes()
+    page = Page(config, signer)
+    style = files("p2pfl.web").joinpath("templates/style.css").read_bytes()
     screens = {
-        "": overview, "inbox": inbox, "jobs": jobs, "jobs/{job}": job_screen, "jobs/{job}/{name}": job_file,
-        "propose": kinds, "propose/{kind}": form_screen, "ledger": ledger, "ledger/file": ledger_file,
-    }  # fmt: skip
+        "": overview,
+        "inbox": inbox,
+        "jobs": jobs,
+        "jobs/{job}": job_screen,
+        "jobs/{job}/{name}": job_file,
+        "propose": kinds,
+        "propose/{kind}": form_screen,
+        "ledger": ledger,
+        "ledger/file": ledger_file,
+    }
     buttons = {"jobs/{job}": page.answer, "propose/{kind}": page.propose, "leave": page.leave}
     routes = [
         Route("/{session}/", _entrance),

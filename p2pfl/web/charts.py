@@ -1,13 +1,19 @@
 """Lays out a plot for `chart.html`, which draws it as SVG. So names are in the browser's fonts, and stay text."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
-from p2pfl.studies.plots import MAX_NAMES, Plot, Series
+from p2pfl.studies.plots import MAX_NAMES, Plot
 
-WIDTH, HEIGHT, ROW, MAX_POINTS = 640, 220, 24, 1000
+WIDTH = 640
+HEIGHT = 220
+ROW = 24
+"""The height of a row of bars. All three are in pixels."""
+MAX_POINTS = 1000
+"""A longer curve is thinned out."""
 
 
 @dataclass(frozen=True)
@@ -25,11 +31,12 @@ class Axis:
         """Return an axis that holds these values. It ends at a round value, or if it `is_tight` at the largest."""
         known = [max(-1e150, min(each, 1e150)) for each in values if each is not None] or [0.0]
         low, high = min(known), max(known)
-        rough = max(high - low, abs(high) * 1e-3, 1e-9) / 5
+        rough = max(high - low, abs(high) * 1e-3, 1e-9) / 5  # about five steps, also if all values are equal
         unit = 10.0 ** math.floor(math.log10(rough))
         step = next(unit * factor for factor in (1, 2, 5, 10, 20) if unit * factor >= rough)
-        first = math.floor(low / step + 1e-9)
-        ticks = [step * each for each in range(first, max(first + 1, math.ceil(high / step - 1e-9)) + 1)]
+        first = math.floor(low / step + 1e-9)  # the margin keeps a rounding error from adding a tick
+        last = max(first + 1, math.ceil(high / step - 1e-9))
+        ticks = [step * number for number in range(first, last + 1)]
         if is_tight and len(ticks) > 2 and high < ticks[-1] - step / 10:
             return cls(ticks[0], high, start, end, ticks[:-1])
         return cls(ticks[0], ticks[-1], start, end, ticks)
@@ -42,28 +49,52 @@ class Axis:
 
 def layout(plot: Plot) -> dict[str, Any]:
     """Return a plot's height and axes, and its curves or its rows."""
-    series = plot.series
-    bounds = [value for each in series for value in (*each.low, *each.high)]
-    if plot.kind in ("forest", "bars"):
-        rows = [
-            (f"{each.label}: {name}" if each.label else name, each.x[at], each.low[at : at + 1], each.high[at : at + 1])
-            for each in series
-            for at, name in enumerate(each.names)
-        ][:MAX_NAMES]
-        x = Axis.over([0, *(value for each in series for value in each.x), *bounds], 210, WIDTH - 24)
-        return {"height": ROW * len(rows) + 10, "x": x, "y": None, "rows": rows, "curves": []}
-    x = Axis.over((value for each in series for value in each.x), 64, WIDTH - 24, is_tight=True)
-    y = Axis.over([*(value for each in series for value in each.y), *bounds], HEIGHT, 10)
+    return _rows_layout(plot) if plot.kind in ("forest", "bars") else _curves_layout(plot)
 
-    def points(each: Series, values: Any, order: Callable[[Any], Any] = list) -> str:
-        pairs = [(x(a), y(b)) for a, b in zip(each.x, values, strict=False) if a is not None and b is not None]
-        pairs = pairs[: -1 : 1 + len(pairs) // MAX_POINTS] + pairs[-1:]
-        if plot.kind == "steps":
-            pairs = [(a, b) for at, (a, _) in enumerate(pairs) for _, b in pairs[max(at - 1, 0) : at + 1]]
-        return " ".join(f"{a},{b}" for a, b in order(pairs))
 
-    curves = [
-        (each.label, points(each, each.y), f"{points(each, each.low)} {points(each, each.high, reversed)}".strip())
-        for each in series
-    ]
+def _bounds(plot: Plot) -> list[float | None]:
+    """Return both ends of all intervals."""
+    return [value for series in plot.series for value in (*series.low, *series.high)]
+
+
+def _rows_layout(plot: Plot) -> dict[str, Any]:
+    """Lay out a row for each name: its label, its value, and the ends of its interval, which are empty without one."""
+    rows = []
+    for series in plot.series:
+        for at, name in enumerate(series.names):
+            label = f"{series.label}: {name}" if series.label else name
+            rows.append((label, series.x[at], series.low[at : at + 1], series.high[at : at + 1]))
+    rows = rows[:MAX_NAMES]
+    values = [value for series in plot.series for value in series.x]
+    x = Axis.over([0, *values, *_bounds(plot)], 210, WIDTH - 24)
+    return {"height": ROW * len(rows) + 10, "x": x, "y": None, "rows": rows, "curves": []}
+
+
+def _curves_layout(plot: Plot) -> dict[str, Any]:
+    """Lay out each series as its label, the points of its line, and those of the band around it."""
+    x = Axis.over((value for series in plot.series for value in series.x), 64, WIDTH - 24, is_tight=True)
+    y = Axis.over([*(value for series in plot.series for value in series.y), *_bounds(plot)], HEIGHT, 10)
+
+    def pixels(xs: Sequence[float | None], ys: Sequence[float | None]) -> list[tuple[float, float]]:
+        points = [(x(a), y(b)) for a, b in zip(xs, ys, strict=False) if a is not None and b is not None]
+        stride = 1 + len(points) // MAX_POINTS
+        points = points[:-1:stride] + points[-1:]
+        return _as_steps(points) if plot.kind == "steps" else points
+
+    curves = []
+    for series in plot.series:
+        band = pixels(series.x, series.low) + pixels(series.x, series.high)[::-1]
+        curves.append((series.label, _svg_points(pixels(series.x, series.y)), _svg_points(band)))
     return {"height": HEIGHT, "x": x, "y": y, "rows": [], "curves": curves}
+
+
+def _as_steps(points: list[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Return a line that keeps each height until the next point."""
+    steps = points[:1]
+    for (_, before), (x, y) in pairwise(points):
+        steps += [(x, before), (x, y)]
+    return steps
+
+
+def _svg_points(points: list[tuple[float, float]]) -> str:
+    return " ".join(f"{x},{y}" for x, y in points)

@@ -74,7 +74,7 @@ def columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
     """Return the names of a data set's columns.
 
     Raises:
-        InvalidConfig: it is no table that can be read.
+        InvalidConfig: the data set is no table that can be read.
     """
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - only forms need Arrow
 
@@ -119,20 +119,21 @@ def proposed_files(job: Job[Any]) -> dict[str, Path]:
 
 def code_of(job: Job[Any]) -> dict[str, list[str] | None]:
     """Return the lines of a task's file by its name, as Python divides them; None if it is too long."""
-    return {
-        name: [line.decode(errors="replace").expandtabs() for line in path.read_bytes().splitlines()]
-        if path.stat().st_size <= MAX_CODE_BYTES
-        else None
-        for name, path in proposed_files(job).items()
-        if name != TERMS_FILE
-    }
+    return {name: _lines_of(path) for name, path in proposed_files(job).items() if name != TERMS_FILE}
+
+
+def _lines_of(path: Path) -> list[str] | None:
+    if path.stat().st_size > MAX_CODE_BYTES:
+        return None
+    return [line.decode(errors="replace").expandtabs() for line in path.read_bytes().splitlines()]
 
 
 class _Curve:
     """The metrics of a training by round. Each look reads only what is new in its trace."""
 
     def __init__(self, path: Path) -> None:
-        self._reader, self._lock = TraceReader(path), Lock()
+        self._reader = TraceReader(path)
+        self._lock = Lock()
         self._metrics: dict[int, dict[str, float]] = {}
 
     def read(self) -> dict[int, dict[str, float]]:
@@ -149,52 +150,70 @@ _curve = lru_cache(maxsize=16)(_Curve)
 def progress_of(consortium: Consortium, job: str) -> Outcome:
     """Return a training's latest metrics on this member's held-out rows, and their curve; empty for other jobs."""
     rounds = _curve(JobFolder.of(consortium.file.home, job).path / RUN_FOLDER / TRACE_FILE).read()
-    if not rounds or not (last := rounds[max(rounds)]):
+    last = rounds[max(rounds)] if rounds else {}
+    if not last:
         return Outcome()
-    keys, x = [*(key for key in METRICS if key in last), *(key for key in last if key not in METRICS)], sorted(rounds)
-    series = Series("", x, [rounds[each].get(keys[0]) for each in x])
-    plot = Plot("curve", "On your held-out rows", "lines", "round", METRICS.get(keys[0], keys[0]), [series])
-    return Outcome([(last[key], METRICS.get(key, key)) for key in keys[:4]], plots=[plot] if len(x) > 1 else [])
+    keys = [key for key in METRICS if key in last] + [key for key in last if key not in METRICS]
+    figures = [(last[key], METRICS.get(key, key)) for key in keys[:4]]
+    if len(rounds) == 1:
+        return Outcome(figures)
+    main = keys[0]
+    numbers = sorted(rounds)
+    series = Series("", numbers, [rounds[number].get(main) for number in numbers])
+    plot = Plot("curve", "On your held-out rows", "lines", "round", METRICS.get(main, main), [series])
+    return Outcome(figures, plots=[plot])
 
 
 def outcome_of(job: JobHandle) -> Outcome:
     """Return the result of a job that is done."""
-    own, exported = job.finished(), []
+    own = job.finished()
+    exported = []
     if own.kind == "training":
-        outcome, model = progress_of(job.consortium, job.id), own.folder / RUN_FOLDER / MODEL_FILE
-        outcome.warnings += result_warnings(own.folder / RUN_FOLDER)
-        if any(label == METRICS["auc"] for _, label in outcome.figures):
-            outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
-        outcome.notes.append(
-            "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."
-        )
-        if own.charter.contributions is not None:
-            found = outcome.statement = job.contributions()
-            if found.benefit is not None:
-                name, benefit = METRICS[found.metric], f"{found.benefit:+.4f}"
-                outcome.figures = [
-                    (found.together, f"{name} together"),
-                    (found.alone, f"{name} alone"),
-                    (benefit, "your benefit"),
-                ]
-        exported = [model] if model.exists() else []
-        outcome.files |= {each.name: each for each in exported}
+        outcome = _of_training(job, own)
+        model = own.folder / RUN_FOLDER / MODEL_FILE
+        if model.exists():
+            exported.append(model)
+            outcome.files[model.name] = model
+    elif own.kind == "vertical":
+        outcome = _of_vertical(job, own)
     else:
-        outcome = _of_vertical(job, own) if own.kind == "vertical" else _of_study(job.result())
+        outcome = _of_study(job.result())
     file = job.consortium.file
     name = f"{exported[0].name if exported else job.id[:8]}{PASSPORT_SUFFIX}"
     outcome.files[name] = partial(passport_text, file, job.consortium.signer, file.find(job.id), exported)
     return outcome
 
 
+def _of_training(job: JobHandle, own: OwnJob[Any]) -> Outcome:
+    outcome = progress_of(job.consortium, job.id)
+    outcome.warnings += result_warnings(own.folder / RUN_FOLDER)
+    if any(label == METRICS["auc"] for _, label in outcome.figures):
+        outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
+    outcome.notes.append(
+        "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."
+    )
+    if own.charter.contributions is not None:
+        statement = outcome.statement = job.contributions()
+        if statement.benefit is not None:
+            name = METRICS[statement.metric]
+            outcome.figures = [
+                (statement.together, f"{name} together"),
+                (statement.alone, f"{name} alone"),
+                (f"{statement.benefit:+.4f}", "your benefit"),
+            ]
+    return outcome
+
+
 def _of_study(answer: Answer) -> Outcome:
     files = {name: partial(bytes, content) for name, content in answer.files(plots=False)}
-    return Outcome([], [each for each in answer.tables if each.is_shown], [*answer.plots], [*answer.notes], {**files})
+    tables = [table for table in answer.tables if table.is_shown]
+    return Outcome(tables=tables, plots=[*answer.plots], notes=[*answer.notes], files={**files})
 
 
 def _of_vertical(job: JobHandle, own: OwnJob[Any]) -> Outcome:
     result = job.result()
-    report, outcome = result.report, Outcome(notes=[*result.report.notes])
+    report = result.report
+    outcome = Outcome(notes=[*report.notes])
     if report.common is None:
         outcome.notes.append(f"Only {own.proposer} learns the number.")
     else:
@@ -206,7 +225,8 @@ def _of_vertical(job: JobHandle, own: OwnJob[Any]) -> Outcome:
         outcome.tables.append(Table("added", "What each partner adds", ["member", "gain"], [*report.added.items()]))
     if result.common_file is not None:
         outcome.files[result.common_file.name] = result.common_file
-    if (terms := own.charter.vertical).action == "train":
+    terms = own.charter.vertical
+    if terms.action == "train":
         name = "model.json" if terms.has_trees and own.member == terms.holder else "model.csv"
         outcome.files[name] = partial(_exported, job, name)
     return outcome

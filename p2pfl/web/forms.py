@@ -5,6 +5,7 @@ A form only collects. Whether the values make a job is decided where the command
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -56,9 +57,11 @@ IDS = Field("options.id", "Column that identifies a person", "columns", "Usually
 OWN_COLUMNS = Field("options.columns", "Your columns that the model may use", "columns", ALL)
 FAMILIES = {"logistic": "yes or no", "linear": "a number", "poisson": "a count", "gamma": "a positive amount"}
 ACTIONS = {
-    "count": "count the common people", "match": "find the common people", "train": "train a joint model",
+    "count": "count the common people",
+    "match": "find the common people",
+    "train": "train a joint model",
     "transfer": "give each partner a model of its own",
-}  # fmt: skip
+}
 CONTRIBUTIONS = (
     Field(
         "with_contributions",
@@ -83,30 +86,55 @@ CONSENTS = {
 
 FORMS = {
     "describe": Form("Description", "Counts, means and quartiles over all members' rows.", (COLUMNS, BY, *STUDY)),
-    "crosstab": Form("Cross table", "How often the values of two columns occur together.", (
-        Field("columns", "Two columns", "columns", is_required=True), *STUDY)),
-    "compare": Form("Comparison", "Whether numbers differ between groups.", (
-        Field("by", "Column with the groups", "column", is_required=True), COLUMNS, *STUDY)),
+    "crosstab": Form(
+        "Cross table",
+        "How often the values of two columns occur together.",
+        (Field("columns", "Two columns", "columns", is_required=True), *STUDY),
+    ),
+    "compare": Form(
+        "Comparison",
+        "Whether numbers differ between groups.",
+        (Field("by", "Column with the groups", "column", is_required=True), COLUMNS, *STUDY),
+    ),
     "correlation": Form("Correlation", "Which numbers rise and fall together.", (COLUMNS, BY, *STUDY)),
-    "regression": Form("Regression", "What explains an outcome, with confidence intervals.", (
-        TARGET, Field("family", "This column holds", "choice", choices=FAMILIES), INPUTS, POSITIVE, *STUDY)),
+    "regression": Form(
+        "Regression",
+        "What explains an outcome, with confidence intervals.",
+        (TARGET, Field("family", "This column holds", "choice", choices=FAMILIES), INPUTS, POSITIVE, *STUDY),
+    ),
     "survival": Form("Survival curve", "How long it takes until an event.", (TIME, EVENT, BY, POSITIVE, *STUDY)),
     "cox": Form("Cox regression", "What makes an event come sooner.", (TIME, EVENT, INPUTS, POSITIVE, *STUDY)),
     "iv": Form("Information value", "How much each column says about an outcome.", (TARGET, COLUMNS, POSITIVE, *STUDY)),
-    "scorecard": Form("Scorecard", "Points for each column, as in credit scoring.", (
-        TARGET, COLUMNS, POSITIVE, *STUDY)),
-    "evaluate": Form("Evaluation", "How well a score in your tables predicts an outcome.", (
-        Field("score", "Column with the score", "column", is_required=True), TARGET, POSITIVE, *STUDY)),
-    "trees": Form("Boosted trees", "A strong model for tables, from exact sums.", (
-        TARGET, COLUMNS, Field("trees", "Number of trees", "whole", is_rare=True), *STUDY)),
-    "training": Form("Training", "A neural network that predicts a column.", (
-        TARGET, COLUMNS, EPSILON, *CONTRIBUTIONS, Field("training.rounds", "Rounds", "whole", is_rare=True),
-        FEWEST)),
-    "vertical": Form("Vertical job", "For members with different columns about the same people.", (
-        Field("action", "What to do", "choice", choices=ACTIONS), IDS,
-        Field("target", "Column to predict", "column", "Only for a model."), OWN_COLUMNS,
-        Field("model", "Kind of joint model", "choice", choices=MODELS, is_rare=True))),
-}  # fmt: skip
+    "scorecard": Form(
+        "Scorecard", "Points for each column, as in credit scoring.", (TARGET, COLUMNS, POSITIVE, *STUDY)
+    ),
+    "evaluate": Form(
+        "Evaluation",
+        "How well a score in your tables predicts an outcome.",
+        (Field("score", "Column with the score", "column", is_required=True), TARGET, POSITIVE, *STUDY),
+    ),
+    "trees": Form(
+        "Boosted trees",
+        "A strong model for tables, from exact sums.",
+        (TARGET, COLUMNS, Field("trees", "Number of trees", "whole", is_rare=True), *STUDY),
+    ),
+    "training": Form(
+        "Training",
+        "A neural network that predicts a column.",
+        (TARGET, COLUMNS, EPSILON, *CONTRIBUTIONS, Field("training.rounds", "Rounds", "whole", is_rare=True), FEWEST),
+    ),
+    "vertical": Form(
+        "Vertical job",
+        "For members with different columns about the same people.",
+        (
+            Field("action", "What to do", "choice", choices=ACTIONS),
+            IDS,
+            Field("target", "Column to predict", "column", "Only for a model."),
+            OWN_COLUMNS,
+            Field("model", "Kind of joint model", "choice", choices=MODELS, is_rare=True),
+        ),
+    ),
+}
 COMMON = (
     Field("members", "Invite", "members", is_required=True),
     Field("title", "Title", "text", "All members see the title and the note."),
@@ -132,7 +160,8 @@ def values_of(fields: Sequence[Field], filled: Filled) -> dict[str, Any]:
     for field in fields:
         if given := [each for each in filled.get(field.key, ()) if each.strip()]:
             table, _, key = field.key.rpartition(".")
-            (values.setdefault(table, {}) if table else values)[key] = _value(field, given)
+            section = values.setdefault(table, {}) if table else values
+            section[key] = _value(field, given)
         elif field.is_required:
             raise InvalidConfig(f"{field.label}: choose at least one")
     return values
@@ -140,14 +169,19 @@ def values_of(fields: Sequence[Field], filled: Filled) -> dict[str, Any]:
 
 def _value(field: Field, given: list[str]) -> object:
     if field.kind in ("whole", "number"):
-        try:
-            if math.isfinite(number := (int if field.kind == "whole" else float)(given[0])):
-                return number
-        except (ValueError, OverflowError):
-            pass
-        wanted = "a whole number" if field.kind == "whole" else "a number"
-        raise InvalidConfig(f"{field.label}: must be {wanted}")
-    return given if field.kind in ("columns", "members", "choices") else field.kind == "flag" or given[0]
+        return _number(field, given[0])
+    if field.kind in ("columns", "members", "choices"):
+        return given
+    return True if field.kind == "flag" else given[0]
+
+
+def _number(field: Field, text: str) -> float:
+    with suppress(ValueError, OverflowError):
+        number = int(text) if field.kind == "whole" else float(text)
+        if math.isfinite(number):
+            return number
+    wanted = "a whole number" if field.kind == "whole" else "a number"
+    raise InvalidConfig(f"{field.label}: must be {wanted}")
 
 
 def job_of(kind: str, filled: Filled) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -12,8 +12,9 @@ from p2pfl.web.access import ADDRESS, SECONDS, Access
 from p2pfl.web.language import translate
 
 COOKIE = "p2pfl"
-MAX_BODY, BODY_SECONDS = 1 << 20, 30
+MAX_BODY = 1 << 20
 """A form with all 2,000 columns of a study has about a tenth of this size."""
+BODY_SECONDS = 30
 HEADERS = [
     (b"content-security-policy",
      b"default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'"),
@@ -43,10 +44,12 @@ class Guard:
             await self._screens(scope, receive, send)
         elif scope["type"] == "http":
             request = Request(scope, receive)
-            await (await self._refusal(request) or self._screens)(scope, receive, with_headers)
+            answer = await self._refusal(request) or self._screens
+            await answer(scope, receive, with_headers)
 
     async def _refusal(self, request: Request) -> Response | None:
-        host, path = request.headers.get("host", ""), request.scope["path"][1:].partition("/")[0]
+        host = request.headers.get("host", "")
+        path = request.scope["path"][1:].partition("/")[0]
         if not is_own_host(host, ADDRESS):  # DNS rebinding
             return _text(403, "This page answers only at 127.0.0.1 and localhost.")
         if not self._access.knows(path, request.cookies.get(COOKIE, "")):

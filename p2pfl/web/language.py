@@ -23,13 +23,19 @@ def translate(language: str, text: str, /, **values: object) -> str:
 
 @cache
 def _phrases() -> tuple[re.Pattern[str], list[tuple[str, int]]]:
-    """Return one pattern with a group for each phrase, and by group its translation and number of gaps."""
-    patterns, groups = [], [("", 0)]
+    r"""Return one pattern for all phrases, and by the number of each group its phrase's translation and number of gaps.
+
+    A phrase has a group of its own, followed by one for each gap. In `zh.toml`, the gap `{}` is a word, and `{*}` any
+    text up to a semicolon. A phrase matches only a whole clause, and longer phrases are tried first.
+    """
+    gap_patterns = {"{}": r"([^\s;]{0,200}[^\s;.,:])", "{*}": r"([^;]{1,2000}?)"}
+    patterns = []
+    groups = [("", 0)]  # group 0 is the whole match
     for english, translated in sorted(chinese()["phrases"].items(), key=lambda pair: -len(pair[0])):
-        parts = re.split(r"(\{\*?})", english)
-        gaps = {"{}": r"([^\s;]{0,200}[^\s;.,:])", "{*}": r"([^;]{1,2000}?)"}
-        patterns.append(f"({''.join(gaps.get(part) or re.escape(part) for part in parts)})")
-        groups += [(translated, len(parts) // 2)] * (1 + len(parts) // 2)
+        parts = re.split(r"(\{\*?})", english)  # text and gaps in turn
+        gaps = len(parts) // 2
+        patterns.append(f"({''.join(gap_patterns.get(part) or re.escape(part) for part in parts)})")
+        groups += [(translated, gaps)] * (1 + gaps)
     return re.compile(rf"(?:^|(?<=[.;] ))(?:{'|'.join(patterns)})(?:[.;] |\.?$)"), groups
 
 
@@ -40,7 +46,7 @@ def reword(language: str, text: str) -> str:
     pattern, groups = _phrases()
 
     def translated(match: re.Match[str]) -> str:
-        first = match.lastindex or 0
+        first = match.lastindex or 0  # the phrase's own group, which closes after those of its gaps
         phrase, gaps = groups[first]
         end = {";": "\N{FULLWIDTH SEMICOLON}", ".": "。"}.get(match[0].rstrip()[-1], "")
         return phrase.format(*match.groups()[first : first + gaps]) + end

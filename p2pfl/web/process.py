@@ -25,7 +25,10 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import exclusive
 from p2pfl.web.access import ADDRESS, Access
 
-LONGEST_PAUSE, READ_SECONDS = 30.0, 30
+LONGEST_PAUSE = 30.0
+"""The longest time before the page is started again, in seconds."""
+READ_SECONDS = 30
+"""How long an idle connection stays open."""
 
 
 def verify_installed() -> None:
@@ -41,7 +44,8 @@ async def keep_page(port: int | None, tell: Callable[[str], None], home: Home, s
     Raises:
         InvalidConfig: the port cannot be used.
     """
-    access, pause = Access(home.path), 0.5
+    access = Access(home.path)
+    pause = 0.5
     with _listen(port, access.port) as listener:
         if access.begin(listener.getsockname()[1]):
             tell("the page's links and sessions from before this start have ended; each browser needs a new link")

@@ -61,26 +61,34 @@ def change_line(change: Change) -> str:
     by = f"proposed by {', '.join(change.proposers)}"
     if not change.proposers:
         by = f"proposer unknown (release 0.1); it came from {change.record.source or 'another member'}"
-    refusals = [
-        f"{one.member}: {one.reason or 'no reason given'}" for one in change.record.stances if one.verb == "refuse"
-    ]
     state = f"waits for {', '.join(change.waits_for)}" if change.state == "open" else change.state
-    return f"{change.id[:SHORT_ID]}: version {change.charter.version}, {by}; {state}" + "".join(
-        f"; refused by {each}" for each in refusals
-    )
+    line = f"{change.id[:SHORT_ID]}: version {change.charter.version}, {by}; {state}"
+    for response in change.record.stances:
+        if response.verb == "refuse":
+            line += f"; refused by {response.member}: {response.reason or 'no reason given'}"
+    return line
 
 
 def describe_change(present: BaseCharter, change: Change | BaseCharter) -> Iterator[str]:
     """Yield lines: who proposed a draft, all that differs from the charter in force, and what gets weaker."""
-    draft = change.charter if isinstance(change, Change) else change
-    yield f"change    {change_line(change) if isinstance(change, Change) else f'version {draft.version}, from a file'}"
+    if isinstance(change, Change):
+        draft = change.charter
+        yield f"change    {change_line(change)}"
+    else:
+        draft = change
+        yield f"change    version {draft.version}, from a file"
     lines = [*_members(present, draft)]
     settings = [each for each in compare(present, draft).terms if _is_setting(each)]
     lines += CharterDiff(("", ""), tuple(settings), ()).lines()
     if isinstance(draft, Charter) and draft.rounds and draft.rounds == getattr(present, "rounds", None):
         lines.append(f"training.rounds: {draft.rounds} more, whatever was trained so far")  # no difference as a number
     yield from (f"differs   {line}" for line in lines or ["nothing but the version"])
-    weaker = [WEAKER[one.key][1] for one in settings if one.key in WEAKER and WEAKER[one.key][0](one.first, one.second)]
+    weaker = []
+    for setting in settings:
+        if setting.key in WEAKER:
+            is_weaker, consequence = WEAKER[setting.key]
+            if is_weaker(setting.first, setting.second):
+                weaker.append(consequence)
     count = len({*draft.names(), *draft.awaited()})
     if count < len(present.members):
         weaker.append(f"{count} members instead of {len(present.members)}: a sum hides each of them less")

@@ -115,7 +115,7 @@ def _describe_algorithm(charter: Charter) -> Iterator[str]:
     if algorithm is None:
         return
     options = ", ".join(f"{name} {_option_text(value)}" for name, value in algorithm.options().items())
-    yield f"          {algorithm.name}{f': {options}' if options else ''}"
+    yield f"          {algorithm.name}: {options}" if options else f"          {algorithm.name}"
     if algorithm.vectors > 1:
         yield f"          each round averages {algorithm.vectors} vectors of the model's size"
     if algorithm.plain:
@@ -149,7 +149,8 @@ def _describe_table(table: TableTerms) -> Iterator[str]:
         yield f"column    {name}: {holds}{_reading(column)}{'; may be empty' if column.missing == 'zero' else ''}"
     agreed = "the charter" if table.scaling == "charter" else "round 0, which averages the members' statistics"
     layers = ", ".join(map(str, table.hidden))
-    yield f"scaling   from {agreed}; {f'hidden layers of {layers}' if layers else 'a linear model'}"
+    shape = f"hidden layers of {layers}" if layers else "a linear model"
+    yield f"scaling   from {agreed}; {shape}"
 
 
 def _facts(charter: Charter) -> str:
@@ -218,7 +219,8 @@ def describe_sums(charter: Charter) -> Iterator[str]:
         fit = [1 + degree for _, degree in graph.degree if tolerates(1 + degree, charter.averaging.colluders)]
         if not fit:
             return
-        smallest, largest, kind = min(fit), max(fit), "star"
+        smallest, largest = min(fit), max(fit)
+        kind = "star"
     for size in range(smallest, largest + 1):
         if size in (smallest, largest):
             yield f"{kind} of {size}: {_lose(size)}; {_private(size)}"
@@ -238,11 +240,12 @@ def describe_defense(charter: Charter) -> Iterator[str]:
             yield "an attacker can spoil the model within the norm bound; see training.clip_norm and averaging.defense"
         return
     if averaging.defense == "norm-check":
-        norm, told = charter.training.clip_norm, told_by_lengths(charter)
+        norm = charter.training.clip_norm
+        told = told_by_lengths(charter)
         yield (
             f"norm check: an attacker moves an average by about {2 * SLACK * norm / members:.3g} at most, and an "
-            "honest "
-            f"member by {norm / members:.3g}; whoever hides a longer update is found within {members} lost rounds"
+            f"honest member by {norm / members:.3g}; whoever hides a longer update is found within {members} lost "
+            "rounds"
         )
         yield (
             f"members see {PROJECTIONS * members} random sums of each update; what is the same in all rounds can "
@@ -253,8 +256,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
     received = (groups - 1) * 4 * charter.model.parameters
     yield (
         f"median over {groups} groups: attackers in up to {tolerated(groups)} of them cannot lead it away from the "
-        "others' "
-        f"averages; it needs {enough(groups)} groups"
+        f"others' averages; it needs {enough(groups)} groups"
     )
     yield (
         "each group announces to all members, in each round: its average, who is in it, and their total weight, mean "

@@ -36,11 +36,10 @@ def terms_lines(job: JobHandle) -> list[str]:
 def heading(view: JobView) -> list[str]:
     """Return what names a job. The proposer's words are in quotes, so they cannot pass for one of the six lines."""
     lines = [f"job {view.id[:SHORT]}: {view.kind}, proposed by {view.proposer} on {time_text(view.proposed_at)}"]
-    lines.append(
-        f"{view.proposer} calls it {in_quotes(view.title)}"
-        + (f", and notes: {in_quotes(view.note)}" if view.note else "")
-    )
-    return lines
+    words = f"{view.proposer} calls it {in_quotes(view.title)}"
+    if view.note:
+        words += f", and notes: {in_quotes(view.note)}"
+    return [*lines, words]
 
 
 def in_quotes(text: str) -> str:
@@ -50,7 +49,8 @@ def in_quotes(text: str) -> str:
 
 def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     """Return a line for each job, and what to do next."""
-    views, folder = consortium.views(), quoted(consortium.file.home.path)
+    views = consortium.views()
+    folder = quoted(consortium.file.home.path)
     shown = views if every else views[: sum(view.state.is_open for view in views) + ENDED_SHOWN]
     rows = [("JOB", "KIND", "STATE", "BY", "TITLE", "")]
     for view in shown:
@@ -76,7 +76,8 @@ def _status(view: JobView) -> str:
 
 def _about_the_peer(consortium: Consortium) -> list[str]:
     peer, file = consortium.peer, consortium.file
-    folder, lines = quoted(file.home.path), []
+    folder = quoted(file.home.path)
+    lines = []
     if file.is_restored:
         lines.append(f"this folder seems restored, so it signs and runs no job; see p2pfl ledger {folder} --confirm")
     if not peer.is_serving:
@@ -90,13 +91,15 @@ def _about_the_peer(consortium: Consortium) -> list[str]:
 
 def describe_job(job: JobHandle) -> list[str]:
     """Return all about one job: what it does, each member's answer, and its result."""
-    view, folder = job.view(), quoted(job.consortium.file.home.path)
+    view = job.view()
+    folder = quoted(job.consortium.file.home.path)
     lines = heading(view)
     try:
         lines += terms_lines(job)
     except P2pflError as error:
         lines.append(f"what it does cannot be shown: {error}")
-    lines.append(f"state: {view.state}" + (f"; {status}" if (status := view.status()) else ""))
+    status = view.status()
+    lines.append(f"state: {view.state}; {status}" if status else f"state: {view.state}")
     width = max(map(len, view.invited))
     lines += [f"  {name:{width}}  {_answer(view, name)}" for name in view.invited]
     if silent := view.silent(job.consortium.name):
@@ -108,7 +111,8 @@ def describe_job(job: JobHandle) -> list[str]:
         lines.append(f"problem here: {view.problem}")
     if view.result is not None:
         lines += [f"result: {view.result}", *job.implementation.describe(job.finished())]
-    lines += _about_the_peer(job.consortium) if view.state.is_open else []
+    if view.state.is_open:
+        lines += _about_the_peer(job.consortium)
     if view.check_failed:
         lines.append(
             f"next: mend that and run p2pfl approve {folder} {view.id[:SHORT]}; the others see only that you have not "

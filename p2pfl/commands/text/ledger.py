@@ -13,7 +13,8 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 
 def entry_lines(file: LedgerFile, entries: Sequence[Entry]) -> list[str]:
     """Return a line for each entry, in the order in which this member got them. Times are their authors' claims."""
-    width, charter = max((len(entry.author) for entry in entries), default=0), file.charter
+    width = max((len(entry.author) for entry in entries), default=0)
+    charter = file.charter
     lines = [
         f"{time_text(entry.body.at)}  job {entry.job[:8]}  {entry.author:{width}}  {_said(entry.body.content)}"
         for entry in entries
@@ -27,9 +28,8 @@ def _said(content: Content) -> str:
         case Propose():
             return f"proposes {content.kind} to {', '.join(content.invited)}: {in_quotes(content.title)}"
         case Approve():
-            return f"approves with the data set {content.dataset}" + (
-                f", by policy {content.policy}" if content.policy else ""
-            )
+            by_policy = f", by policy {content.policy}" if content.policy else ""
+            return f"approves with the data set {content.dataset}{by_policy}"
         case Refuse() | Withdraw():
             verb = "refuses" if isinstance(content, Refuse) else "withdraws it"
             return f"{verb}: {in_quotes(content.reason)}" if content.reason else verb
@@ -49,13 +49,13 @@ def audit_lines(audit: Audit) -> list[str]:
     lines += [f"version {number}: {', '.join(names)}" for number, names in audit.members.items()]
     if audit.job is None or audit.summary is None:
         states = ", ".join(f"{count} {state}" for state, count in sorted(audit.jobs.items()))
-        lines.append(
-            f"{audit.entries} entries about {counted(sum(audit.jobs.values()), 'job')}" + (states and f": {states}")
-        )
+        counts = f"{audit.entries} entries about {counted(sum(audit.jobs.values()), 'job')}"
+        lines.append(f"{counts}: {states}" if states else counts)
     else:
         lines += [f"job {audit.job['id'][:8]}: {audit.job['kind']}: {in_quotes(audit.job['title'])}"]
         lines += summary_lines(audit.summary)
-        lines += [] if audit.judgment is None else verdict_lines(audit.judgment)
+        if audit.judgment is not None:
+            lines += verdict_lines(audit.judgment)
         lines.append(f"approved and signed by {', '.join(f'{name} ({how})' for name, how in audit.approvals.items())}")
         lines.append(f"the result {audit.job['result'][:12]} is named by {', '.join(audit.named_by)}")
         lines += [f"{name}: {text}" for name, text in audit.files.items()]

@@ -207,8 +207,10 @@ _STYLES: Mapping[State, str] = {
     State.DONE: "green",
     State.FAILED: "bold red",
 }
-GROUP_LOSS, APART = "group\nloss", "apart"
-"""Columns: the mean loss of all who were in the last sum; the distance from this peer's contribution to the average."""
+GROUP_LOSS = "group\nloss"
+"""The column with the mean loss of all who were in the last sum."""
+APART = "apart"
+"""The column with the distance from this peer's contribution to the average."""
 
 
 def header_line(title: str, elapsed: float, *, masked: bool = False) -> Text:
@@ -375,8 +377,10 @@ class LiveView:
             for entry in entries:
                 before = self._views[name]
                 self._views[name] = fold(before, entry)
-                remarks += [(name, line)] if (line := remark(before, entry)) else []
-                changes += [(name, line)] if (line := change(before, entry)) else []
+                if line := remark(before, entry):
+                    remarks.append((name, line))
+                if line := change(before, entry):
+                    changes.append((name, line))
         lines = together(remarks, len(self._views))
         if self._live is None:
             for line in [*self._progress(), *together(changes, len(self._views)), *lines]:
@@ -404,10 +408,8 @@ class LiveView:
         rows = max(1, self._console.height - _FRAME_LINES - REMARKS_SHOWN)
         table = peers_table(views, self._rounds, time.time(), rows)
         footer = [Text(line, style="yellow", no_wrap=True, overflow="ellipsis") for line in self._remarks]
-        live.update(
-            Group(header, table, *([legend(views)] if rows >= len(views) + _LEGEND_LINES else []), *footer),
-            refresh=True,
-        )
+        explained = [legend(views)] if rows >= len(views) + _LEGEND_LINES else []
+        live.update(Group(header, table, *explained, *footer), refresh=True)
 
     def _progress(self) -> list[str]:
         """Return a line of progress whenever half of the peers have completed another tenth of the rounds."""

@@ -23,7 +23,9 @@ def describe_noise(charter: Charter) -> Iterator[str]:
 
 
 def _describe_members(charter: Charter) -> Iterator[str]:
-    noise, budget, agreed = noise_of(charter), charter.budget, charter.training.rounds
+    noise = noise_of(charter)
+    budget = charter.budget
+    agreed = charter.training.rounds
     if noise is None or budget is None:
         return
     colluders, min_members = charter.averaging.colluders, min_survivors(charter)
@@ -74,15 +76,17 @@ def _enough(budget: Budget, rounds: int) -> str:
 
 def _price(charter: Charter) -> Iterator[str]:
     """Yield a line for the smallest and the largest group: how much of the average is noise."""
-    noise, size, sizes = noise_of(charter), charter.model.parameters, _sizes(charter)
+    noise = noise_of(charter)
+    size = charter.model.parameters
+    sizes = _sizes(charter)
     if noise is None or sizes is None:
         return
     for members in dict.fromkeys(sizes):
-        each = noise.deviation / math.sqrt(members)
-        ratio = noise.clip / (each * math.sqrt(size))
+        deviation = noise.deviation / math.sqrt(members)
+        ratio = noise.clip / (deviation * math.sqrt(size))
         yield (
-            f"accuracy  an average of {members} members has noise of {each:.3g} in each parameter, with a norm of "
-            f"{each * math.sqrt(size):.3g}; the norm of an update is at most {noise.clip:g}, {ratio:.2g} times that"
+            f"accuracy  an average of {members} members has noise of {deviation:.3g} in each parameter, with a norm of "
+            f"{deviation * math.sqrt(size):.3g}; the norm of an update is at most {noise.clip:g}, {ratio:.2g} times that"
         )
 
 
@@ -129,7 +133,8 @@ def privacy_values(charter: BaseCharter, spent: Spendings | None) -> dict[str, A
     about = {"federation": charter.name, "version": charter.version, "hash": charter.hash().hex()}
     if not isinstance(charter, Charter):
         return about | {"agreed": 0, "rounds": 0, "members": None, "examples": None, "spent": None}
-    noise, budget, examples = noise_of(charter), charter.budget, charter.example_budget
+    noise = noise_of(charter)
+    budget, examples = charter.budget, charter.example_budget
     terms = None if charter.privacy is None else charter.privacy.examples
     of_members = of_examples = None
     if noise is not None and budget is not None:

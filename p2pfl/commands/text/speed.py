@@ -97,9 +97,11 @@ def _run(operation: Callable[[], object], clock: Callable[[], float]) -> float:
 
 def _suite_rows(chosen: CipherSuite, clock: Callable[[], float]) -> list[SuiteRow]:
     terms, name = chosen.terms, chosen.name
-    agreement, openssl = terms.agreement, OpenSsl()
+    agreement = terms.agreement
+    openssl = OpenSsl()
     private, public = _KEYS[0], agreement.public_key(_KEYS[1])
-    is_sm, is_sm2 = terms.cipher is Cipher.SM4, terms.agreement_name == "SM2"
+    is_sm = terms.cipher is Cipher.SM4
+    is_sm2 = terms.agreement_name == "SM2"
     library, version = ("fastecdsa", metadata.version("fastecdsa")) if is_sm2 else (openssl.name, openssl.version)
     agreeing = seconds_per_call(lambda: agreement.shared_secret(private, public), clock) * 1e6
     piece = bytes(_PIECE_BYTES)
@@ -111,7 +113,8 @@ def _suite_rows(chosen: CipherSuite, clock: Callable[[], float]) -> list[SuiteRo
         _cipher_row(chosen, "masks", "CTR", chosen.keystream_provider, chosen.keystream_providers, clock),
     ]
     if terms.sm2_signatures:
-        key, gmssl = Sm2SigningKey(private), metadata.version("gmssl-pyx")
+        key = Sm2SigningKey(private)
+        gmssl = metadata.version("gmssl-pyx")
         signing = seconds_per_call(lambda: key.sign("p2pfl/speed/1", b""), clock) * 1e6
         rows.append(SuiteRow(name, "statements", "SM2", "gmssl-pyx", gmssl, None, signing, is_sm=True))
     return rows
@@ -140,7 +143,8 @@ def _cipher_row(
 
 def _sealing(provider: Provider, cipher: Cipher) -> Callable[[], object]:
     # A fixed key and nonce are safe here: only zeros are encrypted, and the result is discarded.
-    aead, out = provider.aead(cipher, bytes(cipher.key_bytes)), memoryview(bytearray(_PIECE_BYTES + TAG_BYTES))
+    aead = provider.aead(cipher, bytes(cipher.key_bytes))
+    out = memoryview(bytearray(_PIECE_BYTES + TAG_BYTES))
     return partial(aead.seal_into, bytes(NONCE_BYTES), bytes(_PIECE_BYTES), b"", out)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from p2pfl.commands.common import PHASES
 from p2pfl.commands.text.change import change_line
 from p2pfl.core.text import counted, elapsed_text, printable, size_text
-from p2pfl.node.disk.spending import Spending, Spendings
+from p2pfl.node.disk.spending import Spendings
 from p2pfl.node.monitoring.status import Status
 from p2pfl.node.monitoring.status_file import LastRound, Progress
 
@@ -25,19 +25,19 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
         now: seconds since 1970.
     """
     peer, charter = status.peer, status.charter
-    stands = "not running"
+    activity = "not running"
     if status.running:
-        stands = "running"
+        activity = "running"
     elif status.finished:
-        stands = "finished"
-    yield f"member    {status.member} in {status.folder}: {stands}"
+        activity = "finished"
+    yield f"member    {status.member} in {status.folder}: {activity}"
     yield from _describe_charters(status)
-    for standing in dict.fromkeys(sorted(status.members.values())):
-        names = [name for name, seems in status.members.items() if seems == standing]
-        yield f"members   {standing}: {', '.join(names)}{'' if status.running else ' (this peer is not running)'}"
-    for name, lie in {} if peer is None else peer.excluded.items():
-        yield f"excluded  {name}: {printable(lie)}, which its own signatures prove"
+    for presence in dict.fromkeys(sorted(status.members.values())):
+        names = [name for name, seems in status.members.items() if seems == presence]
+        yield f"members   {presence}: {', '.join(names)}{'' if status.running else ' (this peer is not running)'}"
     if peer is not None:
+        for name, lie in peer.excluded.items():
+            yield f"excluded  {name}: {printable(lie)}, which its own signatures prove"
         yield from _describe_peer(status, peer, now)
     if status.first_round:
         yield f"trace     starts at round {status.first_round}; logging.trace_bytes limits its size, and p2pfl report"
@@ -49,11 +49,8 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
             yield f"data of   {printable(', '.join(status.model.contributors))}, as far as this peer saw"
     elif charter is None or charter.has_task:
         yield "model     none yet; the peer writes it when it stops"
-    for what, spent in () if status.privacy is None else _budgets(status.privacy):
-        left = counted(spent.rounds_left, "round")
-        yield f"privacy   epsilon {spent.epsilon:.4g} of {spent.budget:g} spent for {what}; {left} left"
-        if spent.total != spent.epsilon:
-            yield f"          epsilon {spent.total:.4g} together with the earlier versions of the charter"
+    if status.privacy is not None:
+        yield from _describe_budgets(status.privacy)
     yield f"disk      {size_text(status.disk.free_bytes)} free, {size_text(status.disk.run_bytes)} used by this run"
 
 
@@ -75,16 +72,21 @@ def _describe_charters(status: Status) -> Iterator[str]:
             yield f"checks    {PROTECTIONS[charter.protection]}"
     for change in status.changes:
         is_void = change.state == "in force" and status.member not in change.signed & {*change.record.kept}
-        yield f"change    {change_line(change)}{f', without the key of {status.member}' if is_void else ''}"
+        without_key = f", without the key of {status.member}" if is_void else ""
+        yield f"change    {change_line(change)}{without_key}"
     if status.following is not None:
         coming = status.following
         yield f"next      {coming.federation}, version {coming.version}: {'; '.join(coming.faults) or 'in force'}"
 
 
-def _budgets(privacy: Spendings) -> Iterator[tuple[str, Spending]]:
+def _describe_budgets(privacy: Spendings) -> Iterator[str]:
     for what, spent in (("all data of this member", privacy.member), ("one example", privacy.example)):
-        if spent is not None:
-            yield what, spent
+        if spent is None:
+            continue
+        left = counted(spent.rounds_left, "round")
+        yield f"privacy   epsilon {spent.epsilon:.4g} of {spent.budget:g} spent for {what}; {left} left"
+        if spent.total != spent.epsilon:
+            yield f"          epsilon {spent.total:.4g} together with the earlier versions of the charter"
 
 
 def _describe_peer(status: Status, peer: Progress, now: float) -> Iterator[str]:
