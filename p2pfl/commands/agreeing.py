@@ -96,7 +96,7 @@ def propose(
             say(f"your earlier draft {change.id[:SHORT_ID]} is withdrawn: each member has one open draft")
     if any_rounds and left == 0:
         say("the training has ended, so this version trains no further round; p2pfl change --rounds asks for more")
-    return begun.desk
+    return begun.store
 
 
 def close_change(
@@ -119,7 +119,7 @@ def close_change(
         raise InvalidConfig(f"{short}: was proposed by {', '.join(change.proposers)}; you can refuse it")
     drafts.say(change, home.identity(), verb if name in change.proposers else "refuse", reason)
     home = open_home(home.path / home.file)
-    if home.path / home.config.next == change.desk.path:
+    if home.path / home.config.next == change.store.path:
         change_settings(home, {"next": None})
     say(f"{short}: version {change.charter.version} is {'withdrawn' if verb == 'withdraw' else 'refused'}")
     if name in change.signed:
@@ -151,16 +151,16 @@ def visit_members(home: "Home") -> list[str]:
     return reached
 
 
-def join_draft(home: "Home", desk: "DraftStore") -> bool:
+def join_draft(home: "Home", store: "DraftStore") -> bool:
     """Add this member to its copy of a draft; return whether it was not there."""
     from p2pfl.node.charter.membership import join_charter
     from p2pfl.node.disk.charter_file import save_charter
 
-    with desk.changing():
-        draft = desk.read()
+    with store.changing():
+        draft = store.read()
         joined = join_charter(draft, home.member(draft))
         if joined != draft:
-            save_charter(desk.path, joined)
+            save_charter(store.path, joined)
     return home.config.name in draft.awaited() or draft.member(home.config.name) is None
 
 
@@ -169,11 +169,11 @@ def change_at(home: "Home", path: Path) -> "Change | None":
     from p2pfl.node.charter.drafts import Drafts
 
     changes = Drafts(home).all() if home.charter_path.exists() else []
-    return next((change for change in changes if change.desk.path.samefile(path)), None)
+    return next((change for change in changes if change.store.path.samefile(path)), None)
 
 
 def meet(
-    home: "Home", desk: "DraftStore", awaited: "Callable[[BaseCharter], Sequence[str]]", wait: float
+    home: "Home", store: "DraftStore", awaited: "Callable[[BaseCharter], Sequence[str]]", wait: float
 ) -> "BaseCharter":
     """Pass the draft on until nobody is missing; end the command if it is closed, or after `wait` seconds.
 
@@ -190,13 +190,13 @@ def meet(
         say(f"{line} (until {until}; you can interrupt this and run it again)")
 
     def awaited_if_open(draft: "BaseCharter") -> Sequence[str]:
-        change = change_at(home, desk.path)
+        change = change_at(home, store.path)
         if change is not None and change.state not in ("open", "in force"):
             raise InvalidConfig(f"{change_line(change)}; p2pfl status {quoted(home.path)} lists the open drafts")
         return awaited(draft)
 
     with unwrapped():
-        draft: BaseCharter = trio.run(attend, home, desk, awaited_if_open, wait, tell)
+        draft: BaseCharter = trio.run(attend, home, store, awaited_if_open, wait, tell)
     if missing := awaited(draft):
         say(f"still missing: {', '.join(missing)}")
         say("next: run this command again, at a time when they are online too")
@@ -204,7 +204,7 @@ def meet(
     return draft
 
 
-def agree(home: "Home", desk: "DraftStore", code: str | None, wait: float) -> None:
+def agree(home: "Home", store: "DraftStore", code: str | None, wait: float) -> None:
     """Wait until all have joined. Then go on to the signatures, if the draft changes a charter in force.
 
     Nobody who signs a first charter should do so in passing: it has a command of its own.
@@ -212,9 +212,9 @@ def agree(home: "Home", desk: "DraftStore", code: str | None, wait: float) -> No
     from p2pfl.crypto.charter import is_code
     from p2pfl.node.charter.draft_exchange import awaits_joins
 
-    draft = meet(home, desk, awaits_joins, wait)
+    draft = meet(home, store, awaits_joins, wait)
     if draft.continues is not None:
-        compare_and_sign(home, desk, code, wait)
+        compare_and_sign(home, store, code, wait)
         return
     _say_code(draft)
     if code is not None:
@@ -239,7 +239,7 @@ def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
     return list(describe_change(present, change if change and change.charter.hash() == draft.hash() else draft))
 
 
-def compare_and_sign(home: "Home", desk: "DraftStore", code: str | None, wait: float) -> None:
+def compare_and_sign(home: "Home", store: "DraftStore", code: str | None, wait: float) -> None:
     """Show the draft, have the member compare the code, sign, and wait for the others' signatures."""
     from p2pfl.commands.text.charter import describe_charter
     from p2pfl.crypto.charter import comparison_code, is_code, member_faults
@@ -247,10 +247,10 @@ def compare_and_sign(home: "Home", desk: "DraftStore", code: str | None, wait: f
     from p2pfl.node.charter.drafts import Drafts
     from p2pfl.node.charter.signing import sign_draft, verify_terms
 
-    draft = desk.read()
+    draft = store.read()
     must_sign = home.config.name in member_faults(draft)
     if must_sign:
-        for line in (*describe_charter(draft), *differences(home, desk.path, draft)):
+        for line in (*describe_charter(draft), *differences(home, store.path, draft)):
             say(line)
         _say_code(draft)
         if code is None:
@@ -258,30 +258,30 @@ def compare_and_sign(home: "Home", desk: "DraftStore", code: str | None, wait: f
     if code is not None and not is_code(code, draft):
         raise InvalidConfig(NOT_SIGNED)
     if must_sign:
-        if desk.lacking() and desk.invitation is not None:
+        if store.lacking() and store.invitation is not None:
             lacks = ["the trained model, which a member sends once it has signed"]
-            meet(home, desk, lambda _: lacks if desk.lacking() else [], wait)
-        verify_terms(desk.path, draft)  # takes seconds, in which others must be able to change the draft
-        with desk.changing():
-            if (current := desk.read()).hash() != draft.hash():
+            meet(home, store, lambda _: lacks if store.lacking() else [], wait)
+        verify_terms(store.path, draft)  # takes seconds, in which others must be able to change the draft
+        with store.changing():
+            if (current := store.read()).hash() != draft.hash():
                 raise InvalidConfig(f"not signed: the draft has changed meanwhile; run p2pfl sign {quoted(home.path)}")
-            sign_draft(home, desk.path, current)
-        if (change := change_at(home, desk.path)) is not None:
+            sign_draft(home, store.path, current)
+        if (change := change_at(home, store.path)) is not None:
             Drafts(home).choose(change)
         say(f"{home.config.name} has signed")
-    draft = meet(home, desk, awaits_signatures, wait)
+    draft = meet(home, store, awaits_signatures, wait)
     say(f"all {len(draft.members)} members have signed: the charter is in force")
-    _say_next(home, desk, draft)
+    _say_next(home, store, draft)
 
 
-def _say_next(home: "Home", desk: "DraftStore", draft: "BaseCharter") -> None:
+def _say_next(home: "Home", store: "DraftStore", draft: "BaseCharter") -> None:
     from p2pfl.core.charter import Charter
     from p2pfl.node.disk.port_lock import has_peer
 
     folder = quoted(home.path)
     start = f"p2pfl peer --config {folder}" if isinstance(draft, Charter) else f"p2pfl serve {folder}"
     if has_peer(home):
-        if desk.path.resolve() == home.charter_path.resolve():
+        if store.path.resolve() == home.charter_path.resolve():
             say("next: nothing to do: the peer runs")
         elif draft.continues is None:
             say(f"next: {start}, once the running peer has ended")

@@ -116,7 +116,9 @@ def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "Draf
     from p2pfl.node.charter.drafts import Drafts
 
     drafts = Drafts(home)
-    own = next((change for change in drafts.open() if drafts.name in change.proposers and change.desk.invitation), None)
+    own = next(
+        (change for change in drafts.open() if drafts.name in change.proposers and change.store.invitation), None
+    )
     if drafts.name in options.members:
         raise InvalidConfig(f"--member {drafts.name}: is this member; another one must invite it with a new key")
     invited = options.members or (sorted(own.members - {*own.record.kept}) if own else ())
@@ -130,10 +132,10 @@ def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "Draf
     for name in sorted({*invited} & {*drafts.present.names()}):
         say(f"{name} is a member already: it has to join again, and its present key is void then")
     if own and not (options.members or options.changes or free):
-        store = own.desk
+        store = own.store
     else:
         store = propose(home, options.changes, invite=invited)
-    if own is not None and store.invitation is None and (earlier := own.desk.invitation) is not None:
+    if own is not None and store.invitation is None and (earlier := own.store.invitation) is not None:
         store.keep(earlier)
     return store
 

@@ -102,14 +102,14 @@ def join(
         if not is_signed(target / received.name):
             shutil.rmtree(target, ignore_errors=True)
             shutil.copytree(made, target)
-    desk = DraftStore(target / "charter.toml", name)
-    desk.keep(invited)
-    if join_draft(home, desk):
-        _offer(invited, desk, wait)
-    remember_charter(home, desk.path)
+    store = DraftStore(target / "charter.toml", name)
+    store.keep(invited)
+    if join_draft(home, store):
+        _offer(invited, store, wait)
+    remember_charter(home, store.path)
     say(f"{home.config.name} has joined {draft.name}; its key and its settings are in {home.path}")
     say(f"back up {home.identity_path}: whoever has it can act as this member")
-    agree(home, desk, code, wait)
+    agree(home, store, code, wait)
 
 
 @joining_app.command(epilog="Next, when all have signed: p2pfl doctor, and p2pfl serve.")
@@ -133,21 +133,21 @@ def sign(
 
     home = under_present_charter(open_home(folder))
     verify_key(home)
-    desk = pending(home)
-    if is_in_force(home) and (desk is None or draft or not desk.path.exists() or change_at(home, desk.path)):
-        desk = _chosen(home, code, draft)
+    store = pending(home)
+    if is_in_force(home) and (store is None or draft or not store.path.exists() or change_at(home, store.path)):
+        store = _chosen(home, code, draft)
     elif draft:
         raise InvalidConfig(f"--draft {draft}: there is only one charter to sign here; leave it out")
-    desk = desk or DraftStore(home.charter_path, home.config.name)
-    known = desk.read()
+    store = store or DraftStore(home.charter_path, home.config.name)
+    known = store.read()
     if known.continues is None and not known.signatures and not known.awaited():
         with unwrapped():  # the member who invites may have freed a name
-            trio.run(Meeting(home, home.identity(), desk, awaits_joins, say).refresh)
-    if home.config.name in desk.read().awaited():
-        join_draft(home, desk)
-    if desk.read().awaited():
-        meet(home, desk, awaits_joins, wait)
-    compare_and_sign(home, desk, code, wait)
+            trio.run(Meeting(home, home.identity(), store, awaits_joins, say).refresh)
+    if home.config.name in store.read().awaited():
+        join_draft(home, store)
+    if store.read().awaited():
+        meet(home, store, awaits_joins, wait)
+    compare_and_sign(home, store, code, wait)
 
 
 @joining_app.command(epilog="Next: every other member runs p2pfl sign.")
@@ -203,17 +203,17 @@ def change(
     moved = replace(home, config=with_multiaddresses(home.config.model_copy(update=addresses), "--announce"))
     # Without new terms, the command goes on with this member's open draft, if that can still take the addresses.
     if own and not has_terms and (not addresses or (name in own.members and not is_too_late_to_move(moved, own))):
-        desk = own.desk
+        store = own.store
     else:
-        desk = propose(moved, changes or (), rounds, without=gone)
+        store = propose(moved, changes or (), rounds, without=gone)
     home = change_settings(home, addresses) if addresses else home
-    if name not in desk.read().names():
-        for line in differences(home, desk.path, desk.read()):
+    if name not in store.read().names():
+        for line in differences(home, store.path, store.read()):
             say(line)
-        say(f"{name} has left {meet(home, desk, awaits_signatures, wait).name}")
+        say(f"{name} has left {meet(home, store, awaits_signatures, wait).name}")
         return
-    join_draft(home, desk)
-    agree(home, desk, code, wait)
+    join_draft(home, store)
+    agree(home, store, code, wait)
 
 
 @joining_app.command(epilog="Next: p2pfl evaluate, p2pfl predict and p2pfl export, with this member's folder.")
@@ -279,9 +279,9 @@ def _close(home: "Home", own: "Change | None", refuse: str | None, reason: str, 
     if refuse is not None:
         close_change(home, _named(_open_changes(home), refuse, "--refuse"), "refuse", reason, wait)
         return
-    desk = pending(home)  # release 0.1 did not note who proposed a draft
-    if own is None and desk is not None and desk.path.exists():
-        own = change_at(home, desk.path)
+    store = pending(home)  # release 0.1 did not note who proposed a draft
+    if own is None and store is not None and store.path.exists():
+        own = change_at(home, store.path)
     if own is None:
         raise InvalidConfig(f"{home.config.name} has no open change; to decline that of another, use --refuse")
     close_change(home, own, "withdraw", reason, wait)
@@ -324,17 +324,17 @@ def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | N
     name = home.config.name
     changes = _open_changes(home)
     if word is None and (binding := drafts.settle()) is not None and name in binding.members:
-        return binding.desk
+        return binding.store
     for each in changes:
         if name not in each.members:
             say(f"without {name}, so not for it to sign: {change_line(each)}")
     changes = [each for each in changes if name in each.members]
     if word is not None:
-        return _named(changes, word, "--draft").desk
+        return _named(changes, word, "--draft").store
     matching = [each for each in changes if code is not None and is_code(code, each.charter)]
     changes = matching or changes
     if len(changes) == 1:
-        return changes[0].desk
+        return changes[0].store
     if not changes:
         for each in drafts.all():
             say(f"closed    {change_line(each)}")
@@ -394,7 +394,7 @@ def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
     return draft
 
 
-def _offer(invited: "Invitation", desk: "DraftStore", wait: float) -> None:
+def _offer(invited: "Invitation", store: "DraftStore", wait: float) -> None:
     """Ask the member who invites to add this member to the draft."""
     import trio
 
@@ -403,7 +403,7 @@ def _offer(invited: "Invitation", desk: "DraftStore", wait: float) -> None:
     from p2pfl.node.network.transport import DuplexStream
 
     async def offer(stream: DuplexStream) -> bytes:
-        return await exchange(stream, desk)
+        return await exchange(stream, store)
 
     with unwrapped():
         trio.run(ask_inviter, invited, offer, wait, say)

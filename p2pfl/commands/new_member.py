@@ -238,7 +238,7 @@ def verify_table(home: "Home", charter: Path, remedy: str) -> None:
         say(f"- {fault}")
     if checked.faults:
         raise InvalidConfig(
-            f"{quoted(path)}: does not fit the charter: {counted(len(checked.faults), 'problem')}; correct the table, or "
-            f"{remedy}, and run the same command again"
+            f"{quoted(path)}: does not fit the charter: {counted(len(checked.faults), 'problem')}; correct the table, "
+            f"or {remedy}, and run the same command again"
         )
     say(f"{path}: fits the charter: {checked.rows} rows")

@@ -94,20 +94,20 @@ def is_code(heard: str, charter: BaseCharter) -> bool:
 # They are derived from the invitation's secret. So the member who invites can list their peer ids, and no connection of
 # a stranger is ever accepted. There are several, because one key cannot have two connections for the same purpose.
 
-SEATS = 64
+GUEST_KEYS = 64
 """How many new members can ask at the same moment. Each needs some seconds."""
 
 
-def seat(secret: bytes, number: int) -> Identity:
-    """Return key `number` (0 to `SEATS` - 1) of an invitation: HKDF (RFC 5869, SHA-256) of its secret."""
+def guest_key(secret: bytes, number: int) -> Identity:
+    """Return key `number` (0 to `GUEST_KEYS` - 1) of an invitation: HKDF (RFC 5869, SHA-256) of its secret."""
     info = f"p2pfl/seat/1/{number}".encode()
     return Identity(HKDF(hashes.SHA256(), SEED_BYTES, salt=None, info=info).derive(secret))
 
 
 @lru_cache(maxsize=16)
-def seats(secret: bytes) -> frozenset[PeerId]:
+def guest_ids(secret: bytes) -> frozenset[PeerId]:
     """Return the peer ids of all keys of an invitation."""
-    return frozenset(seat(secret, number).peer_id for number in range(SEATS))
+    return frozenset(guest_key(secret, number).peer_id for number in range(GUEST_KEYS))
 
 
 # How members sign a charter, and what keeps a charter from being in force.
@@ -487,19 +487,19 @@ def draft_id(draft: BaseCharter, kept: Collection[str]) -> bytes:
     return hashlib.sha256(canonical(["p2pfl/draft/1", draft.terms() | {"members": sorted(kept)}])).digest()
 
 
-def take_stance(identity: Identity, member: str, draft: bytes, verb: Verb, reason: str = "") -> DraftResponse:
+def sign_response(identity: Identity, member: str, draft: bytes, verb: Verb, reason: str = "") -> DraftResponse:
     """Sign what a member says about the draft with this id."""
     return DraftResponse(member, verb, reason, identity.sign(_DOMAIN, canonical([draft, verb, reason])).hex())
 
 
-def is_signed(stance: DraftResponse, draft: bytes, present: BaseCharter) -> bool:
+def is_signed(response: DraftResponse, draft: bytes, present: BaseCharter) -> bool:
     """Return whether a member of the present charter has signed this about the draft with this id."""
-    member = present.member(stance.member)
+    member = present.member(response.member)
     if member is None:
         return False
-    message = canonical([draft, stance.verb, stance.reason])
+    message = canonical([draft, response.verb, response.reason])
     try:
-        verify_signature(PeerId(member.peer_id), _DOMAIN, message, bytes.fromhex(stance.signature))
+        verify_signature(PeerId(member.peer_id), _DOMAIN, message, bytes.fromhex(response.signature))
     except BadSignature:
         return False
     return True

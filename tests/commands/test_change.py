@@ -37,9 +37,9 @@ def test_a_new_address_is_in_the_draft_that_all_others_sign(
     assert "still missing: bee, cat.example" in capsys.readouterr().out
     home = open_home(ant)
     assert (home.config.announce, home.config.listen) == ((new,), (new,))
-    desk = pending(home)
-    assert desk is not None
-    draft = desk.read()
+    store = pending(home)
+    assert store is not None
+    draft = store.read()
     member = draft.member("ant")
     assert member is not None
     assert member.addresses == (new,)
@@ -96,29 +96,29 @@ def test_only_the_draft_whose_code_was_compared_is_signed(
     folders: Folders, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ant, bee, _ = folders.homes.values()
-    desk = propose(ant, rounds=7)
+    store = propose(ant, rounds=7)
     for home in folders.homes.values():
-        join_draft(home, desk)
+        join_draft(home, store)
 
     def confirm(_: str) -> bool:
-        join_draft(change_settings(bee, {"announce": [NEW.format(*free_ports(1))]}), desk)
+        join_draft(change_settings(bee, {"announce": [NEW.format(*free_ports(1))]}), store)
         return True
 
     monkeypatch.setattr("typer.confirm", confirm)
     run("sign", ant.path, "--wait", "0", code=2)
     assert "the draft has changed meanwhile" in capsys.readouterr().err
-    assert not desk.read().signatures
+    assert not store.read().signatures
 
 
 @pytest.mark.parametrize("words", ["sign", "change --announce 127.0.0.1:4999", "charter sign"])
 def test_whatever_signs_shows_first_what_differs_and_gets_weaker(tmp_path, capsys, monkeypatch, words) -> None:
     *_, own, liar = homes = found(tmp_path, 4, "quadratics")
     weaker = Drafts(liar).present.averaging.model_dump() | {"masks": "off", "protection": None, "colluders": 0}
-    desk = propose(liar, 60, terms={"averaging": weaker})
+    store = propose(liar, 60, terms={"averaging": weaker})
     for home in homes:
-        join_draft(home, desk)
+        join_draft(home, store)
     record = Drafts(liar).open()[0].record
-    kept = Drafts(own).take(desk.read(), liar.identity().peer_id, record.kept, record.stances).desk
+    kept = Drafts(own).take(store.read(), liar.identity().peer_id, record.kept, record.stances).store
     monkeypatch.setattr("typer.confirm", lambda _: True)
     with peers_turn(own, print), suppress(SystemExit):
         where = [kept.path, "--config", own.path] if words == "charter sign" else [own.path, "--wait", "0"]

@@ -32,7 +32,7 @@ def addresses() -> tuple[str, ...]:
 
 
 @pytest.fixture
-def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DraftStore:
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DraftStore:
     """Return the draft to which ant has invited. Those who join get it without a network."""
     monkeypatch.chdir(tmp_path)
     write_credits(tmp_path / "made", 4, 0.5, 0).banks[0].rename("credits.csv")
@@ -48,36 +48,36 @@ def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DraftStore:
     return made
 
 
-def test_inviting_again_changes_the_draft_only_if_the_options_differ(desk: DraftStore) -> None:
-    join_draft(create_home(Path("bee"), PeerConfig(name="bee", announce=addresses()[-1:]))[0], desk)
-    draft, invitation = desk.read(), desk.invitation
+def test_inviting_again_changes_the_draft_only_if_the_options_differ(store: DraftStore) -> None:
+    join_draft(create_home(Path("bee"), PeerConfig(name="bee", announce=addresses()[-1:]))[0], store)
+    draft, invitation = store.read(), store.invitation
     run(*INVITE, code=1)
-    assert desk.read() == draft
+    assert store.read() == draft
     run(*INVITE, "--member", "dog", *WIDER, code=1)
-    draft = desk.read()
+    draft = store.read()
     assert draft.awaited() == ("bee", "cat", "dog")
     assert draft.terms()["task"]["table"]["columns"]["age"]["high"] == 150
-    assert terms_faults(desk.path, draft) == []
-    assert desk.invitation == invitation
+    assert terms_faults(store.path, draft) == []
+    assert store.invitation == invitation
 
 
-def test_a_signed_draft_keeps_its_settings(desk: DraftStore, capsys: Capture) -> None:
+def test_a_signed_draft_keeps_its_settings(store: DraftStore, capsys: Capture) -> None:
     for name in ("bee", "cat"):
-        join_draft(create_home(Path(name), PeerConfig(name=name, announce=addresses()[-1:]))[0], desk)
-    signed = sign_draft(open_home(Path("bee")), desk.path, desk.read())
+        join_draft(create_home(Path(name), PeerConfig(name=name, announce=addresses()[-1:]))[0], store)
+    signed = sign_draft(open_home(Path("bee")), store.path, store.read())
     run(*INVITE, *WIDER, code=2)
     assert "bee has signed it" in capsys.readouterr().err
-    assert (desk.read(), terms_faults(desk.path, signed)) == (signed, [])
+    assert (store.read(), terms_faults(store.path, signed)) == (signed, [])
 
 
-def test_a_corrected_address_is_in_the_invitation(desk: DraftStore) -> None:
+def test_a_corrected_address_is_in_the_invitation(store: DraftStore) -> None:
     new = addresses()
     run(*INVITE, *new, code=1)
-    assert desk.invitation is not None
-    assert desk.invitation.addresses == new[-1:]
+    assert store.invitation is not None
+    assert store.invitation.addresses == new[-1:]
 
 
-@pytest.mark.usefixtures("desk")
+@pytest.mark.usefixtures("store")
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
@@ -95,14 +95,14 @@ def test_an_operator_is_told_at_once(capsys: Capture, words: tuple[str, ...], co
     assert said in "".join(capsys.readouterr())
 
 
-def test_an_invitation_may_be_longer_than_the_name_of_a_file(desk: DraftStore) -> None:
-    assert desk.invitation is not None
-    line = str(replace(desk.invitation, addresses=desk.invitation.addresses * 4))
+def test_an_invitation_may_be_longer_than_the_name_of_a_file(store: DraftStore) -> None:
+    assert store.invitation is not None
+    line = str(replace(store.invitation, addresses=store.invitation.addresses * 4))
     run("join", line, "--name", "bee", "--data", "credits.csv", *addresses(), "--wait", "0", code=1)
     assert open_home(Path("bee")).charter_path.exists()
 
 
-@pytest.mark.usefixtures("desk")
+@pytest.mark.usefixtures("store")
 def test_a_terminal_asks_for_name_address_and_table(monkeypatch: pytest.MonkeyPatch) -> None:
     address = addresses()[-1]
     answers = iter(["dog", "bee", address, "credits.csv"])
@@ -114,7 +114,7 @@ def test_a_terminal_asks_for_name_address_and_table(monkeypatch: pytest.MonkeyPa
     assert (config.announce, config.data) == ((address,), {"path": "../credits.csv"})
 
 
-@pytest.mark.usefixtures("desk")
+@pytest.mark.usefixtures("store")
 def test_another_invitation_never_replaces_a_charter_in_force(tmp_path: Path, capsys: Capture) -> None:
     folders = make_folders(tmp_path / "f", "quadratics", free_ports(1)[0])
     kept = folders.homes["bee"].path / "charter-1" / "charter.toml"

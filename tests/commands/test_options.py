@@ -71,13 +71,13 @@ def test_inviting_again_takes_another_target_and_name():
 def test_two_members_without_a_task_are_told_what_the_other_learns(capsys):
     run("invite", "a", "--member", "b", *addresses(), "--wait", "0", code=1)
     assert "all members need p2pfl 0.2.0 or later for this charter: it has no task" in capsys.readouterr().out
-    desk, other = (
+    store, other = (
         DraftStore(Path("a/charter-1/charter.toml")),
         create_home(Path("b"), PeerConfig(name="b", announce=addresses()[-1:]))[0],
     )
-    join_draft(other, desk)
+    join_draft(other, store)
     for home in (open_home(Path("a")), other):
-        sign_draft(home, desk.path, desk.read())
+        sign_draft(home, store.path, store.read())
     for words, code in (
         ("status a", 0),
         ("doctor a", 1),

@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.core.errors import BadSignature, LocalError, RemoteError
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.charter import MAX_SKIPPED, continues, is_signed, take_stance
+from p2pfl.crypto.charter import MAX_SKIPPED, continues, is_signed, sign_response
 from p2pfl.crypto.keyring import Keyring
 from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.layout import Layout
@@ -62,6 +62,6 @@ def test_a_draft_continues_only_the_charter_that_it_names_with_a_later_version()
 
 
 @pytest.mark.parametrize(("member", "counts"), [("m0", True), ("m1", False), ("stranger", False)])
-def test_a_stance_counts_only_from_the_member_that_it_names(member, counts):
-    stance = take_stance(identities(3)[0], member, bytes(32), "refuse")
-    assert is_signed(stance, bytes(32), charter_for(3, 1)) == counts
+def test_a_response_counts_only_from_the_member_that_it_names(member, counts):
+    response = sign_response(identities(3)[0], member, bytes(32), "refuse")
+    assert is_signed(response, bytes(32), charter_for(3, 1)) == counts

@@ -188,7 +188,7 @@ def test_a_run_with_the_task_s_own_optimizer_goes_on_from_its_state(kind):
 
 
 def test_memory_is_used_again_where_nobody_needs_it():
-    class JobScheduler(Dpsgd):
+    class Keeper(Dpsgd):
         """Keeps what it sent, as algorithms with a memory do."""
 
         def init(self, x, space):
@@ -201,7 +201,7 @@ def test_memory_is_used_again_where_nobody_needs_it():
         def apply(self, state, reply, local, space):
             return state | {"x": reply.vectors[0]}
 
-    keeper = Engine(digits(algorithm=JobScheduler()))
+    keeper = Engine(digits(algorithm=Keeper()))
     for _ in range(3):
         keeper.step()
         sent = keeper.space.rows(keeper.state["sent"])

@@ -82,11 +82,11 @@ def make_folders(path: Path, task: str = "digits", first_port: int = 4001) -> Fo
 
 
 def propose(home, rounds=None, **more):
-    """Propose a change as this member; return its desk."""
-    return begin_change(home, draft_change(home, rounds, **more), home.identity()).desk
+    """Propose a change as this member; return its store."""
+    return begin_change(home, draft_change(home, rounds, **more), home.identity()).store
 
 
 def keep_change(home, draft):
-    """Keep a draft as if its first member had sent it; return its desk."""
+    """Keep a draft as if its first member had sent it; return its store."""
     drafts = Drafts(home)
-    return drafts.take(draft, next(peer for peer in draft.roster() if peer in drafts.present.roster())).desk
+    return drafts.take(draft, next(peer for peer in draft.roster() if peer in drafts.present.roster())).store

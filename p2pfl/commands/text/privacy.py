@@ -83,10 +83,11 @@ def _price(charter: Charter) -> Iterator[str]:
         return
     for members in dict.fromkeys(sizes):
         deviation = noise.deviation / math.sqrt(members)
-        ratio = noise.clip / (deviation * math.sqrt(size))
+        norm = deviation * math.sqrt(size)
+        ratio = noise.clip / norm
         yield (
             f"accuracy  an average of {members} members has noise of {deviation:.3g} in each parameter, with a norm of "
-            f"{deviation * math.sqrt(size):.3g}; the norm of an update is at most {noise.clip:g}, {ratio:.2g} times that"
+            f"{norm:.3g}; the norm of an update is at most {noise.clip:g}, {ratio:.2g} times that"
         )
 
 

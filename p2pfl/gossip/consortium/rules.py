@@ -136,7 +136,7 @@ def _signs(
     return max(by_charter.items(), key=lambda item: (len(item[1]), item[0]), default=("", {}))[1]
 
 
-def standing(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
+def job_status(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     """Return how far a job is for the member `me`; for an auditor, `me` is empty."""
     proposal = proposal_of(job)
     own_sign = job.first(Sign, me)
@@ -227,23 +227,24 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
     """
     if job.first(Approve, me) is None or job.first(End, me) is not None or has_other_key(ledger, job.version, me):
         return None
-    seen = standing(ledger, job, me)
+    status = job_status(ledger, job, me)
     has_signed = job.first(Sign, me) is not None
     is_old = is_stale(job, me, now)
-    participants = seen.participants if seen.participants is not None and me in seen.participants.members else None
+    takes_part = status.participants is not None and me in status.participants.members
+    participants = status.participants if takes_part else None
     if participants is not None and participants.is_in_force:
-        if seen.state is State.REFUSED:
+        if status.state is State.REFUSED:
             return Duty.LEAVE
         return Duty.GIVE_UP if is_old and not has_begun else Duty.RUN
-    if not seen.state.is_open or (participants is None and seen.participants is not None):
+    if not status.state.is_open or (participants is None and status.participants is not None):
         # Others that have signed wait for this member, unless it tells them that it never will. And an approval that
         # the start has left out must end, or a second start could run a job that the member takes to be over.
-        return Duty.LAPSE if has_signed or seen.participants is not None else None
+        return Duty.LAPSE if has_signed or status.participants is not None else None
     if is_old:
         return Duty.LAPSE
     if participants is not None:
         return None if has_signed else Duty.SIGN
-    have_all_answered = me == job.proposer and seen.waits_for == (me,)
+    have_all_answered = me == job.proposer and status.waits_for == (me,)
     return Duty.START if have_all_answered and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
 
 
@@ -258,14 +259,14 @@ def start_of(ledger: Ledger, job: JobEntries) -> Start:
     Raises:
         InvalidConfig: they are too few.
     """
-    seen = standing(ledger, job, job.proposer)
+    status = job_status(ledger, job, job.proposer)
     needed = proposal_of(job).min_members
-    if len(seen.approved) < needed:
+    if len(status.approved) < needed:
         raise InvalidConfig(
-            f"job {job.id[:8]} needs {needed} members, and only {', '.join(seen.approved) or 'nobody'} approved; wait "
-            f"for {', '.join(seen.waits_for)}, or propose it again with a lower --min-members"
+            f"job {job.id[:8]} needs {needed} members, and only {', '.join(status.approved) or 'nobody'} approved; "
+            f"wait for {', '.join(status.waits_for)}, or propose it again with a lower --min-members"
         )
-    return Start(job=job.id, approvals=tuple(next(job.of(Approve, name))[0].id for name in seen.approved))
+    return Start(job=job.id, approvals=tuple(next(job.of(Approve, name))[0].id for name in status.approved))
 
 
 def open_jobs(ledger: Ledger, me: str) -> list[str]:
@@ -273,9 +274,9 @@ def open_jobs(ledger: Ledger, me: str) -> list[str]:
     ids = []
     for job in ledger.proposals():
         if job.first(End, me) is None and job.first(Approve, me) is not None:
-            seen = standing(ledger, job, me)
-            if seen.state.is_open and (
-                job.proposer != me if seen.participants is None else me in seen.participants.members
+            status = job_status(ledger, job, me)
+            if status.state.is_open and (
+                job.proposer != me if status.participants is None else me in status.participants.members
             ):
                 ids.append(job.id)
     return ids
@@ -285,7 +286,7 @@ def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
     """Return a member's proposals that wait for answers, in the order of their arrival."""
     own = [job for job in ledger.proposals() if job.proposer == proposer and job.version == ledger.present]
     unended = [job for job in own if job.first(End, proposer) is None]
-    return [job for job in unended if standing(ledger, job, "").state in (State.WAITING, State.SIGNING)]
+    return [job for job in unended if job_status(ledger, job, "").state in (State.WAITING, State.SIGNING)]
 
 
 def verify_room(earlier: Iterable[JobEntries], proposal: Propose, proposer: str) -> None:

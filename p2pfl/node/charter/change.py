@@ -94,7 +94,7 @@ def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_roun
     same = None
     for change in drafts.open():
         is_own = drafts.name in change.proposers
-        can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.desk.path)
+        can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.store.path)
         may_take = is_own or drafts.name in change.members  # only its own draft makes a member leave
         may_take = may_take and not is_too_late_to_move(home, change)
         if can_be_signed and may_take and _says_the_same(change, draft, drafts.present, any_rounds and is_own):

@@ -14,7 +14,7 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig, RemoteError, TransportError, Unreachable
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.charter import has_majority, seats, state_of
+from p2pfl.crypto.charter import guest_ids, has_majority, state_of
 from p2pfl.node.charter.drafts import Change, Drafts, DraftStore
 from p2pfl.node.charter.messages import (
     MAX_CHANGES,
@@ -66,7 +66,7 @@ class ChangeExchange:
         drafts = self._drafts()
         return {peer for change in drafts.open() for peer in _let_in(change)} - {*drafts.present.roster()}
 
-    def desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
+    def store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
         """Return the one draft that a guest or a peer of release 0.1 means, whose copy is in the state `known`."""
         drafts = self._drafts()
         # Release 0.1 stops for any version that its members have signed, so it gets none that binds nobody.
@@ -86,7 +86,7 @@ class ChangeExchange:
             return is_same, change.id == held, drafts.name in change.signed, change.record.arrived
 
         best = max(changes, key=fit, default=None)
-        return None if best is None else best.desk
+        return None if best is None else best.store
 
     def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
         """Add the copy of a guest or of a peer of release 0.1 to its draft, and return the result.
@@ -99,10 +99,10 @@ class ChangeExchange:
             change = drafts.take(theirs, sender)
             self._held[sender] = change.id
             return change.charter
-        desk = self.desk_for(sender)
-        if desk is None:
+        store = self.store_for(sender)
+        if store is None:
             raise InvalidConfig("the change to which you were invited is withdrawn or refused")
-        return desk.take(theirs, sender)
+        return store.take(theirs, sender)
 
     async def serve(self, stream: DuplexStream) -> None:
         """Answer a member's questions on one stream of `CHANGES`, until it ends."""
@@ -185,8 +185,8 @@ class ChangeExchange:
 
 def _let_in(change: Change) -> set[PeerId]:
     """Return who may connect for a draft: its members, and whoever has its invitation."""
-    invitation = change.desk.invitation
-    return {*change.charter.roster(), *(() if invitation is None else seats(invitation.secret))}
+    invitation = change.store.invitation
+    return {*change.charter.roster(), *(() if invitation is None else guest_ids(invitation.secret))}
 
 
 def _state(change: Change) -> bytes:

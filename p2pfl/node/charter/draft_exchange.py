@@ -17,7 +17,7 @@ from p2pfl.core.charter import BaseCharter, Member
 from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError, TransportError
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.core.invitation import Invitation
-from p2pfl.crypto.charter import SEATS, continues, member_faults, seat, seats, state_of
+from p2pfl.crypto.charter import GUEST_KEYS, continues, guest_ids, guest_key, member_faults, state_of
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.change_exchange import CHANGES, ChangeExchange
 from p2pfl.node.charter.drafts import Drafts, DraftStore
@@ -99,7 +99,7 @@ async def ask_inviter(
 
 async def _ask_once(invitation: Invitation, use: Callable[[DuplexStream], Awaitable[Result]]) -> Result:
     peer = PeerId(invitation.peer)
-    key = seat(invitation.secret, random.SystemRandom().randrange(SEATS))
+    key = guest_key(invitation.secret, random.SystemRandom().randrange(GUEST_KEYS))
     site = Site(proxy_from(os.environ))  # there may be no peer.toml yet
     transport = Libp2pTransport(key.seed(), {peer}, ChannelTerms(invitation.suite, invitation.channel), site=site)
     async with transport.run((), ignore_lane, ignore_refusal):
@@ -112,7 +112,7 @@ async def _ask_once(invitation: Invitation, use: Callable[[DuplexStream], Awaita
 
 
 async def attend(
-    home: Home, desk: DraftStore, awaited: Callable[[BaseCharter], Sequence[str]], wait: float, tell: Tell
+    home: Home, store: DraftStore, awaited: Callable[[BaseCharter], Sequence[str]], wait: float, tell: Tell
 ) -> BaseCharter:
     """Wait until nobody is awaited in a draft, or for `wait` seconds; return it.
 
@@ -131,8 +131,8 @@ async def attend(
             with commands_turn(home) as is_free:
                 if is_free:
                     left = max(0.0, until - trio.current_time())
-                    told = awaited(await Meeting(home, identity, desk, awaited, tell).hold(left))
-        draft = desk.read()
+                    told = awaited(await Meeting(home, identity, store, awaited, tell).hold(left))
+        draft = store.read()
         missing = awaited(draft)
         if not missing or trio.current_time() >= until:
             return draft
@@ -212,7 +212,7 @@ class MissedSignatures:
         self._identity = identity
         self._due = -math.inf
 
-    async def fetch(self, desk: DraftStore, peers: Collection[PeerId]) -> bool:
+    async def fetch(self, store: DraftStore, peers: Collection[PeerId]) -> bool:
         """Ask these members, if this one has signed and others have not; at most once in `ASK_AGAIN` seconds.
 
         Returns:
@@ -224,7 +224,7 @@ class MissedSignatures:
         """
         if not peers or trio.current_time() < self._due:
             return False
-        draft = desk.read()
+        draft = store.read()
         if self._home.config.name not in draft.signatures or not awaits_signatures(draft):
             return False
         is_complete = False
@@ -232,7 +232,7 @@ class MissedSignatures:
             with suppress(InvalidConfig):  # another member may have a good copy
                 theirs = parse_any_charter(text, f"the copy of {peer}")
                 if theirs.hash() == draft.hash() and not awaits_signatures(theirs):
-                    await trio.to_thread.run_sync(desk.take, theirs, peer)
+                    await trio.to_thread.run_sync(store.take, theirs, peer)
                     is_complete = True
         self._due = trio.current_time() + ASK_AGAIN
         return is_complete
@@ -244,7 +244,7 @@ class Meeting:
     Args:
         home: this member's folder.
         identity: its key.
-        desk: its copy of the draft.
+        store: its copy of the draft.
         awaited: returns who is missing in a draft.
         tell: called with a line whenever something is new.
     """
@@ -253,7 +253,7 @@ class Meeting:
         self,
         home: Home,
         identity: Identity,
-        desk: DraftStore,
+        store: DraftStore,
         awaited: Callable[[BaseCharter], Sequence[str]],
         tell: Tell,
     ) -> None:
@@ -261,9 +261,9 @@ class Meeting:
         self._me = identity.peer_id
         self._awaited = awaited
         self._tell = tell
-        self._desk = desk = DraftStore(desk.path, home.config.name)
-        draft = desk.read()
-        self._invitation = desk.invitation
+        self._store = store = DraftStore(store.path, home.config.name)
+        draft = store.read()
+        self._invitation = store.invitation
         # The others' peers run under the charter that the draft continues. Who got a first draft by hand has no
         # invitation; then the draft itself shows that the members belong together.
         if draft.continues is not None:
@@ -289,7 +289,7 @@ class Meeting:
             if continues(draft, drafts.present) and self._me in drafts.present.roster():
                 self._changes = ChangeExchange(lambda: drafts, lambda line: self._news(line, line))
                 self._present = {PeerId(member.peer_id): member for member in drafts.present.members}
-        self._server = DraftServer(self._changes or desk)
+        self._server = DraftServer(self._changes or store)
         self._signatures = MissedSignatures(home, identity)
         self._own_channel = own_channel
         self._told: dict[str, str] = {}
@@ -317,38 +317,38 @@ class Meeting:
                 nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
-        return self._desk.read()
+        return self._store.read()
 
     async def refresh(self) -> None:
         """Fetch the copy of the member who invites, if it is there, without listening."""
         if self._invitation is not None and not self._is_inviter():
-            self._others(self._desk.read())  # lets the transport connect to them
+            self._others(self._store.read())  # lets the transport connect to them
             async with self._transport.run((), ignore_lane, ignore_refusal):
                 peer = PeerId(self._invitation.peer)
-                before = self._desk.read()
+                before = self._store.read()
                 await self._visit(peer, "the member who invites", self._invitation.addresses)
-                if self._desk.read() != before:  # a second visit tells it that this member has its copy
+                if self._store.read() != before:  # a second visit tells it that this member has its copy
                     await self._visit(peer, "the member who invites", self._invitation.addresses)
 
     async def _give_way(self, scope: trio.CancelScope) -> None:
         """End the meeting when this member's peer starts; but let it pass a result on, which the peer may not do."""
         with suppress(InvalidConfig):  # `_pass_on` reads the draft too
-            while not (has_peer(self._home) and self._awaited(self._desk.read())):
+            while not (has_peer(self._home) and self._awaited(self._store.read())):
                 await trio.sleep(LOOK)
             scope.cancel()
 
     async def _pass_on(self) -> None:
         done_at = None
         while True:
-            others = self._others(self._desk.read())
+            others = self._others(self._store.read())
             async with trio.open_nursery() as nursery:
                 for peer, (name, addresses) in others.items():
                     nursery.start_soon(self._visit, peer, name, addresses)
             # With libp2p's own channel, a connection does not show under which charter a member runs.
             away = [peer for peer in others if not (self._own_channel and self._transport.is_connected(peer))]
-            if await self._signatures.fetch(self._desk, away):
+            if await self._signatures.fetch(self._store, away):
                 return  # whoever else lacks signatures gets them in the same way
-            draft = self._desk.read()
+            draft = self._store.read()
             missing = self._awaited(draft)
             if missing:
                 done_at = None
@@ -357,7 +357,7 @@ class Meeting:
                 done_at = done_at or trio.current_time()
                 state = state_of(draft)
                 # Who has joined before a name was freed has another code, until it gets the corrected draft.
-                is_freed = bool(self._desk.freed) and not draft.signatures and self._is_inviter()
+                is_freed = bool(self._store.freed) and not draft.signatures and self._is_inviter()
                 others = self._others(draft)
                 stale = [name for peer, (name, _) in others.items() if not self._has(peer, state)]
                 if not stale or (trio.current_time() > done_at + LINGER and not is_freed):
@@ -372,7 +372,7 @@ class Meeting:
     def _has(self, peer: PeerId, state: bytes) -> bool:
         """Return whether somebody has the draft in this state, or does not need it."""
         known = set() if self._changes is None else self._changes.states.get(peer, set())
-        is_left_out = peer in self._present and peer not in self._desk.read().roster()
+        is_left_out = peer in self._present and peer not in self._store.read().roster()
         return (
             self._server.states.get(peer) == state
             or state in known
@@ -389,7 +389,7 @@ class Meeting:
         others.pop(self._me, None)
         self._roster.update(others)
         if invitation is not None and awaits_signatures(draft):
-            self._roster.update(seats(invitation.secret))
+            self._roster.update(guest_ids(invitation.secret))
         return others
 
     async def _visit(self, peer: PeerId, name: str, addresses: Sequence[str]) -> None:
@@ -400,10 +400,10 @@ class Meeting:
                 return
             stream = await self._transport.open_stream(peer, PROTOCOL)
             try:
-                self._server.states[peer] = await exchange(stream, self._desk)
-                for file, sha256 in self._desk.lacking().items():
+                self._server.states[peer] = await exchange(stream, self._store)
+                for file, sha256 in self._store.lacking().items():
                     with suppress(NoSuchFile):  # that member has not signed yet
-                        await fetch_file(stream, file, self._desk.path.with_name(file), sha256)
+                        await fetch_file(stream, file, self._store.path.with_name(file), sha256)
             finally:
                 await stream.reset()
         except (RemoteError, TransportError):

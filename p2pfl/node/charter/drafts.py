@@ -35,7 +35,7 @@ from p2pfl.crypto.charter import (
     kept_keys,
     member_faults,
     merge_charters,
-    take_stance,
+    sign_response,
 )
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.disk.charter_file import CHARTER_FILE, files_of, load_any_charter, parse_any_charter, save_charter
@@ -142,8 +142,8 @@ class DraftStore:
             name: digest for name, digest in named if is_plain_name(name) and not (self.path.parent / name).exists()
         }
 
-    def desk_for(self, peer: PeerId, known: bytes = b"") -> "DraftStore":
-        """Return this draft, whoever asks; see `p2pfl.node.charter.protocol.Desks`."""
+    def store_for(self, peer: PeerId, known: bytes = b"") -> "DraftStore":
+        """Return this draft, whoever asks; see `p2pfl.node.charter.protocol.DraftStores`."""
         del peer, known
         return self
 
@@ -232,7 +232,7 @@ class Change:
 
     Attributes:
         id: see `draft_id`; in hexadecimal.
-        desk: its files.
+        store: its files.
         charter: its content.
         record: what members have said about it.
         signed: the members with a valid signature.
@@ -240,7 +240,7 @@ class Change:
     """
 
     id: str
-    desk: DraftStore
+    store: DraftStore
     charter: BaseCharter
     record: Record
     signed: frozenset[str]
@@ -341,38 +341,38 @@ class Drafts:
             known = [change for change in self.all() if change.id == draft_id(copy, change.record.kept).hex()]
             known = [change for change in known if kept is None or {*kept} == {*change.record.kept}]
             if known:
-                desk, record = known[0].desk, known[0].record
+                store, record = known[0].store, known[0].record
             else:
                 record = Record(kept=keys if kept is None else tuple(kept), source=source, arrived=time.time_ns())
-                desk = self._create(copy, record)
-            change = self._add(desk, record, stances)
+                store = self._create(copy, record)
+            change = self._add(store, record, stances)
             self._prune(change)
         if known:
-            desk.take(copy, sender)
+            store.take(copy, sender)
         return self.find(change.id) or change
 
     def propose(self, draft: BaseCharter, identity: Identity) -> Change:
         """Keep a draft as this member's own. It replaces the one that this member proposed before."""
         change = self.say(self.take(draft, identity.peer_id, kept_keys(draft, self.present)), identity, "propose")
         if self.name not in change.members:
-            write_atomic(change.desk.path.with_name(LEAVING_FILE), b"")
+            write_atomic(change.store.path.with_name(LEAVING_FILE), b"")
         return change
 
     def say(self, change: Change, identity: Identity, verb: Verb, reason: str = "") -> Change:
         """Sign and keep what this member says about a draft; return the draft as it stands then."""
         if len(reason) > LONGEST_REASON:
             raise InvalidConfig(f"the reason has {len(reason)} characters; write at most {LONGEST_REASON}")
-        response = take_stance(identity, self.name, bytes.fromhex(change.id), verb, reason)
+        response = sign_response(identity, self.name, bytes.fromhex(change.id), verb, reason)
         with locked(self._home.path):
-            change = self._add(change.desk, (self.find(change.id) or change).record, [response])
+            change = self._add(change.store, (self.find(change.id) or change).record, [response])
         if verb != "propose":
-            change.desk.path.with_name(LEAVING_FILE).unlink(missing_ok=True)
+            change.store.path.with_name(LEAVING_FILE).unlink(missing_ok=True)
         return change
 
     def settle(self) -> Change | None:
         """Name in `peer.toml` the highest version that binds this member, and return it; None if none does."""
         for change in reversed(self.all()):
-            if change.state == "in force" and is_binding(self._home, change.desk.path):
+            if change.state == "in force" and is_binding(self._home, change.store.path):
                 self.choose(change)
                 return change
         return None
@@ -380,13 +380,13 @@ class Drafts:
     def choose(self, change: Change) -> Home:
         """Name a draft in `peer.toml` as the next charter; return the member with this setting."""
         home = open_home(self._home.path / self._home.file)
-        if home.config.next and home.path / home.config.next == change.desk.path:
+        if home.config.next and home.path / home.config.next == change.store.path:
             return home
-        return change_settings(home, {"next": str(change.desk.path.relative_to(home.path))})
+        return change_settings(home, {"next": str(change.store.path.relative_to(home.path))})
 
     def highest_signed(self, members: Collection[str], beside: Path | None = None) -> int:
         """Return the highest version that one of these members has signed, leaving out the draft at `beside`."""
-        others = [change for change in self.all() if beside is None or not change.desk.path.samefile(beside)]
+        others = [change for change in self.all() if beside is None or not change.store.path.samefile(beside)]
         signed = [change.charter.version for change in others if change.signed & {*members} & {*change.record.kept}]
         return max([self.present.version, *signed])
 
@@ -426,9 +426,9 @@ class Drafts:
         save_charter(folder / CHARTER_FILE, draft)
         return DraftStore(folder / CHARTER_FILE, self.name)
 
-    def _add(self, desk: DraftStore, record: Record, stances: Iterable[DraftResponse]) -> Change:
+    def _add(self, store: DraftStore, record: Record, stances: Iterable[DraftResponse]) -> Change:
         """Add to a draft's record the responses that are new and validly signed; return the draft."""
-        digest = draft_id(desk.read(), record.kept)
+        digest = draft_id(store.read(), record.kept)
         said = {(response.member, response.verb): response for response in record.stances}
         for response in stances:
             key = response.member, response.verb
@@ -436,10 +436,10 @@ class Drafts:
                 said[key] = response
         if len(said) > len(record.stances):
             record = record.model_copy(update={"stances": tuple(sorted(said.values()))})
-            write_atomic(desk.path.with_name(RECORD_FILE), record.model_dump_json().encode())
-        change = self._read(desk.path)
+            write_atomic(store.path.with_name(RECORD_FILE), record.model_dump_json().encode())
+        change = self._read(store.path)
         if change is None:
-            raise InvalidConfig(f"{desk.path}: was changed meanwhile; run the command again")
+            raise InvalidConfig(f"{store.path}: was changed meanwhile; run the command again")
         return change
 
     def _prune(self, spared: Change) -> None:
@@ -448,9 +448,9 @@ class Drafts:
         chosen = self._home.path / self._home.config.next
         for change in reversed(self.all()):
             counts |= {owner: counts.get(owner, 0) + 1 for owner in change.owners}
-            is_own = self.name in change.signed & {*change.record.kept} or change.desk.path == chosen
+            is_own = self.name in change.signed & {*change.record.kept} or change.store.path == chosen
             if min(counts[owner] for owner in change.owners) > KEPT and not is_own and change.id != spared.id:
-                shutil.rmtree(change.desk.path.parent, ignore_errors=True)
+                shutil.rmtree(change.store.path.parent, ignore_errors=True)
 
 
 def draft_folder(home: Home, version: int) -> Path:

@@ -137,12 +137,12 @@ class NextCharterWatcher:
             self._tell(f"{which} is {change.state}")
         if home.config.name in change.signed and identity.peer_id in draft.roster():
             missed = self._signatures.setdefault(change.id, MissedSignatures(home, identity))
-            await missed.fetch(change.desk, away)
+            await missed.fetch(change.store, away)
         elif change.state == "open" and (own := draft.member(home.config.name)) and own.peer_id == identity.peer_id:
             entry = home.entry(draft, identity, self._signer.sm2_key)
             if own.salt_commitment != entry.salt_commitment:  # it has none yet, or somebody has made one up
-                with change.desk.changing():
-                    save_charter(change.desk.path, join_charter(change.desk.read(), entry))
+                with change.store.changing():
+                    save_charter(change.store.path, join_charter(change.store.read(), entry))
             self._tell(f"{which} waits for signatures: p2pfl sign")
 
     async def _visit_all(self) -> None:

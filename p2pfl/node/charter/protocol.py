@@ -62,10 +62,10 @@ class NoSuchFile(InvalidConfig):
     """The member does not have a file, or does not give it out."""
 
 
-class Desks(Protocol):
+class DraftStores(Protocol):
     """The drafts of a member: one `DraftStore`, or all of a `p2pfl.node.charter.change_exchange.ChangeExchange`."""
 
-    def desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
+    def store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
         """Return the draft that is meant by a peer whose copy is in the state `known`; None if it may have none."""
 
     def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
@@ -76,7 +76,7 @@ class DraftServer:
     """Answers questions about a draft on this member's disk, and about its averages.
 
     Args:
-        desks: the drafts; None if this member passes none on now.
+        stores: the drafts; None if this member passes none on now.
         averages: None if it has no charter with a training in force.
         in_force: the charter under which this member's peer runs, for members who lack its last signatures.
 
@@ -87,9 +87,9 @@ class DraftServer:
     """
 
     def __init__(
-        self, desks: Desks | None, averages: Averages | None = None, in_force: BaseCharter | None = None
+        self, stores: DraftStores | None, averages: Averages | None = None, in_force: BaseCharter | None = None
     ) -> None:
-        self._desks = desks
+        self._stores = stores
         self._averages = averages
         self._in_force = in_force
         self._hash = None if in_force is None else in_force.hash()  # Every member asks for it every few seconds.
@@ -118,8 +118,8 @@ class DraftServer:
                 await send(stream, DraftText(render_charter(charter)))
             case DraftRequest(known):
                 self.states[peer] = known
-                desk = self._desk_for(peer, known)
-                draft = None if desk is None else desk.read()
+                store = self._store_for(peer, known)
+                draft = None if store is None else store.read()
                 text = "" if draft is None or state_of(draft) == known else render_charter(draft)
                 await send(stream, DraftText(text))
             case DraftOffer(text):
@@ -139,32 +139,32 @@ class DraftServer:
     async def _give_file(self, stream: DuplexStream, name: str, allowance: Allowance) -> None:
         """Send the average of this name, or else the draft's file, if the member may have it."""
         average = self._average(name, stream.peer)
-        desk = self._desk_for(stream.peer)
+        store = self._store_for(stream.peer)
         if average is not None:
             await _send_file(stream, average, allowance)
             self.were_sent.add(stream.peer)
         else:
-            await _send_file(stream, None if desk is None else desk.file_for(name, stream.peer), allowance)
+            await _send_file(stream, None if store is None else store.file_for(name, stream.peer), allowance)
 
-    def _desk_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
-        return None if self._desks is None else self._desks.desk_for(peer, known)
+    def _store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
+        return None if self._stores is None else self._stores.store_for(peer, known)
 
     def _average(self, name: str, peer: PeerId) -> Path | None:
         return None if self._averages is None else self._averages.file_for(name, peer)
 
     def _take(self, text: str, sender: PeerId) -> str:
         """Add a copy to its draft; return why that was refused, or an empty text."""
-        desk = self._desk_for(sender)
-        if self._desks is None:
+        store = self._store_for(sender)
+        if self._stores is None:
             return "there is no draft here"
         copy = f"the copy of {sender}"
         try:
-            self._desks.take(parse_any_charter(text, copy), sender)
+            self._stores.take(parse_any_charter(text, copy), sender)
         except InvalidConfig as error:
             # The sender reads this, and must not learn our paths.
             error.rename(copy, "ours")
-            if desk is not None:
-                error.rename(str(desk.path), "their copy")
+            if store is not None:
+                error.rename(str(store.path), "their copy")
             return str(error)
         return ""
 
@@ -229,7 +229,7 @@ async def fetch_result(stream: DuplexStream) -> Start:
     return (await ask(stream, ResultRequest(), StartAnswer)).start
 
 
-async def exchange(stream: DuplexStream, desk: DraftStore) -> bytes:
+async def exchange(stream: DuplexStream, store: DraftStore) -> bytes:
     """Bring a member's copy of the draft and ours to the same state, and return that state.
 
     Raises:
@@ -237,11 +237,11 @@ async def exchange(stream: DuplexStream, desk: DraftStore) -> bytes:
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """
-    state = state_of(desk.read())
+    state = state_of(store.read())
     text = await fetch_draft(stream, state)
     if text:
         theirs = parse_any_charter(text, f"the copy of {stream.peer}")
-        ours = await trio.to_thread.run_sync(desk.take, theirs, stream.peer)
+        ours = await trio.to_thread.run_sync(store.take, theirs, stream.peer)
         state = state_of(ours)
         if state != state_of(theirs):
             await offer_draft(stream, render_charter(ours))

@@ -34,7 +34,7 @@ from p2pfl.crypto.charter import charter_faults, comparison_code, is_code
 from p2pfl.crypto.keyring import Signer, verify_statement
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
-from p2pfl.gossip.consortium.rules import Participants, proof_of, proposal_of, standing, valid_starts
+from p2pfl.gossip.consortium.rules import Participants, job_status, proof_of, proposal_of, valid_starts
 from p2pfl.node.consortium.decisions import finished_job
 from p2pfl.node.consortium.job_folder import job_charter, terms_in
 from p2pfl.node.consortium.ledger_file import LedgerFile, read_version
@@ -105,7 +105,7 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
 
 def _proof(file: LedgerFile, job: JobEntries) -> list[Entry]:
     """Return the entries of a passport. With all of them, any member could void it by breaking a rule later."""
-    participants = standing(file.ledger, job, file.me).participants
+    participants = job_status(file.ledger, job, file.me).participants
     return [] if participants is None else proof_of(job, participants)
 
 
@@ -296,7 +296,7 @@ def _audit_of(file: AuditFile, ledger: Ledger) -> Audit:
         members={charter.version: charter.names() for charter in file.versions},
         codes={each.version: comparison_code(each) for each in file.versions if each.hash().hex() not in vouched},
         entries=len(ledger.entries),
-        jobs=dict(Counter(standing(ledger, job, "").state.value for job in ledger.proposals())),
+        jobs=dict(Counter(job_status(ledger, job, "").state.value for job in ledger.proposals())),
     )
     for job in ledger.proposals():
         report.findings += _broken_rules(ledger, job)
@@ -355,7 +355,7 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
         raise InvalidConfig("its terms are not those of the proposal")
     proposal = proposal_of(job)
     version = ledger.versions[job.version].charter
-    participants = standing(ledger, job, report.sealed_by).participants
+    participants = job_status(ledger, job, report.sealed_by).participants
     end = job.first(End, report.sealed_by)
     if participants is None or report.sealed_by not in participants.members or end is None or end.result is None:
         raise InvalidConfig(f"{report.sealed_by} names no result of the job")

@@ -23,7 +23,7 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.entries import commitment_for
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Duty, State, proposal_of, standing
+from p2pfl.gossip.consortium.rules import Duty, State, job_status, proposal_of
 from p2pfl.node.consortium.budgets import (
     CHARGE,
     CHARGED_ORDERS,
@@ -175,7 +175,7 @@ def finished_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     """
     end = job.first(End, file.me)
     if end is None or end.outcome != "done":
-        status = standing(file.ledger, job, file.me)
+        status = job_status(file.ledger, job, file.me)
         is_in = status.participants is None or file.me in status.participants.members
         why = f"its state is {status.state}" if is_in else f"{file.me} takes no part in it"
         if problem := JobFolder.of(file.home, job.id).problem:
@@ -271,7 +271,7 @@ def _approval(job: str, signer: Signer, dataset: Dataset, checked: Checked, poli
 
 def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
     me = file.me
-    status = standing(file.ledger, job, me)
+    status = job_status(file.ledger, job, me)
     what = f"job {job.id[:8]}"
     file.verify_not_restored()
     if me not in proposal_of(job).invited:
@@ -360,7 +360,7 @@ def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> No
         InvalidConfig: there is nothing to refuse.
     """
     with file.locked():
-        status = standing(file.ledger, job, file.me)
+        status = job_status(file.ledger, job, file.me)
         is_left_out = status.participants is not None and file.me not in status.participants.members
         if file.me not in proposal_of(job).invited or is_left_out:
             raise InvalidConfig(f"job {job.id[:8]}: {file.me} takes no part in it, so there is nothing to refuse")
@@ -407,7 +407,7 @@ def start(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
 def _own_proposal(file: LedgerFile, job: JobEntries, verb: str) -> State:
     if job.proposer != file.me:
         raise InvalidConfig(f"job {job.id[:8]}: only {job.proposer}, who proposed it, can {verb} it")
-    return standing(file.ledger, job, file.me).state
+    return job_status(file.ledger, job, file.me).state
 
 
 def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
@@ -417,7 +417,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         InvalidConfig: the privacy budget does not cover the job, or its terms do not work with those who take part.
     """
     with file.locked():
-        participants = standing(file.ledger, job, file.me).participants
+        participants = job_status(file.ledger, job, file.me).participants
         if participants is None or rules.duty(file.ledger, job, file.me, time.time()) is not Duty.SIGN:
             return
         own = own_job(file, job)

@@ -10,7 +10,7 @@ from pydantic import Field
 from p2pfl.core.errors import Malformed, StreamReset
 from p2pfl.core.ids import PeerId
 from p2pfl.core.ledger import End
-from p2pfl.gossip.consortium.rules import proposal_of, standing
+from p2pfl.gossip.consortium.rules import job_status, proposal_of
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import store_failed
@@ -61,7 +61,7 @@ def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | N
     proposal = proposal_of(job)
     if name != RESULT:
         return folder.files / name if asker in proposal.invited and name in proposal.files else None
-    participants = standing(file.ledger, job, file.me).participants
+    participants = job_status(file.ledger, job, file.me).participants
     end = job.first(End, file.me)
     if participants is None or asker not in participants.members or end is None or end.outcome != "done":
         return None

@@ -28,7 +28,7 @@ from p2pfl.core.settings import validate
 from p2pfl.crypto.charter import charter_faults
 from p2pfl.gossip.consortium.entries import charter_values
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Participants, proposal_of, standing
+from p2pfl.gossip.consortium.rules import Participants, job_status, proposal_of
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Dataset, Home
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
@@ -228,7 +228,7 @@ def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None)
     folder = folder or JobFolder.of(file.home, job.id)
     if file.me not in proposal.invited:
         raise InvalidConfig(f"{file.me} is not invited, and only the invited get a job's terms")
-    participants = standing(file.ledger, job, file.me).participants
+    participants = job_status(file.ledger, job, file.me).participants
     charter = job_charter(file.ledger.versions[job.version].charter, job, folder.terms(), participants)
     fewest = proposal.min_members if participants is None else len(participants.members)
     return Job(job.id, proposal.kind, charter, job.proposer, fewest, proposal.continues, folder.path)
@@ -286,7 +286,7 @@ def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
     """Return the jobs that have revealed something, or still may, except the one with the id `but`."""
     earlier = []
     for job in file.ledger.proposals():
-        status = standing(file.ledger, job, file.me)
+        status = job_status(file.ledger, job, file.me)
         participants = status.participants
         if job.id == but or participants is None or not participants.signs:
             continue
@@ -308,7 +308,7 @@ def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
 
 def _is_open(file: LedgerFile, job_id: str) -> bool:
     job = file.ledger.job(job_id)
-    return job is not None and job.proposal is not None and standing(file.ledger, job, file.me).state.is_open
+    return job is not None and job.proposal is not None and job_status(file.ledger, job, file.me).state.is_open
 
 
 def _ask(home: Home, charter: BaseCharter, member: str) -> AbstractAsyncContextManager[DuplexStream]:

@@ -109,7 +109,7 @@ class JobScheduler:
             if job is not None and job.proposal is not None and job.id not in self._open:
                 # Only a proposal that has just arrived gets no state, by which `_look_after` announces it.
                 is_known = is_first or entry.id != job.id
-                self._open[job.id] = rules.standing(self._file.ledger, job, self._file.me).state if is_known else None
+                self._open[job.id] = rules.job_status(self._file.ledger, job, self._file.me).state if is_known else None
         if new:
             self._neighbors.spread()
             self._has_news = True
@@ -167,7 +167,7 @@ class JobScheduler:
     def _look_after(self, job: JobEntries, proposals: dict[str, list[JobEntries]]) -> None:
         """Take the next step that a job needs of this member."""
         file, me = self._file, self._file.me
-        status = rules.standing(file.ledger, job, me)
+        status = rules.job_status(file.ledger, job, me)
         self._tell_state(job, status.state)
         has_signed = job.first(Sign, me) is not None
         has_approved = job.first(Approve, me) is not None
@@ -265,7 +265,7 @@ class JobScheduler:
         ledger, home = self._file.ledger, self._file.home
         for job in filter(None, map(ledger.job, self._open)):
             is_stored = job.proposer == proposer and JobFolder.of(home, job.id).files.exists()
-            if is_stored and rules.standing(ledger, job, self._file.me).state in (State.WAITING, State.SIGNING):
+            if is_stored and rules.job_status(ledger, job, self._file.me).state in (State.WAITING, State.SIGNING):
                 yield job
 
     async def _apply_policy(self, job: JobEntries) -> None:
@@ -310,7 +310,7 @@ class JobScheduler:
             self._board.remove(own.charter)
             del self._runners[job.id]
         # At once, because a program that waits for the end asks before the next review.
-        self._offer_answers(job, rules.standing(self._file.ledger, job, self._file.me))
+        self._offer_answers(job, rules.job_status(self._file.ledger, job, self._file.me))
 
     def _wake(self, job: JobEntries) -> None:
         """Start the process that answers requests for a finished job, unless it runs."""

@@ -5,7 +5,7 @@ from typing import Any
 
 from p2pfl.core.ledger import Approve, End, Refuse, Sign, Withdraw
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import State, proposal_of, standing
+from p2pfl.gossip.consortium.rules import State, job_status, proposal_of
 from p2pfl.node.consortium.job_folder import JobFolder, Step
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
@@ -89,7 +89,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     """Return a job as this member sees it now."""
     me = file.me
     proposal = proposal_of(job)
-    status = standing(file.ledger, job, me)
+    status = job_status(file.ledger, job, me)
     members = () if status.participants is None else tuple(sorted(status.participants.members))
     is_in = me in (members or proposal.invited)
     end = job.first(End, me)

@@ -222,13 +222,13 @@ def _with_missing(peer: Progress, charter: Charter) -> Progress:
 def _following(home: Home, changes: tuple[Change, ...]) -> CharterStatus | None:
     """Return the draft that `next` names, unless it is closed or void; or else an open one with this member."""
     path = home.path / home.config.next
-    named = next((change for change in changes if change.desk.path == path), None)
+    named = next((change for change in changes if change.store.path == path), None)
     if home.config.next and (named is None or named.state == "open" or is_binding(home, path)):
         with suppress(InvalidConfig):  # whoever deleted the draft wants no other charter
             return charter_status(shortest(path), load_any_charter(path))
     for change in changes:
         if change.state == "open" and home.config.name in change.members:
-            return charter_status(shortest(change.desk.path), change.charter)
+            return charter_status(shortest(change.store.path), change.charter)
     return None
 
 

@@ -82,7 +82,7 @@ class Member:
         if now < FAULTS_END and draw.random() < 0.04:
             return [proposal(min_members=draw.choice([2, 3]), title=f"{now}")]
         for job in ledger.proposals():
-            seen, duty = rules.standing(ledger, job, me), rules.duty(ledger, job, me, 0.0)
+            seen, duty = rules.job_status(ledger, job, me), rules.duty(ledger, job, me, 0.0)
             if seen.state == "waiting" and not (job.first(Approve, me) or job.first(Refuse, me)):
                 if job.proposer != me and draw.random() < 0.3:
                     return [Refuse(job=job.id)]

@@ -51,7 +51,7 @@ class Member:
             return self.bank.approval(job)
         duty = rules.duty(ledger, job, me, 0.0)
         if duty is Duty.SIGN:
-            return self.bank.signature(job, rules.standing(ledger, job, me).participants)
+            return self.bank.signature(job, rules.job_status(ledger, job, me).participants)
         if duty is Duty.RUN:
             return End(job=job.id, outcome="done", result="1" * 64)
         return rules.start_of(ledger, job) if duty is Duty.START else None
@@ -75,6 +75,6 @@ def test_a_hundred_members_run_a_job_although_a_tenth_is_cut_off_for_a_while(mon
     for name, member in members.items():
         ledger = member.bank.ledger
         assert len(ledger.entries) == 2 + 3 * MEMBERS
-        assert rules.standing(ledger, ledger.proposals()[0], name).state == "done"
+        assert rules.job_status(ledger, ledger.proposals()[0], name).state == "done"
         assert member.sent["messages"] < 25 * MEMBERS
         assert member.sent["bytes"] < 3e6

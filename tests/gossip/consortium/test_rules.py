@@ -8,7 +8,7 @@ from p2pfl.core.errors import InvalidConfig, RemoteError
 from p2pfl.core.ledger import MAX_ENTRY_BYTES, Approve, Propose, Refuse, Start, Withdraw, read_entry
 from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.entries import charter_values, verify_entry
-from p2pfl.gossip.consortium.rules import Duty, State, duty, standing, valid_starts
+from p2pfl.gossip.consortium.rules import Duty, State, duty, job_status, valid_starts
 from tests.gossip.consortium.banks import FIRST, NAMES, SIGNERS, Bank, ledger_under, proposal, version_of
 
 LATE = rules.APPROVAL_SECONDS + 1
@@ -29,7 +29,7 @@ class Table:
 
     def sign(self, job, names, **changes):
         for bank in (bank for bank in self.banks if bank.name in names):
-            bank.write(bank.signature(job, standing(self.ledger, job, bank.name).participants, **changes))
+            bank.write(bank.signature(job, job_status(self.ledger, job, bank.name).participants, **changes))
 
     def in_force(self, names="abc", **changes):
         job = self.propose(names, min_members=2)
@@ -38,7 +38,7 @@ class Table:
         return job
 
     def states(self, job):
-        return [standing(self.ledger, job, name).state for name in NAMES]
+        return [job_status(self.ledger, job, name).state for name in NAMES]
 
     def duties(self, job, now=0.0, **values):
         return [duty(self.ledger, job, name, now, **values) for name in NAMES]
@@ -51,7 +51,7 @@ def table():
 
 def test_a_job_goes_from_its_proposal_to_its_end(table):
     job = table.propose("abc", min_members=3)
-    assert standing(table.ledger, job, "a").waits_for == ("d",)
+    assert job_status(table.ledger, job, "a").waits_for == ("d",)
     assert table.duties(job) == [None] * 4
     table.d.write(Refuse(job=job.id))
     assert table.duties(job) == [Duty.START, None, None, None]
@@ -75,7 +75,7 @@ def test_what_is_in_force_does_not_depend_on_the_order_of_entries(table):
         for entry in entries:
             other.add(entry)
         for name in NAMES:
-            assert standing(other, other.job(job.id), name) == standing(table.ledger, job, name)
+            assert job_status(other, other.job(job.id), name) == job_status(table.ledger, job, name)
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_a_member_signs_one_of_two_starts(table):
     for participants in valid_starts(table.ledger, job):
         table.a.write(table.a.signature(job, participants))
     assert table.duties(job)[1] is None
-    assert sorted(standing(table.ledger, job, "b").participants.members) == ["a", "b", "c"]
+    assert sorted(job_status(table.ledger, job, "b").participants.members) == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("changes", [{"salt": "2" * 64}, {"charter": "3" * 64}], ids=["salt", "charter"])
@@ -182,7 +182,7 @@ def test_a_new_version_lets_proposals_lapse_and_jobs_go_on(table):
     second = ledger_under(FIRST, version_of(number=2))
     for entry in table.ledger.entries:
         second.add(entry)
-    assert standing(second, second.job(waiting.id), "a").state is State.LAPSED
+    assert job_status(second, second.job(waiting.id), "a").state is State.LAPSED
     assert duty(second, second.job(waiting.id), "a", 0.0) is None
     assert duty(second, second.job(running.id), "a", 0.0) is Duty.RUN
 
@@ -237,7 +237,7 @@ def test_a_budget_covers_the_sum_of_epsilons_of_one_unit(spent, cost, fault):
 
 def test_a_result_is_fetched_only_if_more_members_name_it_than_collude(table):
     job = table.in_force("abcd")
-    participants = standing(table.ledger, job, "a").participants
+    participants = job_status(table.ledger, job, "a").participants
     table.b.end(job, result="2" * 64)
     table.b.end(job, result="2" * 64)
     table.c.end(job)
@@ -258,7 +258,7 @@ def test_an_entry_needs_its_authors_signature_and_may_invite_only_members(table)
     honest, stranger = table.a.entry(proposal()), Bank("e", table.ledger).entry(proposal())
     name, _, body = table.b.entry(table.b.approval(job)).line.split(b" ", 2)
     forged = read_entry(b" ".join([name, honest.line.split(b" ")[1], body]))
-    participants = standing(table.ledger, job, "a").participants
+    participants = job_status(table.ledger, job, "a").participants
     wrong = [table.a.entry(proposal(invited=names)) for names in (("a", "e"), ("b", "c"))]
     verify_entry(honest, FIRST)
     for entry in (stranger, forged, table.a.entry(table.a.signature(job, participants, charter="3" * 64)), *wrong):
@@ -294,10 +294,10 @@ def test_a_flood_and_contradicting_ends_give_the_same_state_in_any_order(table):
         ledger = ledger_under()
         for entry in entries:
             ledger.add(entry)
-        return [standing(ledger, ledger.job(job.id), name) for name in NAMES]
+        return [job_status(ledger, ledger.job(job.id), name) for name in NAMES]
 
     entries = table.ledger.entries
     assert [each.state for each in seen(entries)] == [State.RUNNING, State.FAILED, State.FAILED, State.FAILED]
     for seed in range(10):
         assert seen(random.Random(seed).sample(entries, len(entries))) == seen(entries)
-    assert len(rules.proof_of(job, standing(table.ledger, job, "a").participants)) == 1 + 3 + 1 + 3 + 2
+    assert len(rules.proof_of(job, job_status(table.ledger, job, "a").participants)) == 1 + 3 + 1 + 3 + 2

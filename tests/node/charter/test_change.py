@@ -55,17 +55,17 @@ def test_who_lost_its_key_joins_with_a_new_one(folders: Folders) -> None:
 def test_a_change_is_taken_up_once_all_have_signed(folders: Folders) -> None:
     homes = members(folders)
     ant, present = homes[0], folders.charter()
-    desk = propose(ant, rounds=7, without=["cat.example"])
-    draft = desk.read()
+    store = propose(ant, rounds=7, without=["cat.example"])
+    draft = store.read()
     keep_change(homes[1], draft)
     for home in homes[:2]:
         draft = join_charter(draft, home.member(draft))
-    save_charter(desk.path, draft)
+    save_charter(store.path, draft)
     ant = open_home(ant.path)
     assert upcoming(ant) is ant
     for home in homes[:2]:
         draft = sign_charter(draft, home.config.name, home.identity())
-    save_charter(desk.path, draft)
+    save_charter(store.path, draft)
     assert charter_faults(draft) == []
     following = upcoming(ant)
     assert load_charter(following.charter_path) == draft

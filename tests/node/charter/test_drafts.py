@@ -10,7 +10,7 @@ from p2pfl.commands.inviting import _invitation
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig, Unreachable
-from p2pfl.crypto.charter import seat, sign_charter, take_stance
+from p2pfl.crypto.charter import guest_key, sign_charter, sign_response
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.change_exchange import CHANGES
 from p2pfl.node.charter.drafts import KEPT, Drafts, DraftStore
@@ -58,7 +58,7 @@ def states(home):
 
 def sign(home, proposer):
     change = next(change for change in Drafts(home).all() if proposer in change.proposers)
-    sign_draft(home, change.desk.path, change.charter)
+    sign_draft(home, change.store.path, change.charter)
 
 
 def close(home, proposer, verb, reason=""):
@@ -131,11 +131,11 @@ def test_a_peer_follows_the_highest_complete_version_that_it_has_signed(homes):
     a = homes[0]
     second, third = following(homes, homes), following(homes, homes[:3], version=3)
     keep_change(a, second)
-    desk = keep_change(a, third.model_copy(update={"signatures": {"a": third.signatures["a"]}}))
+    store = keep_change(a, third.model_copy(update={"signatures": {"a": third.signatures["a"]}}))
     a = begin_charter(a, print)
     assert load_any_charter(a.charter_path) == second
     assert states(a) == {(): "lapsed"}
-    save_charter(desk.path, third)  # a liar had held back its signature, and gave it to others
+    save_charter(store.path, third)  # a liar had held back its signature, and gave it to others
     assert load_any_charter(begin_charter(a, print).charter_path) == third
 
 
@@ -164,8 +164,8 @@ def test_nobody_speaks_for_another_member(homes):
     a, b, _, d = homes
     draft = propose(a, without="d").read()
     change, liar = Drafts(a).open()[0], d.identity()
-    forged = [take_stance(liar, name, bytes.fromhex(change.id), "withdraw") for name in "ad"]
-    forged.append(take_stance(liar, "b", bytes.fromhex(change.id), "refuse"))
+    forged = [sign_response(liar, name, bytes.fromhex(change.id), "withdraw") for name in "ad"]
+    forged.append(sign_response(liar, "b", bytes.fromhex(change.id), "refuse"))
     assert Drafts(b).take(draft, liar.peer_id, change.record.kept, [*change.record.stances, *forged]).state == "open"
 
 
@@ -218,9 +218,9 @@ def test_one_member_fills_no_disk_and_displaces_no_draft(homes):
 
 def test_a_guest_gets_the_draft_to_which_it_is_invited_and_only_while_that_is_open(homes):
     a, b, *_ = homes
-    desk = propose(a, invite="e")
-    join_draft(a, desk)
-    guest = seat(_invitation(a, desk).secret, 0).peer_id
+    store = propose(a, invite="e")
+    join_draft(a, store)
+    guest = guest_key(_invitation(a, store).secret, 0).peer_id
     propose(b, without="d")
 
     async def main(network):
@@ -231,7 +231,7 @@ def test_a_guest_gets_the_draft_to_which_it_is_invited_and_only_while_that_is_op
         assert (
             await fetch_draft(stream)
             == await fetch_draft(stream, Drafts(a).present.hash())
-            == render_charter(desk.read())
+            == render_charter(store.read())
         )
         with pytest.raises(InvalidConfig, match="different settings"):
             await offer_draft(stream, render_charter(draft_change(b, without="c")))
@@ -249,10 +249,10 @@ def test_a_guest_gets_the_draft_to_which_it_is_invited_and_only_while_that_is_op
 def test_one_of_two_members_can_replace_the_others_key(tmp_path):
     a, b = (new_home(tmp_path, name) for name in "ab")
     save_charter(tmp_path / "charter.toml", signed_by(ConsortiumCharter(name="pair"), [a, b]))
-    desk = propose(a, invite="b")
+    store = propose(a, invite="b")
     new = new_home(tmp_path / "again", "b")
-    save_charter(desk.path, signed_by(desk.read(), [a, new]))
-    assert upcoming(open_home(a.path)).charter_path == desk.path
+    save_charter(store.path, signed_by(store.read(), [a, new]))
+    assert upcoming(open_home(a.path)).charter_path == store.path
 
 
 def test_a_freed_name_is_freed_at_all_members_and_stays_so(tmp_path):
@@ -261,12 +261,12 @@ def test_a_freed_name_is_freed_at_all_members_and_stays_so(tmp_path):
     for home in (a, c, wrong):
         draft = join_charter(draft, home.member(draft))
     ours, theirs = (DraftStore(home.path / "charter.toml", home.config.name) for home in (a, c))
-    for desk in (ours, theirs):
-        save_charter(desk.path, draft)
-        desk.keep(_invitation(a, ours))
+    for store in (ours, theirs):
+        save_charter(store.path, draft)
+        store.keep(_invitation(a, ours))
     ours.free("b")
     assert ours.take(draft, c.identity().peer_id).awaited() == ("b",)
     with pytest.raises(InvalidConfig, match="has lost its name"):
-        ours.take(draft, seat(os.urandom(16), 0).peer_id)
+        ours.take(draft, guest_key(os.urandom(16), 0).peer_id)
     join_draft(b, ours)
     assert theirs.take(ours.read(), a.identity().peer_id).hash() == ours.read().hash()

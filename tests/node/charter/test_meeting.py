@@ -56,19 +56,19 @@ class Member:
     def __init__(self, path: Path, port: int) -> None:
         address = (f"/ip4/127.0.0.1/tcp/{port}",)
         self.home, self.identity = create_home(path, PeerConfig(name=path.name, listen=address, announce=address))
-        self.desk = DraftStore(path / "charter-1" / "charter.toml")
-        self.desk.path.parent.mkdir()
+        self.store = DraftStore(path / "charter-1" / "charter.toml")
+        self.store.path.parent.mkdir()
         self.told: list[str] = []
 
     def join(self) -> None:
-        draft = self.desk.read()
-        save_charter(self.desk.path, join_charter(draft, self.home.member(draft)))
+        draft = self.store.read()
+        save_charter(self.store.path, join_charter(draft, self.home.member(draft)))
 
     def sign(self) -> None:
-        sign_draft(self.home, self.desk.path, self.desk.read())
+        sign_draft(self.home, self.store.path, self.store.read())
 
     async def meet(self, awaited: object, wait: float = 20.0) -> Charter:
-        return await Meeting(self.home, self.identity, self.desk, awaited, self.told.append).hold(wait)  # type: ignore[arg-type]
+        return await Meeting(self.home, self.identity, self.store, awaited, self.told.append).hold(wait)  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -76,11 +76,11 @@ def members(tmp_path: Path) -> list[Member]:
     """Return three members. The first has written a draft, joined it and made an invitation."""
     made = [Member(tmp_path / name, port) for name, port in zip(NAMES, free_ports(3), strict=True)]
     ant = made[0]
-    folder = ant.desk.path.parent
+    folder = ant.store.path.parent
     terms = {"averaging": {"masks": "off"}, "invited": NAMES}
-    save_charter(ant.desk.path, draft_charter(folder, "meadow", "quadratics", terms))
+    save_charter(ant.store.path, draft_charter(folder, "meadow", "quadratics", terms))
     ant.join()
-    ant.desk.keep(invitation(ant.home))
+    ant.store.keep(invitation(ant.home))
     return made
 
 
@@ -93,15 +93,15 @@ async def come(member: Member, invited: Invitation) -> None:
 
     async def receive(stream: DuplexStream) -> None:
         draft = parse_charter(await fetch_draft(stream), "the draft")
-        await fetch_file(stream, INITIAL_FILE, member.desk.path.parent / INITIAL_FILE, draft.model.sha256)
-        save_charter(member.desk.path, draft)
+        await fetch_file(stream, INITIAL_FILE, member.store.path.parent / INITIAL_FILE, draft.model.sha256)
+        save_charter(member.store.path, draft)
 
     await ask_inviter(invited, receive, 20.0, member.told.append)
-    member.desk.keep(invited)
+    member.store.keep(invited)
     member.join()
 
     async def offer(stream: DuplexStream) -> None:
-        await exchange(stream, member.desk)
+        await exchange(stream, member.store)
 
     await ask_inviter(invited, offer, 20.0, member.told.append)
     await member.meet(awaits_joins)
@@ -109,7 +109,7 @@ async def come(member: Member, invited: Invitation) -> None:
 
 def test_all_join_and_sign_and_end_with_one_charter_in_force(members: list[Member]) -> None:
     ant, *others = members
-    invited = ant.desk.invitation
+    invited = ant.store.invitation
     assert invited is not None
 
     async def joining() -> None:
@@ -119,8 +119,8 @@ def test_all_join_and_sign_and_end_with_one_charter_in_force(members: list[Membe
                 nursery.start_soon(come, other, invited)
 
     trio.run(joining)
-    assert len({member.desk.read().hash() for member in members}) == 1
-    assert ant.desk.read().names() == NAMES
+    assert len({member.store.read().hash() for member in members}) == 1
+    assert ant.store.read().names() == NAMES
     assert any(line.startswith("waiting for ") for line in ant.told)
 
     async def signing() -> None:
@@ -130,7 +130,7 @@ def test_all_join_and_sign_and_end_with_one_charter_in_force(members: list[Membe
                 nursery.start_soon(member.meet, awaits_signatures)
 
     trio.run(signing)
-    assert [charter_faults(member.desk.read()) for member in members] == [[], [], []]
+    assert [charter_faults(member.store.read()) for member in members] == [[], [], []]
 
 
 def test_who_has_another_invitation_gets_nothing(members: list[Member]) -> None:
@@ -149,28 +149,28 @@ def test_who_has_another_invitation_gets_nothing(members: list[Member]) -> None:
 
 def test_only_a_member_itself_changes_its_entry_and_other_settings_are_refused(members: list[Member]) -> None:
     ant, bee, _ = members
-    draft = ant.desk.read()
+    draft = ant.store.read()
     entry = draft.members[0].model_copy(update={"addresses": ("/ip4/192.0.2.9/tcp/4001",)})
     forged = draft.model_copy(update={"members": (entry,)})
-    assert ant.desk.take(forged, bee.identity.peer_id).members == draft.members
-    assert ant.desk.take(forged, ant.identity.peer_id).members == (entry,)
+    assert ant.store.take(forged, bee.identity.peer_id).members == draft.members
+    assert ant.store.take(forged, ant.identity.peer_id).members == (entry,)
     with pytest.raises(InvalidConfig, match="have different settings: version"):
-        ant.desk.take(draft.model_copy(update={"version": 2}), bee.identity.peer_id)
+        ant.store.take(draft.model_copy(update={"version": 2}), bee.identity.peer_id)
 
 
 def test_who_missed_a_change_gets_the_draft_from_those_who_run(tmp_path: Path) -> None:
     folders = make_folders(tmp_path / "f", "quadratics", free_ports(1)[0])
     ant, bee = (open_home(folders.homes[name].path) for name in ("ant", "bee"))
-    charter, desk = folders.charter(), propose(ant, rounds=7)
+    charter, store = folders.charter(), propose(ant, rounds=7)
 
     async def main() -> list[str]:
         transport = transport_under(ant, charter, ant.identity())
         async with transport.run(ant.config.listen, ignore_lane, ignore_refusal):
-            transport.set_stream_handler(PROTOCOL, DraftServer(desk).serve)
+            transport.set_stream_handler(PROTOCOL, DraftServer(store).serve)
             return await visit_members(bee, bee.identity(), print)
 
     assert trio.run(main) == ["ant"]
-    assert [change.charter for change in Drafts(bee).open()] == [desk.read()]
+    assert [change.charter for change in Drafts(bee).open()] == [store.read()]
 
 
 def test_a_waiting_command_leaves_the_port_to_the_peer_and_takes_it_back(members: list[Member]) -> None:
@@ -182,7 +182,7 @@ def test_a_waiting_command_leaves_the_port_to_the_peer_and_takes_it_back(members
     async def main() -> None:
         told, lines = trio.open_memory_channel[str](10)
         async with told, lines, trio.open_nursery() as nursery:
-            nursery.start_soon(attend, ant.home, ant.desk, awaits_joins, 600.0, told.send_nowait)
+            nursery.start_soon(attend, ant.home, ant.store, awaits_joins, 600.0, told.send_nowait)
             await lines.receive()
             assert not await is_free()
             with ExitStack() as peer:
@@ -211,11 +211,11 @@ def test_a_waiting_doctor_leaves_the_port_to_the_peer(tmp_path: Path) -> None:
 def test_who_signed_and_went_away_gets_the_last_signatures_from_those_who_run(tmp_path: Path, who: str) -> None:
     folders = make_folders(tmp_path / "f", "quadratics", free_ports(1)[0])
     ant, bee, cat = folders.homes.values()
-    present, desk = folders.charter(), propose(ant, rounds=7)
+    present, store = folders.charter(), propose(ant, rounds=7)
     for home in (ant, bee, cat):
-        save_charter(desk.path, join_charter(desk.read(), home.member(desk.read())))
-    own = keep_change(bee, sign_draft(bee, desk.path, desk.read()))
-    signed = sign_draft(cat, desk.path, sign_draft(ant, desk.path, desk.read()))
+        save_charter(store.path, join_charter(store.read(), home.member(store.read())))
+    own = keep_change(bee, sign_draft(bee, store.path, store.read()))
+    signed = sign_draft(cat, store.path, sign_draft(ant, store.path, store.read()))
 
     async def main() -> None:
         transport = transport_under(ant, signed, ant.identity())

@@ -10,7 +10,7 @@ from p2pfl.commands.agreeing import join_draft
 from p2pfl.commands.inviting import _invitation
 from p2pfl.core.errors import InvalidConfig, TransportError
 from p2pfl.core.machine import StopRequested
-from p2pfl.crypto.charter import seat
+from p2pfl.crypto.charter import guest_key
 from p2pfl.learning.vector import assign, save_model
 from p2pfl.node.charter.averages import Averages, neighbors
 from p2pfl.node.charter.change import draft_change
@@ -196,25 +196,25 @@ def test_a_killed_member_with_a_new_key_changes_to_the_next_version(homes):
     (lost.run_path / AVERAGE_FILE).unlink()
     lost.identity_path.unlink()
     create_identity(lost.identity_path)
-    desk = keep_change(lost, signed_by(draft, [*homes[1:], lost]))
-    sign_draft(lost, desk.path, desk.read())
-    assert switch_to_next_charter(lost).charter_path == desk.path
+    store = keep_change(lost, signed_by(draft, [*homes[1:], lost]))
+    sign_draft(lost, store.path, store.read())
+    assert switch_to_next_charter(lost).charter_path == store.path
 
 
 def test_a_guest_gets_no_trained_model(homes, tmp_path):
     inviter = changed(homes)[1]
     link(homes[1].run_path / AVERAGE_FILE, inviter.run_path / AVERAGE_FILE)
     (inviter.run_path / FINISHED_FILE).write_text(load_charter(inviter.charter_path).hash().hex())
-    desk = propose(inviter, 5, invite=["m4"])
-    join_draft(inviter, desk)
-    guest = seat(_invitation(inviter, desk).secret, 0).peer_id
+    store = propose(inviter, 5, invite=["m4"])
+    join_draft(inviter, store)
+    guest = guest_key(_invitation(inviter, store).secret, 0).peer_id
 
     async def main(network):
         await network.watch(inviter)
         await network.look(1)
         stream = await network.wire(guest).open_stream(inviter.identity().peer_id, PROTOCOL)
         assert await fetch_start(stream) == await fetch_result(stream) == Start()
-        await fetch_file(stream, "initial.safetensors", tmp_path / "got", desk.read().model.sha256)
+        await fetch_file(stream, "initial.safetensors", tmp_path / "got", store.read().model.sha256)
         for name in (START_FILE, OFFERED_FILE, AVERAGE_FILE, PROOF_FILE):
             with pytest.raises(NoSuchFile):
                 await fetch_file(stream, name, tmp_path / "more", None)
@@ -224,15 +224,15 @@ def test_a_guest_gets_no_trained_model(homes, tmp_path):
 
 def test_a_trained_initial_model_goes_only_to_keys_that_this_member_has_signed(homes, tmp_path):
     run("charter", "next", tmp_path / "next", "--config", homes[1].path)
-    desk, new = DraftStore(tmp_path / "next/charter.toml", "m1"), new_home(tmp_path / "new", "m4")
+    store, new = DraftStore(tmp_path / "next/charter.toml", "m1"), new_home(tmp_path / "new", "m4")
     for home in (*homes, new):
-        join_draft(home, desk)
-    assert desk.file_for("initial.safetensors", new.identity().peer_id) is None
-    draft = sign_draft(homes[1], desk.path, desk.read())
-    assert desk.file_for("initial.safetensors", new.identity().peer_id) is not None
-    assert desk.file_for("initial.safetensors", seat(bytes(16), 0).peer_id) is None
-    save_charter(desk.path, draft.model_copy(update={"model": draft.model.model_copy(update={"file": "invitation"})}))
-    assert desk.files() == desk.lacking() == {}
+        join_draft(home, store)
+    assert store.file_for("initial.safetensors", new.identity().peer_id) is None
+    draft = sign_draft(homes[1], store.path, store.read())
+    assert store.file_for("initial.safetensors", new.identity().peer_id) is not None
+    assert store.file_for("initial.safetensors", guest_key(bytes(16), 0).peer_id) is None
+    save_charter(store.path, draft.model_copy(update={"model": draft.model.model_copy(update={"file": "invitation"})}))
+    assert store.files() == store.lacking() == {}
 
 
 def test_on_a_graph_only_neighbors_get_a_members_average(tmp_path):

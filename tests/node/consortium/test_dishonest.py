@@ -39,32 +39,32 @@ def lie(banks, name, *contents):
     return [entry.id for entry in entries]
 
 
-def keeper_of(bank):
-    """Return a keeper that only notes for which jobs it would begin some work."""
+def scheduler_of(bank):
+    """Return a scheduler that only notes for which jobs it would begin some work."""
     neighbors = SimpleNamespace(linked={"bank-a"}, compared={"bank-a"}, spread=lambda: None)
-    keeper = JobScheduler(bank.file, bank.signer, neighbors, Switchboard(), lambda *_: None)
-    keeper.begun = set()
-    keeper._begin = lambda job, _: keeper.begun.add(job.id)
-    return keeper
+    scheduler = JobScheduler(bank.file, bank.signer, neighbors, Switchboard(), lambda *_: None)
+    scheduler.begun = set()
+    scheduler._begin = lambda job, _: scheduler.begun.add(job.id)
+    return scheduler
 
 
-def review(keeper):
-    keeper._file.refresh()
-    keeper._take_new_entries(is_first=False)
-    keeper._review()
+def review(scheduler):
+    scheduler._file.refresh()
+    scheduler._take_new_entries(is_first=False)
+    scheduler._review()
 
 
 @trio_test
 async def test_proposals_beyond_the_limit_cost_no_work_until_there_is_room(banks, monkeypatch):
     monkeypatch.setattr(rules, "MAX_OPEN_PROPOSALS", 3)
     jobs = lie(banks, "bank-a", *(proposal(NAMES, title=str(number)) for number in range(30)))
-    review(keeper := keeper_of(banks["bank-b"]))
-    assert keeper.begun == set(keeper._open) == set(jobs[:3])
+    review(scheduler := scheduler_of(banks["bank-b"]))
+    assert scheduler.begun == set(scheduler._open) == set(jobs[:3])
     assert "has 3 open proposals" in banks["bank-b"].job(jobs[-1]).problem
     banks["bank-b"].job(jobs[0]).refuse()
     for _ in range(3):
-        review(keeper)
-    assert len(keeper.begun) == 4
+        review(scheduler)
+    assert len(scheduler.begun) == 4
 
 
 @trio_test
@@ -73,8 +73,8 @@ async def test_the_standing_peer_reads_no_terms_for_a_policy(banks, monkeypatch)
     banks.configure("bank-b", lambda values: values.update(approve=[policy]))
     listed, other = banks.propose(), banks.propose(by="bank-c")
     monkeypatch.setattr(JobFolder, "terms", lambda _: pytest.fail("16 MiB of JSON can take a gigabyte"))
-    review(keeper := keeper_of(banks["bank-b"]))
-    assert keeper.begun == {listed.id}
+    review(scheduler := scheduler_of(banks["bank-b"]))
+    assert scheduler.begun == {listed.id}
     assert "proposers do not list bank-c" in banks["bank-b"].job(other.id).problem
 
 
@@ -88,7 +88,9 @@ async def test_a_member_that_sends_its_files_slowly_delays_no_other_members(bank
         await trio.sleep_forever()
 
     neighbors = Neighbors(file, print)
-    neighbors._now = SimpleNamespace(open_stream=open_stream), None, SimpleNamespace(linked=set(NAMES)), None
+    neighbors._links = SimpleNamespace(
+        transport=SimpleNamespace(open_stream=open_stream), exchange=SimpleNamespace(linked=set(NAMES))
+    )
     async with trio.open_nursery() as nursery:
         for job in (*slow, honest):
             nursery.start_soon(neighbors.fetch_files, file.ledger.job(job))

@@ -7,7 +7,7 @@ import torch
 import trio
 
 from p2pfl.core.ledger import End
-from p2pfl.gossip.consortium.rules import standing
+from p2pfl.gossip.consortium.rules import job_status
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE
@@ -74,7 +74,7 @@ def fetch(banks, spoiled, monkeypatch, *, dies=False):
     monkeypatch.setattr(runner, "run_process", run_process)
     monkeypatch.setattr(process, "adopt", lambda: bank.signer)
     entries = bank.file.find(spoiled.job.id)
-    participants = standing(bank.file.ledger, entries, AWAY).lineup
+    participants = job_status(bank.file.ledger, entries, AWAY).participants
     others = SimpleNamespace(linked=set(), fetch_result=fetch_result)
     end = trio.run(runner.Runner(spoiled.job, entries, participants, bank.signer, others, print).run)
     assert end == spoiled.end
