@@ -37,5 +37,5 @@ def extremes(values: NDArray[Any]) -> NDArray[Any]:
     The values are read from memory once, and not twice.
     """
     blocks = (values[begin : begin + _BLOCK] for begin in range(0, values.size, _BLOCK))
-    found = np.array([(block.min(), block.max()) for block in blocks], values.dtype)
-    return np.array([found.min(initial=0), found.max(initial=0)])
+    of_blocks = np.array([(block.min(), block.max()) for block in blocks], values.dtype)
+    return np.array([of_blocks.min(initial=0), of_blocks.max(initial=0)])

@@ -22,15 +22,18 @@ def canonical(value: Value) -> bytes:
         tag, content = _content(value)
         return _head(tag, len(content)) + content
     parts: list[bytes] = []
-    for each in value:  # Signatures and keys need lists of bytes and texts, hundreds of times in a round.
-        if type(each) is bytes:
-            parts += _head(b"b", len(each)), each
-        elif type(each) is str:
-            parts += _head(b"s", len(text := each.encode())), text
-        elif type(each) is int:
-            parts += _head(b"i", len(text := b"%d" % each)), text
+    # These three types are encoded here, to save a call for each: a round has hundreds of such lists.
+    for element in value:
+        if type(element) is bytes:
+            parts += _head(b"b", len(element)), element
+        elif type(element) is str:
+            text = element.encode()
+            parts += _head(b"s", len(text)), text
+        elif type(element) is int:
+            digits = b"%d" % element
+            parts += _head(b"i", len(digits)), digits
         else:
-            parts.append(canonical(each))
+            parts.append(canonical(element))
     content = b"".join(parts)
     return _head(b"l", len(content)) + content
 

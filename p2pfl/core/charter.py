@@ -237,7 +237,8 @@ class Charter(BaseCharter):
 
     @model_validator(mode="after")
     def _check_compression(self) -> "Charter":
-        averaging, noise = self.averaging, self.privacy is not None and self.privacy.noise is not None
+        averaging = self.averaging
+        noise = self.privacy is not None and self.privacy.noise is not None
         if averaging.bits == 8 and noise:
             raise ValueError("averaging.bits = 8 leaves no room for privacy.noise; set bits to 32, or remove noise")
         if (key := averaging.parts_key) is None:
@@ -318,7 +319,8 @@ class Charter(BaseCharter):
 
         All members compute the same number. Each member uploads at most once in a round, so nobody exceeds the budget.
         """
-        rounds, budget, examples = self.training.rounds, self.budget, self.example_budget
+        rounds = self.training.rounds
+        budget, examples = self.budget, self.example_budget
         if budget is not None and not budget.allows(rounds):
             rounds = budget.max_rounds
         if examples is not None and not examples.allows(rounds * examples.steps):

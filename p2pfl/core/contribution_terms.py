@@ -57,13 +57,28 @@ def settle(
     paid = {name: hundredths(fee) for name, fee in fees.items()}
     costs = {name: math.floor(Fraction(str(price)) * 100 * rounds[name]) for name in fees}
     worth = {name: Fraction(max(values[name], 0.0)) * rounds[name] for name in fees}
-    weights = next(each for each in (worth, paid, dict.fromkeys(fees, 1)) if any(each.values()))
-    rest, total = sum(paid.values()) - sum(costs.values()), sum(weights.values())
-    exact = {name: Fraction(rest * weights[name], total) for name in fees}
-    parts = {name: math.floor(each) for name, each in exact.items()}
-    for name in sorted(fees, key=lambda name: (parts[name] - exact[name], name))[: rest - sum(parts.values())]:
-        parts[name] += 1  # by the largest remainders
-    shares = {name: float(each / total) if weights is worth else 0.0 for name, each in worth.items()}
-    return {
-        name: Account(shares[name], costs[name], paid[name], costs[name] + parts[name] - paid[name]) for name in fees
-    }
+    if any(worth.values()):
+        weights = worth
+    elif any(paid.values()):
+        weights = {name: Fraction(fee) for name, fee in paid.items()}
+    else:
+        weights = dict.fromkeys(fees, Fraction(1))
+    parts = _apportioned(sum(paid.values()) - sum(costs.values()), weights)
+    total_worth = sum(worth.values())
+    accounts = {}
+    for name in fees:
+        share = float(worth[name] / total_worth) if total_worth else 0.0
+        accounts[name] = Account(share, costs[name], paid[name], payment=costs[name] + parts[name] - paid[name])
+    return accounts
+
+
+def _apportioned(amount: int, weights: Mapping[str, Fraction]) -> dict[str, int]:
+    """Divide a whole amount by weights into whole parts. The largest remainders get what rounding down leaves."""
+    total = sum(weights.values())
+    exact = {name: amount * weight / total for name, weight in weights.items()}
+    parts = {name: math.floor(part) for name, part in exact.items()}
+    left = amount - sum(parts.values())
+    by_remainder = sorted(weights, key=lambda name: (parts[name] - exact[name], name))
+    for name in by_remainder[:left]:
+        parts[name] += 1
+    return parts

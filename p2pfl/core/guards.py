@@ -26,9 +26,20 @@ class Guards(NamedTuple):
 @cache
 def guards_of(protection: int | None) -> Guards:
     """Return the guards of a level; None and 1 stand for the first release."""
-    two, three, four = ((protection or 1) >= level for level in (2, 3, 4))
+    level = protection or 1
     return Guards(
-        proves_lies=two, signs_adoption=two, recounts=two, draws_lots=two, awaits_slow=two, suspends_for_losses=two,
-        ends_together=two, alarms=two, proves_false_sums=three, checks_all=four, forwards=four, enrolls_all=four,
-        suspends_for_failures=four, keeps_step=four,
-    )  # fmt: skip
+        proves_lies=level >= 2,
+        signs_adoption=level >= 2,
+        recounts=level >= 2,
+        draws_lots=level >= 2,
+        awaits_slow=level >= 2,
+        suspends_for_losses=level >= 2,
+        ends_together=level >= 2,
+        alarms=level >= 2,
+        proves_false_sums=level >= 3,
+        checks_all=level >= 4,
+        forwards=level >= 4,
+        enrolls_all=level >= 4,
+        suspends_for_failures=level >= 4,
+        keeps_step=level >= 4,
+    )

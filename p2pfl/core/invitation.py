@@ -19,7 +19,9 @@ from p2pfl.core.errors import InvalidConfig
 
 PREFIX = "p2pfl-invitation:"
 VERSION = 1
-SECRET_BYTES, CHANNEL_BYTES, CHECK_BYTES = 16, 32, 4
+SECRET_BYTES = 16
+CHANNEL_BYTES = 32
+CHECK_BYTES = 4
 MAX_LINE = 16_384
 """Longest invitation, in characters: many times one with the most addresses that a member has."""
 MAX_TEXT = 4 << 20
@@ -61,6 +63,7 @@ def text_of_mail(content: bytes) -> str:
         content = content.decode("utf-16", "replace").encode()
     parts = [part.get_payload(decode=True) for part in email.message_from_bytes(content).walk()]
     texts = [each.decode("utf-8", "replace") for each in (*parts, content) if isinstance(each, bytes)]
+    # Each text also without its HTML tags. The dot between two keeps an invitation from running on into the next.
     return "\n.\n".join([*texts, *(html.unescape(re.sub(r"<[^<>]*>", "", text)) for text in texts)])
 
 
@@ -74,7 +77,8 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
     Raises:
         InvalidConfig: the text holds no invitation, or not all of it.
     """
-    lines = re.sub(r"[\s>\"'“”\u200b\xad]", "", text).split(PREFIX, MAX_FOUND)[1:]
+    joined = re.sub(r"[\s>\"'“”\u200b\xad]", "", text)  # without what mail programs put into a long line
+    lines = joined.split(PREFIX, MAX_FOUND)[1:]
     if not lines:
         raise InvalidConfig(f"{where}: there is no invitation, which begins with {PREFIX}")
     version, *fields = next(filter(None, map(_values, lines)), [None])
@@ -93,10 +97,8 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
 def _values(line: str) -> list[Any]:
     """Return the values of the invitation with which a text begins; none if it is damaged. msgpack knows its end."""
     letters = re.split(r"[^A-Za-z0-9_-]", line[:MAX_LINE], maxsplit=1)[0]
-    content, reader = (
-        base64.urlsafe_b64decode(letters + "A" * (-len(letters) % 4)),
-        msgpack.Unpacker(max_buffer_size=MAX_LINE, max_ext_len=0),
-    )
+    content = base64.urlsafe_b64decode(letters + "A" * (-len(letters) % 4))
+    reader = msgpack.Unpacker(max_buffer_size=MAX_LINE, max_ext_len=0)
     reader.feed(content)
     try:
         values = reader.unpack()

@@ -20,11 +20,14 @@ from p2pfl.core.terms import Sha256
 MAX_ENTRY_BYTES = 16 * 1024
 MAX_INVITED = 128
 """The most members of one job: a start names each one's approval."""
-MAX_TITLE, MAX_NOTE = 200, 1000
-"""The most characters of a title, and of a note or a reason."""
+MAX_TITLE = 200
+"""The most characters of a title."""
+MAX_NOTE = 1000
+"""The most characters of a note or a reason."""
 MAX_FILES = 16
-TERMS_FILE, MAX_TERMS_BYTES = "terms.json", 16 << 20
-"""The file of each proposal that has its terms, and its largest size."""
+TERMS_FILE = "terms.json"
+"""The file of each proposal that has its terms."""
+MAX_TERMS_BYTES = 16 << 20
 RESERVED_FILE = "charter.toml"
 """Each member writes the job's charter beside the proposal's files."""
 
@@ -235,10 +238,11 @@ def read_entry(line: bytes) -> Entry:
     """
     if len(line) > MAX_ENTRY_BYTES:
         raise TooLarge(f"an entry has {len(line)} bytes, and may have {MAX_ENTRY_BYTES}")
-    found = _LINE.fullmatch(line)
-    if found is None or hashlib.sha256(found[3]).hexdigest() != (name := found[1].decode()):
+    parts = _LINE.fullmatch(line)
+    if parts is None or hashlib.sha256(parts[3]).hexdigest() != parts[1].decode():
         raise Malformed("an entry does not match its id")
+    name, body = parts[1].decode(), parts[3]
     try:
-        return Entry(name, Body.model_validate_json(found[3]), line)
+        return Entry(name, Body.model_validate_json(body), line)
     except ValidationError as error:  # its text is not passed on: it quotes what was sent
         raise Malformed(f"entry {name[:8]} has a content that this release does not allow") from error

@@ -54,7 +54,7 @@ def _without_copied_marks(text: str) -> str:
     Quoted texts stay as they are, and so do the numbers of lines.
     """
     text = re.sub(r"^[ \t]*```\w*[ \t]*$", "", text, flags=re.MULTILINE)
-    return re.sub(r"^[^\"'\n]*", lambda found: found[0].replace("\xa0", " "), text, flags=re.MULTILINE)
+    return re.sub(r"^[^\"'\n]*", lambda unquoted: unquoted[0].replace("\xa0", " "), text, flags=re.MULTILINE)
 
 
 def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
@@ -67,12 +67,13 @@ def settings_from(changes: Iterable[str], option: str = "--set") -> dict[str, An
     """Return the tables that texts such as `training.rounds=20` give. A word without quotes is text.
 
     Raises:
-        InvalidConfig: one has no key or no `=`.
+        InvalidConfig: a text has no key or no `=`.
     """
     settings: dict[str, Any] = {}
     for change in changes:
-        key, found, text = change.partition("=")
-        if not found or not all(parts := key.strip().split(".")):
+        key, equals, text = change.partition("=")
+        parts = key.strip().split(".")
+        if not equals or not all(parts):
             raise InvalidConfig(f"{option} {change}: write KEY=VALUE, e.g. training.rounds=20")
         value: Any = text
         with suppress(tomllib.TOMLDecodeError, RecursionError):
@@ -109,18 +110,21 @@ def validate(kind: type[Model], values: object, where: str) -> Model:
 
 
 def _as_meant(values: object, error: ValidationError) -> object | None:
-    """Return the values with what can only mean one thing as it is meant, or None if nothing is left to mend.
+    """Return a copy of the values in which slips with only one meaning are mended; None if there are none left.
 
     These are numbers and true or false in quotes, as in `rounds = "60"`, and words in other letters, as in `INFO`.
     """
-    meant = [(each["loc"], found) for each in error.errors(include_url=False) if (found := _meant(each)) is not None]
-    mended = copy.deepcopy(values) if meant else None
+    faults = error.errors(include_url=False)
+    meant = [(fault["loc"], value) for fault in faults if (value := _meant(fault)) is not None]
+    if not meant:
+        return None
+    mended = copy.deepcopy(values)
     for place, value in meant:
         table: Any = mended
         try:
             for part in place[:-1]:
                 table = table[part]
-            if table[place[-1]] == value:
+            if table[place[-1]] == value:  # nothing would change, and `validate` would try for ever
                 return None
             table[place[-1]] = value
         except (KeyError, IndexError, TypeError):  # a place within alternatives is no place in the file
@@ -129,6 +133,7 @@ def _as_meant(values: object, error: ValidationError) -> object | None:
 
 
 def _meant(error: Any) -> int | float | bool | str | None:
+    """Return the value that was meant by the text that one of pydantic's errors refuses; None if that is unclear."""
     given = error.get("input")
     if not isinstance(given, str):
         return None

@@ -10,7 +10,9 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from p2pfl.core.settings import Settings
 
-MAX_COLUMNS, MAX_VALUES, LONGEST_TEXT = 10_000, 10_000, 200
+MAX_COLUMNS = 10_000
+MAX_VALUES = 10_000
+LONGEST_TEXT = 200
 """Limits for the columns of a table, the values of a category, and the characters in the name of either. They are
 guesses far above what real tables have."""
 

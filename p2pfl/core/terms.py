@@ -40,8 +40,10 @@ ABSENT = 86_400.0
 """The `absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
 MAX_WITH_PATIENCE = 10_000
 """The most rounds of a charter with `patience`: 80 kB in each vector."""
-LARGE, MAX_IN_GROUPS = 16, 256
-"""From how many members on a new charter has `averaging.combine_groups`, and how many it may have then."""
+LARGE = 16
+"""From how many members on a new charter has `averaging.combine_groups`."""
+MAX_IN_GROUPS = 256
+"""How many members a charter with `averaging.combine_groups` may have."""
 MAX_PARTS = 64
 """The most `parts`. With more, models drift apart between two averages of a value; a guess."""
 MAX_IN_BYTES = 16
@@ -302,7 +304,9 @@ class AveragingTerms(Settings):
     @property
     def parts_key(self) -> str | None:
         """The key that divides the model into parts; None if each round averages the whole model."""
-        return "random_parts" if self.random_parts else "parts" if self.parts else None
+        if self.random_parts:
+            return "random_parts"
+        return "parts" if self.parts else None
 
     def _check_norm_check(self) -> None:
         needed = {"masks": "on", "audit": "full", "protection": self.protection or PROTECTION, "weights": "equal"}
@@ -320,7 +324,9 @@ class AveragingTerms(Settings):
 
         With `bits = 8`, ranges follow the changes, and only the places of statistics depend on this value.
         """
-        return None if self.bits == 32 else CHANGE_CLIP if self.change_clip is None else self.change_clip
+        if self.bits == 32:
+            return None
+        return CHANGE_CLIP if self.change_clip is None else self.change_clip
 
 
 class SecurityTerms(Settings):
@@ -430,9 +436,10 @@ class Deadlines(Settings):
 def can_stop(values: Mapping[str, Any]) -> bool:
     """Return whether a charter with these settings can have `training.patience`."""
     training, averaging = values.get("training", {}), values.get("averaging", {})
+    rounds = training.get("rounds", 0)  # not validated yet, so it may be anything
     return (
         training.get("algorithm", "d-psgd") == "d-psgd"
-        and (not isinstance(rounds := training.get("rounds", 0), int) or rounds <= MAX_WITH_PATIENCE)
+        and (not isinstance(rounds, int) or rounds <= MAX_WITH_PATIENCE)
         and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
         and not (averaging.get("defense") or values.get("privacy"))
     )

@@ -79,7 +79,7 @@ class Versions:
         """Return the highest version that both peers speak.
 
         Raises:
-            WrongVersion: there is none.
+            WrongVersion: the two peers have no version in common.
         """
         highest = min(self.highest, other.highest)
         if highest < max(self.lowest, other.lowest):
@@ -469,7 +469,8 @@ def _message(kind: object, charter: bytes, round: Round, rest: list[object]) -> 
             who = ascii_text("peer id", member, MAX_PEER_ID_BYTES)
             return Whereabouts(charter, round, who, number, _addresses(addresses), signed)
         case JobMessage.kind, [topic, body, length]:
-            about, size = integer("topic", topic, MAX_TOPIC), integer("length", length, MAX_PAYLOAD_BYTES)
+            about = integer("topic", topic, MAX_TOPIC)
+            size = integer("length", length, MAX_PAYLOAD_BYTES)
             return JobMessage(charter, round, about, short_bytes("body", body, MAX_BODY_BYTES), size)
     raise Malformed(f"a message of unknown kind {ascii(kind)[:20]} with {len(rest)} further fields")
 
@@ -490,7 +491,8 @@ def _part(value: object) -> Part:
 
 
 def _uploader(part: Part, fields: list[object]) -> int | None:
-    if len(fields) != (part is Part.FORWARDED):
+    expected = 1 if part is Part.FORWARDED else 0
+    if len(fields) != expected:
         raise Malformed(f"only a forwarded chunk names its uploader, once; got {len(fields)} for part {part.name}")
     return place("uploader", fields[0]) if fields else None
 

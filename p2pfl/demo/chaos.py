@@ -109,7 +109,7 @@ def verify_chaos(charter: Charter) -> None:
     """Check that a federation tolerates faults, and has enough rounds for one of each kind.
 
     Raises:
-        InvalidConfig: it does not.
+        InvalidConfig: the topology is a fixed graph, the rounds are too few, or the groups are too small.
     """
     if charter.averaging.topology != "groups":
         raise InvalidConfig(f"--chaos with --topology {charter.averaging.topology}: a peer can only return in groups")

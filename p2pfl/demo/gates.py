@@ -144,5 +144,10 @@ def ports_of(pid: int | None) -> frozenset[int]:
         for file in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
                 own.add(str(file.readlink()))
-    fields = (line.split() for line in _SOCKETS.read_text().splitlines()[1:])
-    return frozenset(int(each[1].rpartition(":")[2], 16) for each in fields if f"socket:[{each[9]}]" in own)
+    ports = set()
+    for line in _SOCKETS.read_text().splitlines()[1:]:
+        fields = line.split()
+        address, inode = fields[1], fields[9]  # see proc_net(5); the address is HOST:PORT in hexadecimal
+        if f"socket:[{inode}]" in own:
+            ports.add(int(address.rpartition(":")[2], 16))
+    return frozenset(ports)

@@ -348,9 +348,11 @@ def describe(failures: Mapping[str, Failure], peers: int) -> str:
     names: dict[str, list[str]] = {}
     for name, failure in failures.items():
         names.setdefault(str(failure), []).append(name)
-    return "; ".join(
-        f"{f'all {peers} peers' if len(those) == peers > 1 else ', '.join(those)} {end}" for end, those in names.items()
-    )
+    parts = []
+    for end, failed in names.items():
+        who = f"all {peers} peers" if len(failed) == peers > 1 else ", ".join(failed)
+        parts.append(f"{who} {end}")
+    return "; ".join(parts)
 
 
 def run_process(home: str, debug: bool, tell: Connection, lie: str = "") -> None:

@@ -48,7 +48,7 @@ def try_salts(federation: LocalFederation, liar: str, draw: random.Random) -> st
     for home in others:
         reveal_salt(home, charter)
     wanted = suiting(charter, peers[liar], peers[others[0].config.name], draw)
-    answers = list[str]()
+    answers: list[str] = []
     for home in others:
         try:
             reveal_salt(home, wanted)
@@ -109,8 +109,12 @@ class Finding:
 
 def find(traces: Mapping[str, Sequence[Entry]], liar: str) -> Finding:
     """Read what honest members found, and what they reached, from their traces."""
-    proven, found, outcomes = Counter[str](), Counter[str](), Counter[str]()
-    metric, reached, ended = "", list[float](), dict[str, str]()
+    proven: Counter[str] = Counter()
+    noted: Counter[str] = Counter()
+    outcomes: Counter[str] = Counter()
+    metric = ""
+    reached: list[float] = []
+    ended: dict[str, str] = {}
     for name, entries in traces.items():
         if name == liar:
             continue
@@ -120,7 +124,7 @@ def find(traces: Mapping[str, Sequence[Entry]], liar: str) -> Finding:
             for event in events
             if isinstance(event, MemberConvicted) and event.member == liar
         )
-        found.update({text for event in events if (text := _told(event, liar))})
+        noted.update({text for event in events if (text := _told(event, liar))})
         outcomes.update(event.outcome for event in events if isinstance(event, RoundEnded))
         evaluated = [event.metrics for event in events if isinstance(event, Evaluated)]
         if evaluated and (main := main_metric(evaluated[-1])) is not None:
@@ -129,7 +133,7 @@ def find(traces: Mapping[str, Sequence[Entry]], liar: str) -> Finding:
         last = events[-1] if events else None
         if not isinstance(last, PeerFinished) or last.outcome != "done":
             ended[name] = last.reason if isinstance(last, PeerFinished) else "killed"
-    return Finding((*proven.most_common(), *found.most_common()), outcomes, metric, tuple(reached), ended)
+    return Finding((*proven.most_common(), *noted.most_common()), outcomes, metric, tuple(reached), ended)
 
 
 def _told(event: Event, liar: str) -> str:

@@ -23,4 +23,5 @@ def finding_lines(lie: str, finding: Finding) -> Iterator[str]:
         yield f"  {'ended':<10}{name}: {reason}"
     if finding.reached:
         low, high = (value_text(each, finding.metric) for each in (min(finding.reached), max(finding.reached)))
-        yield f"  {'reached':<10}{low if low == high else f'{low} to {high}'} {finding.metric}"
+        span = low if low == high else f"{low} to {high}"
+        yield f"  {'reached':<10}{span} {finding.metric}"

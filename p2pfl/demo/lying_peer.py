@@ -26,7 +26,8 @@ class LyingPeer(Peer):
     def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
         """See `Peer`."""
         charter = self.federation.charter
-        roster, keyring = charter.roster(), Keyring(self.signer, charter)
+        roster = charter.roster()
+        keyring = Keyring(self.signer, charter)
         place = roster.index(PeerId(self.started.peer))
         others = [roster[(place + step) % len(roster)] for step in range(1, len(roster))]
         told = len(roster) // 2 if self.lie in TO_HALF else int(self.lie in TO_ONE)

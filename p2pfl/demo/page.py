@@ -22,9 +22,12 @@ BANKS = {"bank-a": 2700, "bank-b": 4500, "bank-c": 1800, "bank-d": 2400}
 CARELESS = "bank-d"
 """The bank whose outcomes are shuffled."""
 STUDY = {
-    "kind": "regression", "family": "logistic", "formula": "default ~ log(amount) + late_payments + months + age",
-    "title": "What drives defaults?", "note": "For the risk committee's next meeting.",
-}  # fmt: skip
+    "kind": "regression",
+    "family": "logistic",
+    "formula": "default ~ log(amount) + late_payments + months + age",
+    "title": "What drives defaults?",
+    "note": "For the risk committee's next meeting.",
+}
 TRAINING = {"target": "default", "title": "A common default model", "contributions": {"fee": 1000, "price": 2}}
 
 
@@ -35,7 +38,8 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
         P2pflError: a peer has failed.
     """
     verify_installed()
-    random, tables = np.random.RandomState(seed), dict[str, Any]()
+    random = np.random.RandomState(seed)
+    tables: dict[str, Any] = {}
     for name, rows in BANKS.items():
         table = draw_credits(random.randint(SEGMENTS, size=rows).astype(np.int64), random)
         columns = {

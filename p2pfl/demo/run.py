@@ -279,7 +279,8 @@ def _table_and_data(
         return None, [{**given, **shared, "index": index} for index in range(settings.peers)], ()
     folder = path / DATA_FOLDER
     if settings.target:
-        source, options = Path(settings.data), options_of({"reading": settings.reading or {}})
+        source = Path(settings.data)
+        options = options_of({"reading": settings.reading or {}})
         own = divide_table(source, settings.target, folder, settings.peers, settings.alpha, settings.seed, options)
     else:
         files = write_credits(folder, settings.peers, settings.alpha, settings.seed)
@@ -304,7 +305,8 @@ def _privacy(settings: DemoSettings, fewest: Callable[[], int]) -> dict[str, Any
 
 
 def _noise_in_gradients(settings: DemoSettings, fewest: int) -> dict[str, Any]:
-    rate, steps = min(1.0, settings.batch_size / fewest), settings.rounds * settings.local_steps
+    rate = min(1.0, settings.batch_size / fewest)
+    steps = settings.rounds * settings.local_steps
     # The error from drawing noise is negligible for any number of parameters, so 1 is enough here.
     spent = ExampleBudget(settings.example_noise, MAX_EPSILON, DELTA, rate, settings.local_steps, 1).spent(steps)
     epsilon = min(MAX_EPSILON, math.ceil(100 * spent + 1) / 100)
@@ -324,7 +326,8 @@ def _noise_in_sums(settings: DemoSettings) -> dict[str, Any]:
     noise, epsilon = settings.noise, settings.epsilon
     noise = noise or noise_for(settings.rounds, epsilon, DELTA)
     epsilon = epsilon or min(MAX_EPSILON, math.ceil(100 * epsilon_of(settings.rounds * rho_of(noise), DELTA)) / 100)
-    fewest = settings.peers // max(1, settings.peers // min(settings.group_size, settings.peers))
+    groups = max(1, settings.peers // min(settings.group_size, settings.peers))
+    fewest = settings.peers // groups
     survivors = {"survivors": fewest - 1} if settings.topology == "groups" and fewest > MIN_MASKED else {}
     return {"noise": noise, "epsilon": epsilon, "delta": DELTA, **survivors}
 

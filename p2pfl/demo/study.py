@@ -22,9 +22,13 @@ from p2pfl.node.disk.table_files import write_table
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table, number_text
 from p2pfl.studies.fitted import read_fitted
 
-BANKS, TEST_ROWS = {"bank-a": 300, "bank-b": 450, "bank-c": 600, "bank-d": 900}, 10_000
-TOGETHER, FORMULA = "together", "default ~ log(amount) + log(income) + late_payments + months"
+BANKS = {"bank-a": 300, "bank-b": 450, "bank-c": 600, "bank-d": 900}
+"""The number of loans of each bank."""
+TEST_ROWS = 10_000
+TOGETHER = "together"
+FORMULA = "default ~ log(amount) + log(income) + late_payments + months"
 Answers = Mapping[str, Answer | None]
+"""A study's answer for each bank alone, None if it has too few rows, and under `TOGETHER` for all."""
 
 
 def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> None:
@@ -80,9 +84,8 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
         show(_coefficients(regressions))
         trees = studies.Trees(target="default", trees=60, depth=3, rate=0.1)
         forests = run(trees, *"--target default --trees 60 --depth 3 --rate 0.1".split())  # noqa: SIM905
-        lines = [
-            [name, *_aucs(each, path / "test.csv")] for name, each in (("regression", regressions), ("trees", forests))
-        ]
+        test = path / "test.csv"
+        lines = [["regression", *_aucs(regressions, test)], ["trees", *_aucs(forests, test)]]
         show(Table("auc", f"AUC on {TEST_ROWS:,} new loans of all kinds", ["", *forests], lines))
     say("")
     say(f"the banks' folders are in {quoted(path)}; `p2pfl jobs bank-a` there lists the three answers")
@@ -96,11 +99,14 @@ def _alone(study: Any, file: Path) -> Answer | None:
 
 
 def _descriptions(answers: Answers) -> Table:
-    columns = [each["table1"].rows for each in answers.values() if each]
-    lines = [[rows[0][0], *(row[1] for row in rows)] for rows in zip(*map(_without_missing, columns), strict=True)]
-    return Table(
-        "described", "Alone, and together", ["", *answers], [line for line in lines if "median" not in line[0]]
-    )
+    """Return the answers' tables side by side, without the rows of medians and of missing values."""
+    tables = [_without_missing(answer["table1"].rows) for answer in answers.values() if answer]
+    lines = []
+    for rows in zip(*tables, strict=True):
+        label = rows[0][0]
+        if "median" not in label:
+            lines.append([label, *(row[1] for row in rows)])
+    return Table("described", "Alone, and together", ["", *answers], lines)
 
 
 def _without_missing(rows: Any) -> list[Any]:
@@ -118,6 +124,9 @@ def _coefficients(answers: Answers) -> Table:
 
 
 def _aucs(answers: Answers, test: Path) -> Iterator[float]:
-    for each in answers.values():
-        measured = each and measure(StudyModel(read_fitted(each.models[MODEL_FILE], MODEL_FILE)), test).evaluation
-        yield getattr(measured, "auc", math.nan)
+    for answer in answers.values():
+        if answer:
+            model = StudyModel(read_fitted(answer.models[MODEL_FILE], MODEL_FILE))
+            yield getattr(measure(model, test).evaluation, "auc", math.nan)
+        else:
+            yield math.nan

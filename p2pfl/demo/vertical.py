@@ -13,7 +13,8 @@ from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.disk.table_files import Table
 
-PEOPLE, BOTH = 6000, range(1000, 5000)
+PEOPLE = 6000
+BOTH = range(1000, 5000)
 """The bank has the people up to the end of `BOTH`, and the shop those from its start."""
 TABLES = {"bank": "loans", "shop": "orders"}
 
@@ -21,7 +22,8 @@ TABLES = {"bank": "loans", "shop": "orders"}
 def made_up_tables(seed: int) -> dict[str, Table]:
     """Return the members' tables. Both see traces of a risk that neither knows, and write telephone numbers unlike."""
     rng = np.random.default_rng(seed)
-    risk, phones = rng.normal(size=PEOPLE), 1_510_000_000 + rng.choice(9_000_000, PEOPLE, replace=False)
+    risk = rng.normal(size=PEOPLE)
+    phones = 1_510_000_000 + rng.choice(9_000_000, PEOPLE, replace=False)
 
     def trace(strength: float) -> Any:
         return strength * risk + rng.normal(size=PEOPLE)
@@ -41,13 +43,14 @@ def made_up_tables(seed: int) -> dict[str, Table]:
         "months": np.rint(40 - 12 * trace(0.4)).clip(0),
         "pays_by": np.array(["card", "invoice", "installments"])[np.digitize(trace(0.6), [0, 1])],
     }
-    rows = {"bank": np.arange(BOTH.stop), "shop": rng.permutation(np.arange(BOTH.start, PEOPLE))}
-    return {
-        name: {
-            key: each[rows[name]] if each.dtype == float else each[rows[name]].tolist() for key, each in table.items()
-        }
-        for name, table in (("bank", loans), ("shop", orders))
-    }
+    banks_people = np.arange(BOTH.stop)
+    shops_people = rng.permutation(np.arange(BOTH.start, PEOPLE))
+    return {"bank": _rows_of(loans, banks_people), "shop": _rows_of(orders, shops_people)}
+
+
+def _rows_of(columns: dict[str, Any], rows: Any) -> Table:
+    """Return some rows of numpy's columns, with texts as lists."""
+    return {name: column[rows] if column.dtype == float else column[rows].tolist() for name, column in columns.items()}
 
 
 def found(path: Path, suite: str, tables: dict[str, Table]) -> None:
@@ -94,7 +97,8 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
             given = " ".join(f"--applicant {name}={value}" for name, value in applicant.items())
             say(f"$ p2pfl predict bank --job {job.id[:8]} {given}")
             score = job.result().predict_one(applicant)
-            say(f"probability of a default: {score.value:.3f}, scored {score.model}{score.note and f': {score.note}'}")
+            note = f": {score.note}" if score.note else ""
+            say(f"probability of a default: {score.value:.3f}, scored {score.model}{note}")
             if row == BOTH.start and score.model != "together":
                 raise RoundFailed(f"the shop has not answered; see shop.log in {path}")
     say("")

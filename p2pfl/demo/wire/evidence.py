@@ -155,24 +155,24 @@ def records(stream: bytes, start: int, sender: Side) -> tuple[Record, ...]:
     """
     handshake = 2 if sender is Side.DIALER else 1
     for length_bytes in (2, 4):
-        found = _records(stream, start, handshake, length_bytes)
-        if found is not None:
-            return found
+        framed = _records(stream, start, handshake, length_bytes)
+        if framed is not None:
+            return framed
     return ()
 
 
 def _records(stream: bytes, position: int, handshake: int, length_bytes: int) -> tuple[Record, ...] | None:
-    found: list[Record] = []
+    framed: list[Record] = []
     while position < len(stream):
-        is_handshake = len(found) < handshake
+        is_handshake = len(framed) < handshake
         width = 2 if is_handshake else length_bytes
         # The highest bit of a length of 4 bytes is a flag.
         size = int.from_bytes(stream[position : position + width], "big") & 0x7FFF_FFFF
         if position + width + size > len(stream) or (not is_handshake and size < MIN_RECORD):
             return None
-        found.append(Record(position, size))
+        framed.append(Record(position, size))
         position += width + size
-    return tuple(found[handshake:])
+    return tuple(framed[handshake:])
 
 
 def times(pieces: Sequence[Piece], sender: Side, offsets: Sequence[int]) -> list[float]:

@@ -163,8 +163,8 @@ class _Way:
         stream = connection.stream(side)
         text = clear_lines(stream)
         # Without a security protocol agreed on there are no records, whatever the bytes look like.
-        found = records(stream, text.length, side) if text.lines else ()
-        return cls(connection, side, stream, text.lines, text.length, found)
+        framed = records(stream, text.length, side) if text.lines else ()
+        return cls(connection, side, stream, text.lines, text.length, framed)
 
     def units(self) -> list[tuple[int, float]]:
         """Return size and time of each record, or where there are none, of each burst."""

@@ -14,7 +14,11 @@ from enum import IntFlag
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.wire.capture import Capture, Connection, Ending, Endpoint, Side
 
-MAGIC, VERSION, SNAP_BYTES, ETHERNET = 0xA1B2C3D4, (2, 4), 262_144, 1
+MAGIC = 0xA1B2C3D4
+VERSION = (2, 4)
+SNAP_BYTES = 262_144
+ETHERNET = 1
+"""These four are the fields of a pcap file's header."""
 SEGMENT_BYTES = 1460
 """An Ethernet frame's 1500 bytes without the headers of IPv4 and TCP."""
 WINDOW, WINDOW_SHIFT = 0xFFFF, 14

@@ -139,9 +139,7 @@ def _seen(seen: Observation) -> Iterator[str]:
 
 def _volume(sent: Sent) -> str:
     size, count = sent.large
-    unit = "records, whose lengths are readable" if sent.records else "bursts"
+    records = f" and {sent.records} records, whose lengths are readable" if sent.records else ""
     pace = f", {1000 * sent.interval:.1f} ms apart (median)" if sent.interval is not None else ""
-    return (
-        f"{sent.peer} sends {size_text(sent.bytes)} in {sent.bursts} bursts"
-        f"{f' and {sent.records} {unit}' if sent.records else ''}; {count} large ones of {size} bytes{pace}"
-    )
+    volume = f"{sent.peer} sends {size_text(sent.bytes)} in {sent.bursts} bursts{records}"
+    return f"{volume}; {count} large ones of {size} bytes{pace}"

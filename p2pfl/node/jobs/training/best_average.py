@@ -33,8 +33,10 @@ SPACING = 1.1
 """By which factor the rounds of two judgments differ at least: each may cost a pass over the data, and a file."""
 SETTLED = 5
 """From this round on, an average's bias is the federation's, and not that of the initial model."""
-ALONE_PARAMETERS, ALONE_STEPS, ALONE_SECONDS = 10**6, 1000, 10.0
-"""The most that a peer spends on a model of its own data alone. `p2pfl alone` has no such limits."""
+ALONE_PARAMETERS = 10**6
+ALONE_STEPS = 1000
+ALONE_SECONDS = 10.0
+"""These three are the most that a peer spends on a model of its own data alone. `p2pfl alone` has no such limits."""
 
 REPLACED = (
     "this member's held-out data clearly rejects the last average, so its model is the average after {rounds} rounds"
@@ -58,10 +60,17 @@ class OwnBest:
     """Judges the models of a peer. The best one is on the disk only, where it also survives a restart."""
 
     def __init__(self, peer: Peer) -> None:
-        self._peer, self._path = peer, peer.home.run_path / BEST_FILE
+        self._peer = peer
+        self._path = peer.home.run_path / BEST_FILE
         self._best: Losses | None = None
-        self._rounds = self._next = 0
-        self._is_carried = self._is_stale = False
+        self._rounds = 0
+        """After how many rounds the best model was the average."""
+        self._next = 0
+        """After how many rounds the next judgment is due."""
+        self._is_carried = False
+        """Whether the best model is from an earlier version or job."""
+        self._is_stale = False
+        """Whether its losses are still those on the held-out data of that time."""
         self._failures: tuple[str, ...] = ()
         self.last_round = peer.plan.rounds - 1
         with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
@@ -76,7 +85,7 @@ class OwnBest:
         """Judge the model after so many rounds, given its mean held-out loss, if that is due.
 
         Raises:
-            StoreFailed: it is the best, and cannot be written; see `_noting_failure` for when nothing is raised.
+            StoreFailed: the model is the best so far, and cannot be written; but see `_noting_failure`.
         """
         if rounds < min(self._next, self.last_round):
             return
@@ -106,13 +115,16 @@ class OwnBest:
         losses = self._losses(model, loss)
         if losses is None or self._rejects(losses) or (self._best is not None and not losses.are_as_low_as(self._best)):
             return
-        self._best, self._rounds, self._is_carried = losses, rounds, False
+        self._best = losses
+        self._rounds = rounds
+        self._is_carried = False
         tensors = {"model": model, "own": losses.own.numpy(), "blank": losses.blank.numpy()}
         replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
 
     def _judged(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
         self._judge_again()
-        chosen, losses = Chosen(last, None, ()), self._losses(last, loss)
+        chosen = Chosen(last, None, ())
+        losses = self._losses(last, loss)
         if losses is not None and self._rejects(losses):
             origin = " of an earlier version or job" if self._is_carried else ""
             warning = REPLACED.format(rounds=self._rounds, of=origin)
@@ -131,7 +143,8 @@ class OwnBest:
     def _judge_again(self) -> None:
         """Measure the best model of an earlier version on the held-out data of today."""
         if self._is_stale:
-            model, self._is_stale = self._stored(), False
+            model = self._stored()
+            self._is_stale = False
             self._best = self._losses(model, self._peer.trainer.evaluate(model).get("loss"))
 
     def _rejects(self, losses: Losses) -> bool:
@@ -154,7 +167,8 @@ class OwnBest:
         is_costly = peer.trainer.size > ALONE_PARAMETERS or isinstance(task, LoopTask)
         if is_costly or federation.charter.privacy is not None or not terms.rounds:
             return None
-        rounds, until = min(terms.rounds, math.ceil(ALONE_STEPS / terms.local_steps)), time.monotonic() + ALONE_SECONDS
+        rounds = min(terms.rounds, math.ceil(ALONE_STEPS / terms.local_steps))
+        until = time.monotonic() + ALONE_SECONDS
         training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, peer.seed)
         try:
             model = make_model(task)
@@ -182,7 +196,9 @@ def judge_fetched(home: Home, signer: Signer | None = None) -> str:
         return mark_unjudged(home, str(error))
     warning = "; ".join(chosen.warnings)
     if warning:
-        about = {"warning": warning} | ({} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)})
+        about = {"warning": warning}
+        if chosen.earlier is not None:
+            about["best_rounds"] = str(chosen.earlier)
         assign(peer.trainer.model, chosen.model)
         save_model(path, peer.trainer.model, metadata_in(path) | about)
     return warning

@@ -47,7 +47,8 @@ class LocalTraining:
         best: OwnBest | None = None,
         warn: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self._threads, self._best = threads, best
+        self._threads = threads
+        self._best = best
         self._states: tuple[tuple[int, Callable[[], bytes | None]], ...] = ((-1, lambda: state),)
         """The trainer's state after each of the last two rounds with training. It leaves a GPU while peers average."""
         self._trainer = trainer
@@ -85,7 +86,8 @@ class LocalTraining:
         if trained.note:
             events.append(Note(trained.note))
             self._warn(trained.note)
-        self._states[-1][1]()  # so that only one state is in pinned memory
+        _, fetch_state = self._states[-1]
+        fetch_state()  # so that only one state is in pinned memory
         # One assignment, because `state_before` runs in another thread.
         self._states = (*self._states[-1:], (round, self._trainer.begin_state()))
         loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
@@ -94,7 +96,11 @@ class LocalTraining:
     def state_before(self, round: int) -> bytes | None:
         """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""
         states = self._states
-        return next((state for trained, state in reversed(states) if trained < round), states[0][1])()
+        for trained, fetch_state in reversed(states):
+            if trained < round:
+                return fetch_state()
+        _, fetch_oldest = states[0]
+        return fetch_oldest()
 
 
 def pay_for_steps(budget: ExampleBudget, checkpoints: Checkpoints, round: Round) -> bool:

@@ -35,7 +35,7 @@ from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.local_training import LocalTraining, pay_for_steps
-from p2pfl.node.jobs.training.model_keeper import ModelKeeper, open_history
+from p2pfl.node.jobs.training.latest_model import LatestModel, open_history
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.memory import mapped, return_large_blocks, reusing_chunks
 from p2pfl.node.monitoring.doctor_messages import RELEASE
@@ -115,7 +115,7 @@ class _Run:
         peer: the peer that runs.
         checkpoints: its state folder.
         machine: its protocol.
-        keeper: its latest model.
+        latest: its latest model.
         trainer_state: the trainer's state from the checkpoint that it resumed from.
         trace: the trace file.
         status: the status file.
@@ -132,7 +132,7 @@ class _Run:
     peer: Peer
     checkpoints: Checkpoints
     machine: TrainingMachine
-    keeper: ModelKeeper
+    latest: LatestModel
     trainer_state: bytes | None
     trace: TraceWriter
     status: StatusWriter
@@ -150,13 +150,13 @@ class _Run:
     def begin(cls, peer: Peer, files: ExitStack) -> "_Run":
         """Open the files of a run, and find out where it starts.
 
-        After this, only the machine and the keeper hold vectors of the model's size.
+        After this, only the machine and `latest` hold vectors of the model's size.
         """
         run_path, config = peer.home.run_path, peer.home.config
         initial = mapped(peer.initial.take(), run_path)
         charter = peer.federation.charter
         budget, examples = charter.budget, charter.example_budget
-        found = keep_seed(run_path, peer.seed, config.seed)  # before there is an upload log; see `seed_for`
+        remarks = keep_seed(run_path, peer.seed, config.seed)  # before there is an upload log; see `seed_for`
         if peer.count is not None:
             keep_count(run_path, peer.plan.charter, peer.count)
         opened = Checkpoints.open(
@@ -170,9 +170,9 @@ class _Run:
         files.callback(opened.checkpoints.close)
         trace = TraceWriter(run_path / TRACE_FILE, partial(_traffic, peer), config.logging.trace_bytes)
         files.callback(trace.close)
-        found += opened.notes
+        remarks += opened.notes
         if opened.trainer is not None:
-            found += peer.trainer.restore(opened.trainer)
+            remarks += peer.trainer.restore(opened.trainer)
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
         vector = checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
         model = peer.trainer.model_after(vector, checkpoint.mixed)
@@ -183,20 +183,20 @@ class _Run:
             peer,
             opened.checkpoints,
             peer.machine(initial, opened.resume),
-            ModelKeeper(model, checkpoint.round, history, every),
+            LatestModel(model, checkpoint.round, history, every),
             opened.trainer,
             trace,
             status,
             _metrics_of(peer, status, opened.checkpoints),
             checkpoint.round,
-            tuple(found),
+            tuple(remarks),
             OwnBest(peer),
             Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member),
         )
 
     async def run(self) -> bool:
         """Run to the end, and save the model; return whether a thread still makes local steps."""
-        peer, keeper = self.peer, self.keeper
+        peer, latest = self.peer, self.latest
         self.record(replace(peer.started, resumed_at=self.resumed_at))
         for text in (*(f"read: {line}" for line in peer.notes), *notes(peer.trainer.model), *self.notes):
             self.record(Note(text))
@@ -206,13 +206,13 @@ class _Run:
         is_training = await self._take_part()
         if (finished := self.finished) is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
-        chosen = Chosen(keeper.vector, None, ())
+        chosen = Chosen(latest.vector, None, ())
         if not is_training:
-            metrics = peer.trainer.evaluate(keeper.vector)
-            chosen = self.best.choose(keeper.vector, metrics.get("loss"), is_done=finished.outcome == "done")
-            self.record(
-                Evaluated(keeper.rounds, metrics if chosen.earlier is None else peer.trainer.evaluate(chosen.model))
-            )
+            metrics = peer.trainer.evaluate(latest.vector)
+            chosen = self.best.choose(latest.vector, metrics.get("loss"), is_done=finished.outcome == "done")
+            if chosen.earlier is not None:
+                metrics = peer.trainer.evaluate(chosen.model)
+            self.record(Evaluated(latest.rounds, metrics))
         warning = "; ".join(filter(None, (finished.reason, *chosen.warnings)))
         self._save_model(chosen, warning)
         save_average(peer, self.machine.last_average)
@@ -239,7 +239,7 @@ class _Run:
 
     async def _take_part(self) -> bool:
         """Connect the protocol to training and files, and drive it; return whether a thread still makes local steps."""
-        peer, keeper = self.peer, self.keeper
+        peer, latest = self.peer, self.latest
         charter, config = peer.federation.charter, peer.home.config
         names = {PeerId(member.peer_id): member.name for member in charter.members}
 
@@ -263,19 +263,20 @@ class _Run:
             return self.checkpoints.persist(record, state)
 
         def adopt(round: Round, vector: Vector, mixed: bool) -> None:
-            keeper.adopt(round, peer.trainer.model_after(vector, mixed))
+            latest.adopt(round, peer.trainer.model_after(vector, mixed))
 
         try:
             return await self._drive(worker, Hooks(emit, adopt, persist, self.metrics.refused))
         except Exception as error:
             with suppress(StoreFailed):  # `error` says why already
-                self.record(self.finished or PeerFinished("failed", keeper.rounds, agreed=False, reason=str(error)))
+                self.record(self.finished or PeerFinished("failed", latest.rounds, agreed=False, reason=str(error)))
             raise
 
     async def _drive(self, worker: LocalTraining, hooks: Hooks) -> bool:
         """Run the driver, and beside it all that answers other members, doctors, monitoring and signals."""
         peer, config = self.peer, self.peer.home.config
-        addresses, plan = peer.chartered_addresses(), peer.plan
+        addresses = peer.chartered_addresses()
+        plan = peer.plan
         sought = plan.weights if isinstance(plan, Plan) else {plan.roster[place] for place in plan.neighbors}
         driver = Driver(
             self.machine,
@@ -288,10 +289,12 @@ class _Run:
             address_signer(peer.federation.charter, peer.signer.identity, config.announce),
             int(time.time()),
         )
-        attendant, pages_at = None, config.metrics
+        attendant = None
+        pages_at = config.metrics
         if not peer.is_served:
-            charter, note = peer.federation.charter, lambda text: self.record(Note(text))
-            attendant = Attendant(peer.home, charter, peer.signer, peer.transport, sought, driver.stop, note)
+            attendant = Attendant(
+                peer.home, peer.federation.charter, peer.signer, peer.transport, sought, driver.stop, self._note
+            )
         failure: Exception | None = None
         stop_asked = trio.Event()
         listeners = await listen(pages_at.address, pages_at.port) if pages_at.port and not peer.is_served else []
@@ -322,6 +325,9 @@ class _Run:
             self.absent = attendant.watcher.absent
         return driver.is_training
 
+    def _note(self, text: str) -> None:
+        self.record(Note(text))
+
     async def _write_metrics(self) -> None:
         """Keep the metrics in a file, from which the standing peer serves them."""
         while True:
@@ -340,16 +346,17 @@ class _Run:
             self.record(Waiting(self.resumed_at, missing, 0, left))
 
     def _save_model(self, chosen: Chosen, warning: str) -> None:
-        peer, keeper = self.peer, self.keeper
+        peer, latest = self.peer, self.latest
         model = make_model(peer.federation.task.task)
         share_the_rest(peer.trainer.model, model)
         assign(model, chosen.model)
-        metadata = {"charter": peer.plan.charter.hex(), "member": peer.started.member, "rounds": str(keeper.rounds)}
-        metadata["contributors"] = ",".join(
-            self.contributors.before(keeper.rounds if chosen.earlier is None else chosen.earlier)
-        )
-        metadata |= {"warning": warning} if warning else {}
-        metadata |= {} if chosen.earlier is None else {"best_rounds": str(chosen.earlier)}
+        metadata = {"charter": peer.plan.charter.hex(), "member": peer.started.member, "rounds": str(latest.rounds)}
+        rounds = latest.rounds if chosen.earlier is None else chosen.earlier
+        metadata["contributors"] = ",".join(self.contributors.before(rounds))
+        if warning:
+            metadata["warning"] = warning
+        if chosen.earlier is not None:
+            metadata["best_rounds"] = str(chosen.earlier)
         save_model(peer.home.run_path / MODEL_FILE, model, metadata)
 
 
