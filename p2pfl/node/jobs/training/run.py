@@ -34,8 +34,8 @@ from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.best_average import Chosen, OwnBest
 from p2pfl.node.jobs.training.contributors import Contributors
 from p2pfl.node.jobs.training.last_average import save_average
-from p2pfl.node.jobs.training.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.training.latest_model import LatestModel, open_history
+from p2pfl.node.jobs.training.local_training import LocalTraining, pay_for_steps
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.memory import mapped, return_large_blocks, reusing_chunks
 from p2pfl.node.monitoring.doctor_messages import RELEASE

@@ -10,7 +10,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 
 
-class ModelKeeper:
+class LatestModel:
     """Keeps the latest model in memory, and writes a copy to the history file every few rounds.
 
     The copies are raw little-endian float32. For rounds in which the peer adopted nothing, the file repeats the model
