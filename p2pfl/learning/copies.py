@@ -42,7 +42,8 @@ def send(tensor: Tensor, device: torch.device) -> Tensor:
     is_plain = tensor.is_cpu and tensor.layout == torch.strided and not tensor.requires_grad
     if not (has_streams(device) and is_plain and 0 < _pinned_size(tensor) <= MAX_PINNED):
         return tensor.to(device)
-    runtime, side = RUNTIMES[device.type], _side_stream(device)
+    runtime = RUNTIMES[device.type]
+    side = _side_stream(device)
     current = runtime.current_stream(device)
     staged = _pinned(tensor.shape, tensor.dtype).copy_(tensor)  # may be freed at once: rule 4
     with runtime.stream(side):
@@ -102,7 +103,9 @@ def fetch(tensors: Sequence[Tensor], device: torch.device) -> Callable[[], list[
     Returns:
         A function for any thread that waits for the copies, and returns them.
     """
-    copies, later, room = [], [], MAX_PINNED
+    copies = []
+    later = []  # pinned memory, and the tensor that the side stream copies into it
+    room = MAX_PINNED
     for tensor in map(Tensor.detach, tensors):
         if tensor.device == device and 0 < (size := _pinned_size(tensor)) <= room:
             room -= size
@@ -125,7 +128,8 @@ def fetch(tensors: Sequence[Tensor], device: torch.device) -> Callable[[], list[
 @contextmanager
 def _on_side_stream(device: torch.device) -> Iterator[None]:
     """Queue copies of the current stream's tensors: after its work so far, and before its future work (rules 1, 3)."""
-    runtime, side = RUNTIMES[device.type], _side_stream(device)
+    runtime = RUNTIMES[device.type]
+    side = _side_stream(device)
     current = runtime.current_stream(device)
     side.wait_stream(current)
     try:

@@ -27,9 +27,8 @@ def usable(name: str) -> torch.device:
 
 def accelerators() -> tuple[str, ...]:
     """Return the names of the devices beside the CPU on which this machine can compute."""
-    return tuple(
-        name for name, has in (("cuda", torch.cuda.is_available), ("mps", torch.backends.mps.is_available)) if has()
-    )
+    backends = {"cuda": torch.cuda, "mps": torch.backends.mps}
+    return tuple(name for name, backend in backends.items() if backend.is_available())
 
 
 def device_of(setting: str) -> torch.device:

@@ -58,10 +58,11 @@ def measure(task: Task, model: nn.Module, examples: Examples) -> Evaluation | di
     """
     metrics = score(task, model, examples)
     with blame(task, "model"):
-        has_rows = any(tensor.ndim for tensor in tensors(next(_pieces(model, examples))[0]))
-        if not (
-            has_rows and classes_in(examples) is not None and are_classes(forward(model, examples), examples.targets)
-        ):
+        first_outputs, _, _ = next(_pieces(model, examples))
+        has_rows = any(tensor.ndim for tensor in tensors(first_outputs))
+        may_be_classes = has_rows and classes_in(examples) is not None
+        if not (may_be_classes and are_classes(forward(model, examples), examples.targets)):
+            # The loss is reported only if the task has no other metric.
             return {name: value for name, value in metrics.items() if name != "loss"} or metrics
     del metrics["loss"]
     metrics.pop("accuracy", None)
@@ -69,9 +70,13 @@ def measure(task: Task, model: nn.Module, examples: Examples) -> Evaluation | di
 
 
 def score(
-    task: Task, model: nn.Module, examples: Examples, failure: Callable[[str], P2pflError] = InvalidConfig,
-    *, only_loss: bool = False,
-) -> dict[str, float]:  # fmt: skip
+    task: Task,
+    model: nn.Module,
+    examples: Examples,
+    failure: Callable[[str], P2pflError] = InvalidConfig,
+    *,
+    only_loss: bool = False,
+) -> dict[str, float]:
     """Return the task's loss and metrics of a model, by name.
 
     They are computed on all outputs at once. Only where these have different shapes or exceed `MAX_JOINED`, as those
@@ -80,18 +85,20 @@ def score(
     Raises:
         P2pflError: what `failure` returns, if the task fails.
     """
-    device, found, counts = _device_of(model), [], []
+    device = _device_of(model)
+    parts = []
+    counts = []
     with blame(task, "model", failure):
         for outputs, targets, count in _joined(_pieces(model, examples)):
             with blame(task, "loss", failure), torch.no_grad():  # on the device, as in training
                 loss = float(task.loss(*on_tensors(lambda tensor: tensor.to(device), (outputs, targets))))
             with blame(task, "metrics", failure), torch.no_grad():
                 metrics = {} if only_loss else task.metrics(outputs, targets)
-                found.append({"loss": loss} | {name: float(value) for name, value in metrics.items()})
+                parts.append({"loss": loss} | {name: float(value) for name, value in metrics.items()})
             counts.append(count)
-    if len(found) == 1:
-        return found[0]
-    return {name: float(np.average([one.get(name, np.nan) for one in found], weights=counts)) for name in found[0]}
+    if len(parts) == 1:
+        return parts[0]
+    return {name: float(np.average([part.get(name, np.nan) for part in parts], weights=counts)) for name in parts[0]}
 
 
 def predict(task: Task, model: nn.Module, inputs: Nested) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
@@ -133,7 +140,8 @@ _Piece = tuple[Nested, Nested, int]
 
 def _pieces(model: nn.Module, examples: Examples) -> Iterator[_Piece]:
     """Yield the outputs for one batch after another."""
-    device, last = _device_of(model), None
+    device = _device_of(model)
+    last = None
     for chosen in torch.arange(len(examples)).split(vars(model).get(EVALUATION_BATCH) or CHUNK):
         inputs, targets = examples.take(chosen)
         # Sent before waiting for the last outputs, so that they travel while these are computed.
@@ -161,17 +169,19 @@ def _outputs(model: nn.Module, inputs: Nested) -> Nested:
 def _joined(pieces: Iterator[_Piece]) -> Iterator[_Piece]:
     """Join consecutive pieces as far as their shapes and the memory allow."""
     group: list[_Piece] = []
-    size, shapes = 0, None
+    size = 0
+    group_shapes = None  # None: nothing can be joined to the group
     for piece in pieces:
-        found = list(tensors(piece))
-        own = [tensor.shape[1:] for tensor in found]
+        shapes = [tensor.shape[1:] for tensor in tensors(piece)]
         has_rows = _has_rows(piece)
-        more = sum(tensor.nbytes for tensor in found)
-        if group and (own != shapes or size + more > MAX_JOINED or not has_rows):
+        piece_size = sum(tensor.nbytes for tensor in tensors(piece))
+        if group and (shapes != group_shapes or size + piece_size > MAX_JOINED or not has_rows):
             yield _one_of(group)
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(piece)
-        size, shapes = size + more, own if has_rows else None
+        size += piece_size
+        group_shapes = shapes if has_rows else None
     yield _one_of(group)
 
 
@@ -187,6 +197,7 @@ def _has_rows(piece: _Piece) -> bool:
 
 
 def _one_of(group: list[_Piece]) -> _Piece:
+    """Return one piece with the examples of all pieces of a group."""
     counts = [count for _, _, count in group]
 
     def join(*parts: Any) -> Any:

@@ -37,7 +37,8 @@ class Examples:
     def __post_init__(self) -> None:
         object.__setattr__(self, "inputs", as_tensors(self.inputs))
         object.__setattr__(self, "targets", as_tensors(self.targets, are_targets=True))
-        inputs, targets = ([list(one.shape) for one in tensors(part)] for part in (self.inputs, self.targets))
+        inputs = [list(tensor.shape) for tensor in tensors(self.inputs)]
+        targets = [list(tensor.shape) for tensor in tensors(self.targets)]
         if not (inputs and targets and all(shape and shape[:1] == targets[0][:1] for shape in inputs + targets)):
             raise ValueError(
                 f"inputs of shape {', '.join(map(str, inputs))} and targets of shape {', '.join(map(str, targets))}: "
@@ -55,8 +56,11 @@ class Examples:
 
     def take(self, chosen: Tensor) -> tuple[Nested, Nested]:
         """Return copies of the inputs and targets at these indices, int64 [m]."""
-        inputs, targets = (on_tensors(lambda one: one.index_select(0, chosen), x) for x in (self.inputs, self.targets))
-        return inputs, targets
+
+        def select(tensor: Tensor) -> Tensor:
+            return tensor.index_select(0, chosen)
+
+        return on_tensors(select, self.inputs), on_tensors(select, self.targets)
 
     def subset(self, chosen: Tensor) -> Examples:
         """Return the examples at these indices, int64 [m]."""

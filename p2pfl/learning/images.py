@@ -35,7 +35,9 @@ harm."""
 AT_ONCE = 1 << 20
 """The number of bytes that are read at a time."""
 
-CIFAR10_SIDE, CIFAR10_CHANNELS, CIFAR10_CLASSES = 32, 3, 10
+CIFAR10_SIDE = 32
+CIFAR10_CHANNELS = 3
+CIFAR10_CLASSES = 10
 CIFAR10_TRAIN = tuple(f"data_batch_{number}.bin" for number in range(1, 6))
 CIFAR10_TEST = ("test_batch.bin",)
 
@@ -66,7 +68,9 @@ def read_cifar10(folder: Path, names: Sequence[str], limit: int | None = None) -
         )
     shape = (CIFAR10_CHANNELS, CIFAR10_SIDE, CIFAR10_SIDE)
     record = 1 + math.prod(shape)
-    left, pixels, labels = limit, list[Bytes](), list[Bytes]()
+    left = limit
+    pixels: list[Bytes] = []
+    labels: list[Bytes] = []
     for name in names:
         path = folder / name
         size = _size(path)
@@ -124,10 +128,11 @@ def read_idx_images(images: Path, labels: Path, side: int, classes: int, limit: 
         InvalidConfig: see `read_idx`; or the files do not belong together.
     """
     # Read all labels, which are small, to compare the number of entries in both files.
-    numbers, pixels = read_idx(labels, 1), read_idx(images, 3, limit)
+    numbers = read_idx(labels, 1)
+    pixels = read_idx(images, 3, limit)
     if pixels.shape[1:] != (side, side):
-        found = " by ".join(map(str, pixels.shape[1:]))
-        raise InvalidConfig(f"{images}: its images have {found} pixels, not {side} by {side}; choose another file")
+        size = " by ".join(map(str, pixels.shape[1:]))
+        raise InvalidConfig(f"{images}: its images have {size} pixels, not {side} by {side}; choose another file")
     count = len(pixels) if limit is None else min(limit, len(numbers))
     if len(pixels) != count or (limit is None and len(numbers) != count):
         raise InvalidConfig(f"{labels}: has {len(numbers)} labels for {len(pixels)} images; download both files again")
@@ -154,7 +159,8 @@ def read_folder(folder: Path, classes: Sequence[str], channels: int, side: int) 
     """
     if not folder.is_dir():
         raise InvalidConfig(f"{folder}: there is no such folder; give the one that has a folder for each class")
-    known, files = {name: number for number, name in enumerate(classes)}, list[tuple[Path, int]]()
+    known = {name: number for number, name in enumerate(classes)}
+    files: list[tuple[Path, int]] = []
     for home in _visible(folder):
         if home.name not in known or not home.is_dir():
             named = f"{', '.join(classes[:5])}{', …' if len(classes) > 5 else ''}"

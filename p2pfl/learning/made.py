@@ -11,11 +11,11 @@ def numbers(settings: Mapping[str, object], defaults: Mapping[str, float]) -> li
     Raises:
         InvalidConfig: a setting is unknown or not a number.
     """
-    found = dict(defaults)
+    values = dict(defaults)
     for key, value in settings.items():
         if key not in defaults:
             raise InvalidConfig(f"[data] has the unknown key {key!r}; it may have {', '.join(defaults)}")
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise InvalidConfig(f"[data] {key} is {value!r}; it must be a number")
-        found[key] = float(value)
-    return list(found.values())
+        values[key] = float(value)
+    return list(values.values())

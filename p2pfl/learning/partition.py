@@ -62,9 +62,8 @@ def dirichlet(targets: ArrayLike, peers: int, alpha: float, seed: int, minimum: 
     parts = []
     for quota in (len(part) for part in np.array_split(np.arange(len(members)), peers)):
         taken = _draw(random, _proportions(random, alpha * len(classes) * prior), left, quota)
-        parts.append(
-            np.concatenate([pile[n - t : n] for pile, n, t in zip(piles, left.tolist(), taken.tolist(), strict=True)])
-        )
+        ranges = zip(piles, (left - taken).tolist(), left.tolist(), strict=True)  # each pile is dealt from its end
+        parts.append(np.concatenate([pile[start:end] for pile, start, end in ranges]))
         left = left - taken
     return [np.sort(part).astype(np.int64) for part in parts]
 
@@ -93,7 +92,8 @@ def by_classes(targets: ArrayLike, peers: int, classes: int, seed: int) -> list[
             f"{peers} peers with {classes} of {len(kinds)} classes would leave some classes unused; give each peer more"
         )
     random = _random(seed)
-    held, hands = np.zeros(len(kinds), np.int64), []
+    held = np.zeros(len(kinds), np.int64)  # by how many peers each class is held
+    hands = []  # the classes of each peer
     for _ in range(peers):
         # The classes that the fewest peers have so far; ties are broken at random.
         chosen = np.lexsort((random.random_sample(len(kinds)), held))[:classes]

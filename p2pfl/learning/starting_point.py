@@ -22,8 +22,12 @@ from p2pfl.core.errors import InvalidConfig
 
 CARRIED = "_p2pfl_carried"
 """The attribute of a model with the metadata that each of its files gets."""
-FILE, KINDS, STARTED = "carried.file.", "carried.kinds", "carried.checkpoint"
-"""Keys of that metadata: before a file's name; which tensors are buffers, frozen or tied; whether it was trained."""
+FILE = "carried.file."
+"""In that metadata, what stands before the name of a carried file."""
+KINDS = "carried.kinds"
+"""The key that says which tensors are buffers, frozen or tied."""
+STARTED = "carried.checkpoint"
+"""The key that says that the model started from a checkpoint."""
 SUFFIXES = (".json", ".txt", ".model", ".jinja", ".tiktoken")
 """Of the files that are carried. Code is not among them."""
 MAX_FILES = 64 << 20

@@ -53,7 +53,8 @@ class Encoding:
 
     def __init__(self, values: dict[str, object], what: str) -> None:
         tensors: list[Tensor] = []
-        self._head, self._lock = json.dumps(_packed(values, tensors, what)).encode(), threading.Lock()
+        self._head = json.dumps(_packed(values, tensors, what)).encode()
+        self._lock = threading.Lock()
         device = next((tensor.device for tensor in tensors if has_streams(tensor.device)), None)
         self._content = _joined(self._head, tensors) if device is None else fetch(tensors, device)
 
@@ -126,7 +127,8 @@ def _unpacked(value: Any, rest: memoryview) -> tuple[Any, memoryview]:
         return value, rest
     word, *items = value
     if word == "tensor":
-        dtype, shape = _DTYPES[items[0]], [int(side) for side in items[1]]
+        dtype = _DTYPES[items[0]]
+        shape = [int(side) for side in items[1]]
         size = math.prod(shape) * dtype.itemsize
         if min(shape, default=0) < 0 or size > len(rest):
             raise ValueError("the bytes end within a tensor")
@@ -134,11 +136,11 @@ def _unpacked(value: Any, rest: memoryview) -> tuple[Any, memoryview]:
         if size:  # torch cannot view an empty tensor as bytes
             _memory(tensor)[:] = rest[:size]
         return tensor, rest[size:]
-    found = []
+    contents = []
     for item in items:
         inner, rest = _unpacked(item[1] if word == "dict" else item, rest)
-        found.append((item[0], inner) if word == "dict" else inner)
+        contents.append((item[0], inner) if word == "dict" else inner)
     if word == "sparse":
-        parts: Any = found
+        parts: Any = contents
         return torch.sparse_coo_tensor(*parts, check_invariants=True), rest
-    return {"list": list, "tuple": tuple, "dict": dict}[word](found), rest
+    return {"list": list, "tuple": tuple, "dict": dict}[word](contents), rest

@@ -63,7 +63,7 @@ def flatten(model: nn.Module) -> Vector:
     """
     floats = list(_floats(model).values())
     if not floats:
-        layout(model)
+        layout(model)  # raises the error that says so
     return download(torch.cat([t.detach().reshape(-1).to(torch.float32) for t in floats]))
 
 
@@ -100,7 +100,8 @@ def _overwrite(tensor: Tensor, values: Tensor) -> None:
 
 def share_the_rest(source: nn.Module, target: nn.Module) -> None:
     """Give a model what another one of the same task has in no vector, such as integer buffers, without copying it."""
-    given, in_vector = tensors_of(source), _floats(target)
+    given = tensors_of(source)
+    in_vector = _floats(target)
     with torch.no_grad():
         for name, tensor in tensors_of(target).items():
             if name not in in_vector and name in given and given[name].shape == tensor.shape:
@@ -157,9 +158,10 @@ def initial(task: Task, seed: int) -> Vector:
 def notes(model: nn.Module) -> list[str]:
     """Return what users should know about averaging this model, one line each. Most models need no notes."""
     tracking = [
-        name for name, module in model.named_modules()
+        name
+        for name, module in model.named_modules()
         if isinstance(module, nn.modules.batchnorm._NormBase) and module.track_running_stats
-    ]  # fmt: skip
+    ]
     lines = []
     if tracking:
         lines.append(
@@ -241,7 +243,7 @@ def load_model(path: Path, model: nn.Module) -> dict[str, str]:
     try:
         with safe_open(path, framework="pt") as file:
             metadata = dict(file.metadata() or {})
-            found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - the file is not a mapping
+            stored = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - the file is not a mapping
     except FileNotFoundError as error:
         raise InvalidConfig(f"there is no model file {path}; correct the path") from error
     except (OSError, SafetensorError) as error:
@@ -249,37 +251,37 @@ def load_model(path: Path, model: nn.Module) -> dict[str, str]:
         raise InvalidConfig(f"{path}: not a readable safetensors file: {reason}; save the model again") from error
     wanted = tensors_of(model)
     for first, names in names_of(model).items():
-        given = [found.pop(name) for name in names if name in found]
+        given = [stored.pop(name) for name in names if name in stored]
         if given:
-            found[first] = given[0]
+            stored[first] = given[0]
     for name in vars(model).get(OWN_SHAPES, ()):  # a member's own head keeps its values until it has a file of its own
-        if name in found and found[name].shape != wanted[name].shape:
-            found[name] = wanted[name].detach()
-    _verify_same(path, found, wanted)
+        if name in stored and stored[name].shape != wanted[name].shape:
+            stored[name] = wanted[name].detach()
+    _verify_same(path, stored, wanted)
     held = held_names(model)
     with torch.no_grad():
         for name, tensor in wanted.items():
             if name in held:  # other models may share its memory
-                tensor.data = found[name].to(tensor.device)
+                tensor.data = stored[name].to(tensor.device)
             else:
-                _overwrite(tensor, found[name])
+                _overwrite(tensor, stored[name])
     return metadata
 
 
-def _verify_same(path: Path, found: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> None:
+def _verify_same(path: Path, stored: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> None:
     hint = "is it a model of this task?"
     for name, tensor in wanted.items():
-        if name not in found:
+        if name not in stored:
             raise InvalidConfig(f"{path}: no tensor {name!r} of shape {list(tensor.shape)}; {hint}")
-        if found[name].shape != tensor.shape:
-            shapes = f"has shape {list(found[name].shape)}, the model needs {list(tensor.shape)}"
+        if stored[name].shape != tensor.shape:
+            shapes = f"has shape {list(stored[name].shape)}, the model needs {list(tensor.shape)}"
             raise InvalidConfig(f"{path}: tensor {name!r} {shapes}; {hint}")
-        if found[name].dtype != tensor.dtype:
-            types = f"holds {found[name].dtype}, the model needs {tensor.dtype}"
+        if stored[name].dtype != tensor.dtype:
+            types = f"holds {stored[name].dtype}, the model needs {tensor.dtype}"
             raise InvalidConfig(f"{path}: tensor {name!r} {types}; {hint}")
-    extra = sorted(set(found) - set(wanted))
+    extra = sorted(set(stored) - set(wanted))
     if extra:
-        shape = list(found[extra[0]].shape)
+        shape = list(stored[extra[0]].shape)
         raise InvalidConfig(f"{path}: tensor {extra[0]!r} of shape {shape} is not in the model; {hint}")
 
 
@@ -294,7 +296,8 @@ def names_of(model: nn.Module) -> dict[str, list[str]]:
 
 
 def _floats(model: nn.Module) -> dict[str, Tensor]:
-    floats, held = {}, held_names(model)
+    floats = {}
+    held = held_names(model)
     for name, tensor in tensors_of(model).items():
         if nn.parameter.is_lazy(tensor):
             raise InvalidConfig(f"the model's {name} has no shape yet; give lazy layers their sizes in Task.model")

@@ -84,18 +84,22 @@ class ClassFile:
             InvalidConfig: the file fails, or has no such class.
         """
         module = self._module(what)
-        found = getattr(module, self.name, None)
-        if found is None:
-            own = [n for n, v in vars(module).items() if _is_a(v, kind) and v.__module__ == module.__name__]
+        loaded = getattr(module, self.name, None)
+        if loaded is None:
+            own = [
+                name
+                for name, value in vars(module).items()
+                if _is_a(value, kind) and value.__module__ == module.__name__
+            ]
             raise InvalidConfig(
                 f"{self.path.name} has no class {self.name!r}; its {_plural(what)} are: {', '.join(own) or 'none'}"
             )
-        if not _is_a(found, kind):
+        if not _is_a(loaded, kind):
             article = "an" if kind.__name__[0] in "AEIO" else "a"
             raise InvalidConfig(
                 f"{self.path.name}: {self.name} is not {article} {kind.__name__}; write `class {self.name}({base}):`"
             )
-        return found  # type: ignore[no-any-return]
+        return loaded  # type: ignore[no-any-return]
 
     def make(self, kind: type[Any], what: str, **options: object) -> Any:
         """Return an object of a class that `load` returned.

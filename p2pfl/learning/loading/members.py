@@ -31,14 +31,19 @@ def task_of_member(task: Task, charter: Charter, settings: Mapping[str, object])
     with blame(task, "for_member"):
         own.for_member(settings)
     with seeded(0):
-        common, mine = ({k: list(v.shape) for k, v in tensors_of(make_model(x)).items()} for x in (task, own))
-    other = [name for name in common | mine if common.get(name) != mine.get(name)]
-    for name in other:
+        common = _shapes_of(task)
+        mine = _shapes_of(own)
+    differing = [name for name in common | mine if common.get(name) != mine.get(name)]
+    for name in differing:
         if name not in common or name not in mine or not is_personal(charter, name):
             raise InvalidConfig(
                 f"{type(task).__name__}.for_member: {name} is {mine.get(name, 'missing')} here, and "
                 f"{common.get(name, 'missing')} in the charter; only the shapes of tensors may differ that "
                 'training.algorithm = "partial-sharing" names as personal'
             )
-    vars(own)[OWN_SHAPES] = frozenset(other)
+    vars(own)[OWN_SHAPES] = frozenset(differing)
     return own
+
+
+def _shapes_of(task: Task) -> dict[str, list[int]]:
+    return {name: list(tensor.shape) for name, tensor in tensors_of(make_model(task)).items()}

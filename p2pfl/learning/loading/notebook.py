@@ -89,8 +89,10 @@ class _Parts:
 
     def _submodules(self, value: object, attributes: list[str]) -> Iterator[str]:
         """Yield the imports of submodules that the notebook reaches as attributes, such as sklearn.datasets."""
-        name = value.__name__ if isinstance(value, ModuleType) else ""
-        for attribute in attributes if name else ():
+        if not isinstance(value, ModuleType):
+            return
+        name = value.__name__
+        for attribute in attributes:
             name = f"{name}.{attribute}"
             if name in sys.modules and name not in self._known:
                 self._known.add(name)
@@ -112,7 +114,8 @@ class _Parts:
 
 def _home_of(value: Any) -> str | None:
     """Return the module from which a function or class can be imported under its own name."""
-    module, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
+    module = getattr(value, "__module__", None)
+    name = getattr(value, "__qualname__", None)
     if module is None or name is None or "." in name:
         return None
     return module if getattr(sys.modules.get(module), name, None) is value else None
@@ -152,9 +155,10 @@ def _source_of(value: type | FunctionType) -> str | None:
     `inspect.getsource` cannot find classes of a notebook, whose module has no file. Python and IPython keep the text of
     each cell in `linecache` for tracebacks.
     """
-    functions = (
-        [value] if isinstance(value, FunctionType) else [f for f in vars(value).values() if isinstance(f, FunctionType)]
-    )
+    if isinstance(value, FunctionType):
+        functions = [value]
+    else:
+        functions = [method for method in vars(value).values() if isinstance(method, FunctionType)]
     files = dict.fromkeys(function.__code__.co_filename for function in functions)
     for file in [*files, *reversed(list(linecache.cache))]:
         for node in reversed(_statements(file)):

@@ -65,7 +65,7 @@ class _Finder(MetaPathFinder):
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:  # fmt: skip
+    ) -> ModuleSpec | None:
         """See `importlib.abc.MetaPathFinder`."""
         del path, target
         if not fullname.startswith(f"{__name__}.task_"):

@@ -169,7 +169,7 @@ def _examples(task: Task, part: str, given: Any) -> Examples:
     """Return what a task gave as its train or test examples, checked."""
     import torch  # noqa: PLC0415 - importing this module must not load torch
 
-    said = f"{type(task).__name__}.data returned"
+    what = f"{type(task).__name__}.data returned"
     with blame(task, "data"):
         if isinstance(given, Examples):
             examples = given
@@ -179,17 +179,17 @@ def _examples(task: Task, part: str, given: Any) -> Examples:
             examples = DatasetExamples(given, task.collate)
         else:
             raise InvalidConfig(
-                f"{said} a {type(given).__name__} as {part} examples; give Examples, or a Dataset with a length and an "
+                f"{what} a {type(given).__name__} as {part} examples; give Examples, or a Dataset with a length and an "
                 "item for each index; a p2pfl.LoopTask can use any loader"
             )
         if vars(task).get(_TAKES_ANY_EXAMPLES):
             return examples
         if len(examples) == 0:
-            raise InvalidConfig(f"{said} no {part} examples; check the paths and the shares in [data]")
+            raise InvalidConfig(f"{what} no {part} examples; check the paths and the shares in [data]")
         is_lazy = isinstance(examples, DatasetExamples)
         inputs = examples.take(torch.arange(min(2, len(examples))))[0] if is_lazy else examples.inputs
     if any(tensor.is_floating_point() and not bool(tensor.isfinite().all()) for tensor in tensors(inputs)):
-        raise InvalidConfig(f"{said} {part} inputs with nan or inf; fill or drop missing values")
+        raise InvalidConfig(f"{what} {part} inputs with nan or inf; fill or drop missing values")
     return examples
 
 
@@ -210,9 +210,9 @@ def open_loop(task: LoopTask, settings: Mapping[str, object]) -> tuple[LoopTask,
     with blame(task, "data"):
         count = type(opened).data(opened, settings)
     if count is not None and (not isinstance(count, Integral) or int(count) < 1):
-        found = count if isinstance(count, Integral) else type(count).__name__
+        returned = count if isinstance(count, Integral) else type(count).__name__
         raise InvalidConfig(
-            f"{type(task).__name__}.data returned {found}; a LoopTask keeps its data in attributes, and returns the "
+            f"{type(task).__name__}.data returned {returned}; a LoopTask keeps its data in attributes, and returns the "
             "number of its training examples, at least 1, or None"
         )
     return opened, int(count or 0)

@@ -24,16 +24,16 @@ def read_weights(path: Path) -> dict[str, Tensor]:
     Raises:
         InvalidConfig: they cannot be read.
     """
-    found: dict[str, Tensor] = {}
+    tensors: dict[str, Tensor] = {}
     for part in weight_files(path):
         try:
             with safe_open(part, framework="pt") as file:
-                found |= {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - it is no mapping
+                tensors |= {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - it is no mapping
         except (OSError, SafetensorError) as error:
             raise InvalidConfig(
                 f'{part}: not a readable safetensors file; write it with p2pfl.save_model(model, "start.safetensors")'
             ) from error
-    return found
+    return tensors
 
 
 def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
@@ -45,21 +45,22 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
     Raises:
         InvalidConfig: the checkpoint cannot be read, is not finite, or has less than half of the model's values.
     """
-    saved = {bare(name): tensor for name, tensor in read_weights(path).items()}
     own = {bare(name): value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
-    before, after = _prefixes(saved, {_COPIES.sub("", name) for name in own})
-    saved = {after + name.removeprefix(before) if name.startswith(before) else name: saved[name] for name in saved}
-    copied = {name: source for name in own if name not in saved and (source := _COPIES.sub("", name)) in saved}
-    saved |= {name: saved[source] for name, source in copied.items()}
+    saved = _renamed(read_weights(path), own)
+    # Each copy that `peft` makes of a head starts from the checkpoint's one head.
+    originals = {name: _COPIES.sub("", name) for name in own if name not in saved}
+    copied = {name: original for name, original in originals.items() if original in saved}
+    saved |= {name: saved[original] for name, original in copied.items()}
     fitting = {name: tensor for name, tensor in own.items() if name in saved and saved[name].shape == tensor.shape}
+    # By identity, so that tied weights count once, under their first name.
     given = {id(tensor): tensor.numel() for tensor in fitting.values()}
-    new = {id(tensor): name for name, tensor in reversed(own.items()) if id(tensor) not in given}
-    missing = [name for name in own if name in new.values()]
+    untrained = {id(tensor): name for name, tensor in reversed(own.items()) if id(tensor) not in given}
+    missing = [name for name in own if name in untrained.values()]
     if sum(given.values()) < sum(own[name].numel() for name in missing):
         name = missing[0]
-        found = f"has the shape {list(saved[name].shape)}" if name in saved else "is not in it"
+        problem = f"has the shape {list(saved[name].shape)}" if name in saved else "is not in it"
         raise InvalidConfig(
-            f"{path}: most of the model is not in this checkpoint; {name} {list(own[name].shape)} {found}; "
+            f"{path}: most of the model is not in this checkpoint; {name} {list(own[name].shape)} {problem}; "
             "is it a checkpoint of this model?"
         )
     with torch.no_grad():
@@ -70,8 +71,18 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
     vars(model)[CARRIED] = {**vars(model).get(CARRIED, {}), STARTED: "true"}
     unused = [name for name in saved if name not in own and name not in copied.values()]
     lines = [f"{path}: training starts from {len(given)} of its tensors"]
-    lines += [f"not in the checkpoint with this shape, and so untrained: {some(missing)}"] if missing else []
-    return lines + ([f"in the checkpoint, but not in the model: {some(unused)}"] if unused else [])
+    if missing:
+        lines.append(f"not in the checkpoint with this shape, and so untrained: {some(missing)}")
+    if unused:
+        lines.append(f"in the checkpoint, but not in the model: {some(unused)}")
+    return lines
+
+
+def _renamed(checkpoint: dict[str, Tensor], own: Collection[str]) -> dict[str, Tensor]:
+    """Return the tensors of a checkpoint under names like the model's `own`, whatever wrappers have added."""
+    saved = {bare(name): tensor for name, tensor in checkpoint.items()}
+    old, new = _prefixes(saved, {_COPIES.sub("", name) for name in own})
+    return {new + name.removeprefix(old) if name.startswith(old) else name: tensor for name, tensor in saved.items()}
 
 
 def some(names: list[str]) -> str:

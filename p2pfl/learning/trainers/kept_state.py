@@ -25,22 +25,25 @@ class HeldTensors:
         self._known = fingerprints(model, held_names(model) - constants_of(task).keys())
 
     def state(self) -> dict[str, Tensor]:
-        """Return them by name, without those that never changed and that every new model has."""
+        """Return these tensors by name, without those that never changed and that every new model has."""
         changed = {name for name, value in fingerprints(self._model, self._known).items() if value != self._known[name]}
         return {
-            name: tensor for name, tensor in _tensors(self._model).items()
+            name: tensor
+            for name, tensor in _tensors(self._model).items()
             if name in changed or not tensor.is_floating_point()
-        }  # fmt: skip
+        }
 
     def matching(self, given: Mapping[str, Tensor]) -> list[tuple[Tensor, Tensor]]:
         """Return pairs of a tensor of the model and its saved values.
 
         Raises:
-            ValueError: they belong to another model.
+            ValueError: the saved tensors belong to another model.
         """
         tensors = _tensors(self._model)
-        wanted = {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
-        if not wanted <= given.keys() <= wanted | self._known.keys() or any(
+        required = {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
+        allowed = required | self._known.keys()
+        has_right_names = required <= given.keys() <= allowed
+        if not has_right_names or any(
             (value.shape, value.dtype) != (tensors[name].shape, tensors[name].dtype) for name, value in given.items()
         ):
             raise ValueError("it belongs to a model with other tensors")
@@ -110,15 +113,15 @@ def schedules_of(task: Task, optimizer: torch.optim.Optimizer) -> list[LRSchedul
     A schedule refers to its optimizer, and not the other way round. Tasks have no common place for theirs: some keep
     them only in a hook of the optimizer.
     """
-    found = {id(each): each for each in vars(task).values() if _is_schedule(each, optimizer)}
+    schedules = {id(each): each for each in vars(task).values() if _is_schedule(each, optimizer)}
     # Both are signs of a schedule; without one, the search would cost a tenth of a second for nothing.
     if hasattr(optimizer.step, "_wrapped_by_lr_sched") or optimizer._optimizer_step_post_hooks:
         for holder in gc.get_referrers(optimizer):
             for each in [holder, *(gc.get_referrers(holder) if isinstance(holder, dict) else ())]:
                 if _is_schedule(each, optimizer):
-                    found[id(each)] = each
-    inner = {id(each) for outer in found.values() for each in getattr(outer, "_schedulers", ())}
-    outer = [each for key, each in found.items() if key not in inner]
+                    schedules[id(each)] = each
+    inner = {id(each) for outer in schedules.values() for each in getattr(outer, "_schedulers", ())}
+    outer = [each for key, each in schedules.items() if key not in inner]
     # The collector's order changes from process to process, but what the schedules were made with does not.
     return sorted(outer, key=lambda each: (type(each).__name__, str(getattr(each, "base_lrs", "")), _made_with(each)))
 

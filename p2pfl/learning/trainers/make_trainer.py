@@ -87,13 +87,17 @@ def make_trainer(
         task = with_plain_steps(task)
     if averaging.weights == "samples" and example_noise is None and not len(data.train):
         raise refusal(
-            task, 'averaging.weights = "samples" needs its number of examples',
+            task,
+            'averaging.weights = "samples" needs its number of examples',
             "return it from `data`, or give it to p2pfl.join as `examples`",
-        )  # fmt: skip
+        )
     terms: dict[str, Any] = {
-        "local_steps": training.local_steps, "batch_size": training.batch_size, "clip_norm": training.clip_norm,
-        "seed": seed, "device": device,
-    }  # fmt: skip
+        "local_steps": training.local_steps,
+        "batch_size": training.batch_size,
+        "clip_norm": training.clip_norm,
+        "seed": seed,
+        "device": device,
+    }
     if example_noise is not None:
         if algorithm is not None:
             raise InvalidConfig(f"privacy.examples supports only d-psgd, not {algorithm.name}")
