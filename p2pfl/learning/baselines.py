@@ -126,7 +126,8 @@ def averaged(
         RoundFailed: training diverges, or the task fails.
         InvalidConfig: the settings or the vector do not fit.
     """
-    meter, measured = Trainer(task, shares[0], local_steps=1, batch_size=1, clip_norm=0.0, seed=0), []
+    meter = Trainer(task, shares[0], local_steps=1, batch_size=1, clip_norm=0.0, seed=0)
+    measured = []
     for model in averaged_models(task, shares, initial, rounds, trainings):
         measured.append(meter.evaluate(model))
         after_round()

@@ -54,7 +54,8 @@ def mark(task: Task, model: nn.Module) -> None:
 
     These are the task's constants, and buffers with infinite values, such as causal masks: nothing can average them.
     """
-    held, tensors = constants_of(task), tensors_of(model)
+    held = constants_of(task)
+    tensors = tensors_of(model)
     vars(model)[OWN_SHAPES] = vars(task).get(OWN_SHAPES, frozenset())
     for name, value in held.items():
         if name in tensors and tensors[name].shape == value.shape:
@@ -64,9 +65,10 @@ def mark(task: Task, model: nn.Module) -> None:
             tensors[name].data = value.clone()  # each model may count in it
     parameters = {id(parameter) for parameter in model.parameters()}
     infinite = [
-        name for name, tensor in tensors.items()
+        name
+        for name, tensor in tensors.items()
         if id(tensor) not in parameters and tensor.is_floating_point() and not bool(tensor.isfinite().all())
-    ]  # fmt: skip
+    ]
     if held or infinite:
         # Not by setattr, which wrappers such as torch.compile pass on to the module in them.
         vars(model)[_HELD] = frozenset([*held, *infinite])
@@ -103,11 +105,13 @@ def frozen_parameters(model: nn.Module) -> list[str]:
 
 def float_buffers(model: nn.Module) -> list[str]:
     """Return the names of the persistent floating point buffers that a vector may hold."""
-    parameters, held = {id(parameter) for parameter in model.parameters()}, held_names(model)
+    parameters = {id(parameter) for parameter in model.parameters()}
+    held = held_names(model)
     return [
-        name for name, tensor in tensors_of(model).items()
+        name
+        for name, tensor in tensors_of(model).items()
         if id(tensor) not in parameters and tensor.is_floating_point() and name not in held
-    ]  # fmt: skip
+    ]
 
 
 def huge_buffers(model: nn.Module) -> list[str]:

@@ -35,9 +35,8 @@ def draw_credits(segments: NDArray[np.int64], random: np.random.RandomState) -> 
     exactly.
     """
     count = len(segments)
-    shift = segments / (
-        SEGMENTS - 1
-    )  # 0 for the youngest customers with the lowest income, 1 for the oldest with the highest
+    # 0 for the youngest customers with the lowest income, 1 for the oldest with the highest.
+    shift = segments / (SEGMENTS - 1)
     age = np.clip(random.normal(30 + 25 * shift, 8, count), 18, 100).round()
     income = np.clip(random.lognormal(9.8 + 1.2 * shift, 0.5, count), 0, 500_000).round(-1)
     amount = np.clip(income * random.lognormal(-1.0, 0.7, count), 100, 200_000).round(-1)

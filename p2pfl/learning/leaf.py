@@ -43,14 +43,14 @@ def read_leaf(
     files = sorted(folder.glob("*.json")) if folder.is_dir() else []
     if not files:
         raise InvalidConfig(f"{folder}: has no .json files; name the folder in which LEAF's preprocess.sh wrote them")
-    found: dict[str, list[Examples]] = {}
-    others: dict[str, list[Examples]] = {}
+    selected: dict[str, list[Examples]] = {}
+    others: dict[str, list[Examples]] = {}  # used only if the folder has none of the users in `only`
     for path in files:
         for user, x, y in _users(path):
-            if users is not None and user not in found and len(found) >= users:
+            if users is not None and user not in selected and len(selected) >= users:
                 continue
-            kept = others if only and user not in only else found
-            if kept is others and found:
+            kept = others if only and user not in only else selected
+            if kept is others and selected:
                 continue
             try:
                 kept.setdefault(user, []).append(convert(x, y))
@@ -59,7 +59,7 @@ def read_leaf(
                 raise InvalidConfig(
                     f"{path}: examples of {printable(user)}: {reason}; choose the task for this data"
                 ) from error
-    chosen = found or dict(list(others.items())[:users])
+    chosen = selected or dict(list(others.items())[:users])
     parts = [(user, part) for user, each in chosen.items() for part in each]
     if not parts:
         raise InvalidConfig(f"{folder}: its files have no examples")

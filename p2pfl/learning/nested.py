@@ -25,8 +25,8 @@ LABELS = "labels"
 def each(function: Callable[..., Any], first: Nested, *others: Nested) -> Nested:
     """Return `first` with `function` applied to each value in it, and to the same values of `others`."""
     if isinstance(first, Mapping):
-        found = {key: each(function, value, *(other[key] for other in others)) for key, value in first.items()}
-        return type(first)(**found) if is_dataclass(first) else found  # as the outputs of transformers
+        mapped = {key: each(function, value, *(other[key] for other in others)) for key, value in first.items()}
+        return type(first)(**mapped) if is_dataclass(first) else mapped  # as the outputs of transformers
     if isinstance(first, tuple | list):
         items = [each(function, *values) for values in zip(first, *others, strict=True)]
         return type(first)(*items) if hasattr(first, "_fields") else type(first)(items)
@@ -47,9 +47,9 @@ def on_tensors(function: Callable[[Tensor], Any], value: Nested) -> Nested:
 
 def tensors(value: Nested) -> Iterator[Tensor]:
     """Yield the tensors in a value, in its order."""
-    found: list[Tensor] = []
-    on_tensors(found.append, value)
-    yield from found
+    collected: list[Tensor] = []
+    on_tensors(collected.append, value)
+    yield from collected
 
 
 def as_tensors(value: Any, *, are_targets: bool = False) -> Nested:
@@ -114,7 +114,7 @@ def scores_in(outputs: Nested) -> Tensor:
         ValueError: there is none.
     """
     logits = outputs.get("logits") if isinstance(outputs, Mapping) else getattr(outputs, "logits", None)
-    found = next((tensor for tensor in tensors(outputs if logits is None else logits) if tensor.ndim), None)
-    if found is None:
+    scores = next((tensor for tensor in tensors(outputs if logits is None else logits) if tensor.ndim), None)
+    if scores is None:
         raise ValueError("the model's outputs have no tensor with a row for each input")
-    return found
+    return scores

@@ -47,7 +47,8 @@ class Losses(NamedTuple):
         """
         if self.own.shape != other.own.shape:
             return False
-        gaps, unit = self.own - other.own, abs(float(other.blank[PLAIN].mean()))
+        gaps = self.own - other.own
+        unit = abs(float(other.blank[PLAIN].mean()))  # the loss of knowing nothing
         lost = LOST * (float(other.blank[FITTED].mean()) - other.mean)
         if _exceeds(gaps[FITTED], max(lost, LARGE * unit), LARGE_ERRORS):
             return True
@@ -59,9 +60,9 @@ class Losses(NamedTuple):
 
     def are_as_low_as(self, other: "Losses") -> bool:
         """Return whether this model is no worse than another. With only one class, all fitted losses are nearly 0."""
-        return self.own.shape != other.own.shape or self.mean <= other.mean + TIE * abs(
-            float(other.blank[PLAIN].mean())
-        )
+        if self.own.shape != other.own.shape:
+            return True
+        return self.mean <= other.mean + TIE * abs(float(other.blank[PLAIN].mean()))
 
 
 def _exceeds(gaps: Tensor, margin: float, errors: float) -> bool:
@@ -77,7 +78,8 @@ def losses_of_rows(task: Task, model: nn.Module, examples: Examples) -> Losses |
     if targets.ndim > 1 and not targets.is_floating_point():  # a class for each token or pixel
         return None
     try:
-        outputs, curve = forward(model, examples), ValidationCurve(task, targets, 0)
+        outputs = forward(model, examples)
+        curve = ValidationCurve(task, targets, 0)
         is_classifier = are_classes(outputs, targets)
         blank = torch.zeros_like(outputs) if is_classifier else targets.float().mean(0).expand_as(outputs)
         return Losses(curve.measure(outputs), curve.measure(blank))

@@ -158,7 +158,8 @@ class Space:
         It is the mean of |d|^2 minus |the mean of d|^2, where d is the difference from the first vector. So each number
         is read once, which takes half the time, and equal vectors have a distance of exactly 0.
         """
-        total, count = 0.0, len(range(self.n)[peers])
+        total = 0.0
+        count = len(range(self.n)[peers])
         for view in self.views(flat):
             rows = view[peers].reshape(count, -1)
             moved = torch.zeros(rows.shape[1], dtype=torch.float64, device=flat.device)
@@ -172,7 +173,8 @@ class Space:
 
     def parts(self, size: int = ROWS) -> Iterator[tuple[int, int]]:
         """Yield ranges that divide the peers into as few parts of at most `size` as possible, of about equal size."""
-        even = -(-self.n // -(-self.n // size))
+        count = math.ceil(self.n / size)
+        even = math.ceil(self.n / count)
         return ((start, min(start + even, self.n)) for start in range(0, self.n, even))
 
     def of(self, n: int) -> "Space":

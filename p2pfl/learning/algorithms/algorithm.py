@@ -107,9 +107,15 @@ class Algorithm(ABC):
 
 
 def conclude(
-    algorithm: Algorithm, before: State, state: State, request: Request, reply: Request, replied: Tensor,
-    local: LocalWork, space: Space,
-) -> State:  # fmt: skip
+    algorithm: Algorithm,
+    before: State,
+    state: State,
+    request: Request,
+    reply: Request,
+    replied: Tensor,
+    local: LocalWork,
+    space: Space,
+) -> State:
     """Return the state after a round in which only the peers of `replied`, bool [n], got a reply.
 
     If `reply` was averaged without the other peers, the result preserves what the algorithm preserves: the others' rows
@@ -117,19 +123,22 @@ def conclude(
     """
     applied = algorithm.apply(state, reply, local, space)
     missed = algorithm.missed(before, state, request, local, space)
-    return {
-        name: torch.where(replied, tensor, missed[name]) if tensor.shape == replied.shape
-        else space.where(replied, tensor, missed[name])
-        for name, tensor in applied.items()
-    }  # fmt: skip
+    after = {}
+    for name, tensor in applied.items():
+        if tensor.shape == replied.shape:  # one number for each peer
+            after[name] = torch.where(replied, tensor, missed[name])
+        else:
+            after[name] = space.where(replied, tensor, missed[name])
+    return after
 
 
 def fraction(name: str, value: float, *, zero: bool = True, one: bool = False) -> None:
     """Check that an option is between 0 and 1. `zero` and `one` say whether the ends are allowed.
 
     Raises:
-        InvalidConfig: it is not.
+        InvalidConfig: the option is out of range.
     """
     if not (0.0 < value < 1.0 or (zero and value == 0.0) or (one and value == 1.0)):
-        low, high = "from 0" if zero else "above 0", "to 1" if one else "to below 1"
+        low = "from 0" if zero else "above 0"
+        high = "to 1" if one else "to below 1"
         raise InvalidConfig(f"{name} is {value}; it must be {low} {high}")

@@ -26,7 +26,8 @@ def make_algorithm(name: str, options: Mapping[str, Any], choco: ChocoSgd | None
     """
     if name != PartialSharing.name:
         return _plain(name, options, choco)
-    inner, personal = options.get("inner", "local-sgd"), options.get("personal")
+    inner = options.get("inner", "local-sgd")
+    personal = options.get("personal")
     if not isinstance(inner, str) or inner == name:
         raise InvalidConfig(f"training.options: inner must be the name of another algorithm, not {inner!r}")
     if not isinstance(personal, list | tuple) or not personal or not all(isinstance(each, str) for each in personal):

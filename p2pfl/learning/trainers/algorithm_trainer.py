@@ -77,21 +77,26 @@ class AlgorithmTrainer(Trainer):
         algorithm.init(self._initial, self._space)
         self._shared = SharedPart(algorithm, self._space)
         self._trainable = _trainable(self._model, self._space)
-        held = torch.ones(self._space.size, dtype=torch.bool)
-        for _, place in self._trainable:
-            held[place] = False
-        if self._shared.indices is not None:
-            held &= torch.zeros_like(held).index_fill_(0, self._shared.indices, True)
-        self._held = held if bool(held.any()) else None
+        self._held = self._shared_buffers()
         self._proposed: _Proposed | None = None
-        self._has_alarm, self._fades = has_alarm and algorithm.vectors > 1, False
+        self._has_alarm = has_alarm and algorithm.vectors > 1
+        self._fades = False
+
+    def _shared_buffers(self) -> Tensor | None:
+        """Return which values are averaged but not trained, bool [size]; None if there are none."""
+        chosen = torch.ones(self._space.size, dtype=torch.bool)
+        for _, place in self._trainable:
+            chosen[place] = False
+        if self._shared.indices is not None:
+            chosen &= torch.zeros_like(chosen).index_fill_(0, self._shared.indices, True)
+        return chosen if bool(chosen.any()) else None
 
     @staticmethod
     def verify(algorithm: Algorithm, task: Task) -> None:
         """Check that an algorithm fits the model of a task.
 
         Raises:
-            InvalidConfig: it does not fit.
+            InvalidConfig: the algorithm does not fit the model.
         """
         model = make_model(task)
         algorithm.init(torch.from_numpy(flatten(model)), _space(model))
@@ -126,6 +131,7 @@ class AlgorithmTrainer(Trainer):
         """
         until = self._deadline(round, seconds)
         state = self._after(vector, mixed)
+        # Either another member has raised the alarm, or this member's own norm bound has cleared the tracker.
         is_alarmed = (self._has_alarm and abs(vector[-1]) > ALARM / 1024) or (mixed and self._lacks_tracker(vector))
         note = FADES if is_alarmed and not self._fades else ""
         self._fades |= bool(is_alarmed)
@@ -166,7 +172,8 @@ class AlgorithmTrainer(Trainer):
 
     def _after(self, vector: Vector, mixed: bool) -> State:
         """Return the algorithm's state at `vector`."""
-        parts, proposed = self._shared.split(vector[:-1] if self._has_alarm else vector), self._proposed
+        parts = self._shared.split(vector[:-1] if self._has_alarm else vector)
+        proposed = self._proposed
         if proposed is None:
             return self._algorithm.init(self._shared.merge(self._initial, parts[0]), self._space)
         if not proposed.vectors:
@@ -186,7 +193,8 @@ class AlgorithmTrainer(Trainer):
 
         See `p2pfl.gossip.norm_bound`.
         """
-        proposed, tracker = self._proposed, vector[self._shared.width :]
+        proposed = self._proposed
+        tracker = vector[self._shared.width :]
         if proposed is None or len(proposed.vectors) <= 1:
             return False
         return not (tracker[::1024].any() or tracker.any())  # A few values usually settle it.
@@ -255,8 +263,12 @@ class _Local:
     """
 
     def __init__(self, trainer: AlgorithmTrainer, number: int, until: float, lr: float, count: int) -> None:
-        self.lr, self.count, self.loss = lr, count, math.nan
-        self._trainer, self._number, self._until = trainer, number, until
+        self.lr = lr
+        self.count = count
+        self.loss = math.nan
+        self._trainer = trainer
+        self._number = number
+        self._until = until
 
     def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
         """See `LocalWork.gradient`."""
@@ -265,9 +277,17 @@ class _Local:
         return gradient
 
     def steps(
-        self, x: Tensor, *, correction: Tensor | None = None, prox: float = 0.0, anchor: Tensor | None = None,
-        momentum: Tensor | None = None, beta: float = 0.0, nesterov: bool = False, out: Tensor | None = None,
-    ) -> Steps:  # fmt: skip
+        self,
+        x: Tensor,
+        *,
+        correction: Tensor | None = None,
+        prox: float = 0.0,
+        anchor: Tensor | None = None,
+        momentum: Tensor | None = None,
+        beta: float = 0.0,
+        nesterov: bool = False,
+        out: Tensor | None = None,
+    ) -> Steps:
         """See `LocalWork.steps`. `out` is ignored."""
         del out
         if prox and anchor is None:

@@ -45,7 +45,8 @@ class Batches:
         Raises:
             ValueError: `order` does not hold indices of examples.
         """
-        batches, notes = Batches(self._examples, self._batch_size, 0), []
+        batches = Batches(self._examples, self._batch_size, 0)
+        notes = []
         batches.generator.set_state(generator)
         if count != self.count:
             notes.append(f"the number of training examples changed from {count} to {self.count}: a new epoch starts")

@@ -65,8 +65,10 @@ class ExampleGradients:
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self._entropy = entropy
-        self._task, self._model = task, model
-        self._examples, self._clip = examples, clip
+        self._task = task
+        self._model = model
+        self._examples = examples
+        self._clip = clip
         names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         self._names = [names[parameter] for parameter in parameters]
         self._device = parameters[0].device
@@ -84,8 +86,8 @@ class ExampleGradients:
         if not self._is_verified:
             self._verify_task()
             self._is_verified = True
-        batches: list[dict[int, int]] = []
-        filled = [0] * self._batch_size
+        batches: list[dict[int, int]] = []  # in each, the examples by their places
+        filled = [0] * self._batch_size  # for each place, in how many batches it is taken
         for example, place in zip(chosen.tolist(), self._draw_places(chosen), strict=True):
             if filled[place] == len(batches):
                 batches.append({})
@@ -152,7 +154,8 @@ class ExampleGradients:
 
     def _gradients(self, batch: tuple[Nested, Nested]) -> tuple[Tensor, Tensor]:
         """Return the gradient of each example, float64 [n, size], and its loss, [n]."""
-        model, task = self._model, self._task
+        model = self._model
+        task = self._task
         held = {name: parameter.detach() for name, parameter in model.named_parameters()} | dict(model.named_buffers())
         trained = {name: held.pop(name) for name in self._names}
 
@@ -184,11 +187,12 @@ def verify_layers(model: nn.Module, task: str) -> None:
         task: the task's name, for the error.
 
     Raises:
-        InvalidConfig: a layer does.
+        InvalidConfig: the model has such a layer.
     """
     refused = {name: reason for name, layer in model.train().named_modules() if (reason := _refusal(layer))}
     if refused:
-        names, reason = ", ".join(sorted(refused)), next(iter(refused.values()))
+        names = ", ".join(sorted(refused))
+        reason = next(iter(refused.values()))
         raise InvalidConfig(f"{task}.model: privacy.examples cannot train {names}: {reason}")
 
 

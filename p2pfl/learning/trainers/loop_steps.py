@@ -36,10 +36,14 @@ class LoopSteps:
 
     def __init__(
         self, task: LoopTask, data: LoopData, model: nn.Module, local_steps: int, batch_size: int, seed: int
-    ) -> None:  # fmt: skip
-        self._loop = loop = data.opened() or open_loop(task, data.settings)[0]
-        self._model, self._local_steps, self._seed = model, local_steps, seed
-        loop.local_steps, loop.batch_size = local_steps, batch_size
+    ) -> None:
+        loop = data.opened() or open_loop(task, data.settings)[0]
+        self._loop = loop
+        self._model = model
+        self._local_steps = local_steps
+        self._seed = seed
+        loop.local_steps = local_steps
+        loop.batch_size = batch_size
         with blame(loop, "setup"), seeded(seed):
             loop.setup(model)
         self._at_start = {name: (value, getattr(value, "_version", 0)) for name, value in vars(loop).items()}
@@ -61,10 +65,10 @@ class LoopSteps:
         """Return the task's metrics. Each call draws the same random numbers, so that two models compare."""
         self._model.eval()
         with blame(self._loop, "evaluate", RoundFailed), seeded(self._seed):
-            found = type(self._loop).evaluate(self._loop, self._model)
-            if not isinstance(found, Mapping):
-                raise TypeError(f"it returned {type(found).__name__}, and not a dict of numbers")
-            return {str(name): torch.as_tensor(value, dtype=torch.float64).item() for name, value in found.items()}
+            metrics = type(self._loop).evaluate(self._loop, self._model)
+            if not isinstance(metrics, Mapping):
+                raise TypeError(f"it returned {type(metrics).__name__}, and not a dict of numbers")
+            return {str(name): torch.as_tensor(value, dtype=torch.float64).item() for name, value in metrics.items()}
 
     def reset(self) -> None:
         """Do nothing: only the task knows its optimizers."""
@@ -77,7 +81,10 @@ class LoopSteps:
 
     def restore(self, values: dict[str, Any], and_the_rest: Callable[[], None]) -> list[str]:
         """Continue from a state; return notes on what could not be restored."""
-        loop, own, saved, changed = self._loop, values["loop"], values["kept"], values["set"]
+        loop = self._loop
+        own = values["loop"]
+        saved = values["kept"]
+        changed = values["set"]
         and_the_rest()
         with blame(loop, "load_state_dict"):
             for name, value in changed.items():

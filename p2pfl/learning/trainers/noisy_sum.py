@@ -45,7 +45,7 @@ def verify_rounding(noise: float, clip: float, size: int) -> None:
     """Check that rounding is small beside the clip, for a gradient with this many values.
 
     Raises:
-        InvalidConfig: it is not.
+        InvalidConfig: rounding would take too much of the clip.
     """
     share = noise / DEVIATION * math.sqrt(size) / 2
     if share > MAX_ROUNDING:

@@ -41,7 +41,8 @@ def places_for(averaging: AveragingTerms) -> NDArray[np.float64]:
     """
     bits = 12 if averaging.max_change is None else 6
     top = _ROOM * (averaging.clip if averaging.max_change is None else averaging.max_change)
-    low, high = math.ceil(math.log2(_SMALLEST / top) / bits), math.ceil(math.log2(_LARGEST / top) / bits)
+    low = math.ceil(math.log2(_SMALLEST / top) / bits)
+    high = math.ceil(math.log2(_LARGEST / top) / bits)
     factors: NDArray[np.float64] = np.exp2(bits * np.arange(min(low, 0), max(high, 0) + 1.0))
     return factors
 
@@ -66,11 +67,13 @@ class Ranges:
 
     def __init__(
         self, averaging: AveragingTerms, fixed: int, statistics: NDArray[np.int64], center: Vector | None
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._factors = places_for(averaging)
         self._usual = int(np.flatnonzero(self._factors == 1.0)[0])
         self._top = _ROOM * (averaging.clip if averaging.max_change is None else averaging.max_change)
-        self._fixed, self._statistics, self._center = fixed, statistics, center
+        self._fixed = fixed
+        self._statistics = statistics
+        self._center = center
 
     @property
     def more(self) -> int:
@@ -135,9 +138,12 @@ class MaskedTrainer:
         *,
         hides_failures: bool = False,
     ) -> None:
-        self._trainer, self._averaging, self._own_ranges = trainer, averaging, own_ranges
+        self._trainer = trainer
+        self._averaging = averaging
+        self._own_ranges = own_ranges
         self._ranges: Ranges | None = None
-        self._has_noted, self._measures_once = False, measures_once
+        self._has_noted = False
+        self._measures_once = measures_once
         self._hides_failures = hides_failures
         self._has_failed = False
         self._initial: Vector | None = None
@@ -146,7 +152,9 @@ class MaskedTrainer:
         self.ranges = 0
         """How many ranges of changes are at the end of what is sent; known after `begin`."""
         self.size = trainer.size
-        self.state, self.begin_state, self.restore = trainer.state, trainer.begin_state, trainer.restore
+        self.state = trainer.state
+        self.begin_state = trainer.begin_state
+        self.restore = trainer.restore
 
     @property
     def model(self) -> nn.Module:
@@ -232,7 +240,8 @@ class MaskedTrainer:
         if self._has_noted or max(float(sent.max()), -float(sent.min())) <= clip:
             return ""
         beyond = np.flatnonzero(np.abs(sent) > clip)
-        names, buffers = self._names_of(beyond, len(sent)), float_buffers(self.model)
+        names = self._names_of(beyond, len(sent))
+        buffers = float_buffers(self.model)
         todo = "agree on a charter with a larger clip, or scale the task's inputs"
         for name, position in zip(names, beyond, strict=True):
             what = f"round {round}: {name} reached {sent[position]:.3g}, beyond averaging.clip = {clip:g}"
@@ -265,7 +274,8 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
 
 def _marks(model: nn.Module) -> Vector:
     """Return a vector of the model's size with 1 for each value of a buffer, and 0 for parameters."""
-    order, buffers = layout(model), set(float_buffers(model))
+    order = layout(model)
+    buffers = set(float_buffers(model))
     is_buffer = np.array([name in buffers for name in order.names], np.float32)
     marks: Vector = np.repeat(is_buffer, [math.prod(shape) for shape in order.shapes])
     return marks

@@ -89,13 +89,22 @@ class StoppingTrainer(Trainer):
             )
         self._stopping = stopping
         self._unit = np.float32(stopping.clip / LARGEST_LOSS)  # so that a sum represents every loss
-        self._last = self._best = _Copy(-1, np.empty(0, np.float32))
+        self._last = _Copy.empty()
+        self._best = self._last
         self._measured: tuple[Vector, dict[str, float]] = (self._last.model, {})
         self._own = ValidationCurve(task, data.test.targets, stopping.patience)
         self._accepted = self._last.model  # so that the rounds after the end need not evaluate it again
-        self._is_back = self._objects = self._is_vetoed = False
+        self._is_back = False
+        """Whether this member has stopped, and gone back to the best average."""
+        self._objects = False
+        """Whether this member has a reason of its own for a veto."""
+        self._is_vetoed = False
+        """Whether an average has shown a veto."""
         self._sent_veto = 0.0
-        self._has_stepped = self._has_contributed = False
+        self._has_stepped = False
+        """Whether this member made steps in the last round."""
+        self._has_contributed = False
+        """Whether steps of this member have ever entered an average."""
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
@@ -121,17 +130,21 @@ class StoppingTrainer(Trainer):
             RoundFailed: see `Trainer.train`.
             InvalidConfig: see `Trainer.train`.
         """
-        objected, was_vetoed = self._objects, self._is_vetoed
+        objected = self._objects
+        was_vetoed = self._is_vetoed
         # Without an average, a member would read its own veto, which has reached nobody.
         is_own = not mixed and not was_vetoed and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
         has_veto = bool(abs(vector[VETO]) > LEAST * self._unit) and not is_own
         self._is_vetoed |= has_veto
         self._has_contributed |= mixed and self._has_stepped
-        trained = (self._after_veto if has_veto else self._before_veto)(vector, round, seconds)
+        play_round = self._after_veto if has_veto else self._before_veto
+        trained = play_round(vector, round, seconds)
         self._has_stepped = trained.steps > 0
         if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
-            trained.vector[VETO] = self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
+            self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
+            trained.vector[VETO] = self._sent_veto
         elif self._is_back and -vector[CAN_LEAVE] >= ALL * vector[-1] > LEAST * self._unit:
+            # All members that have marked the end can also pass over the remaining rounds.
             trained = replace(trained, ended_in=max(self.losses(vector), default=0) + 1)
         if self._is_vetoed != was_vetoed:
             return replace(trained, note=VETOED)
@@ -145,11 +158,13 @@ class StoppingTrainer(Trainer):
 
     def _before_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
         """Do what the members' losses say, and object if this member's own contradict them."""
-        model, losses = vector[: self.size], self.losses(vector)
-        left = self._stopping.rounds - 1 - round
+        model = vector[: self.size]
+        losses = self.losses(vector)
+        left = self._stopping.rounds - 1 - round  # rounds after this one
         is_over = self._is_over(vector, round, losses)
         if self._is_back and not is_over:  # Members that have missed the end cannot read it here, and go on.
-            self._is_back, self._objects = False, True
+            self._is_back = False
+            self._objects = True
         if not self._is_back:
             self._remember(round, model, losses)
         if is_over:
@@ -164,18 +179,25 @@ class StoppingTrainer(Trainer):
         loss = self.evaluate(model)["loss"]
         if not left and self._object_to(model):
             model = self._own.best
-        if waits := self._may_be_over(round, losses):
+        waits = self._may_be_over(round, losses)
+        if waits:
             self._objects |= bool(left) and self._own.still_falls(round)  # A liar can cancel all further losses.
             trained = Trained(np.concatenate([model, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
         else:
             trained = self._steps_from(model, vector, round, seconds)
         if trained.steps or waits:  # else the round rescaled the inputs, and its loss compares with no other
-            sent, place = trained.vector, self.size + 2 * round
-            sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
-            sent[place + 1] += self._unit
-            if trained.steps and not self._has_contributed:  # Patience begins anew: no earlier model can be the best.
-                sent[self.size : place + 2 : 2] = OUTDATED * sent[self.size + 1 : place + 2 : 2]
+            self._add_loss(trained, round, loss)
         return trained
+
+    def _add_loss(self, trained: Trained, round: int, loss: float) -> None:
+        """Add this member's held-out loss to the round's sum in the vector that is sent, and count it."""
+        sent = trained.vector
+        place = self.size + 2 * round
+        sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
+        sent[place + 1] += self._unit
+        if trained.steps and not self._has_contributed:  # Patience begins anew: no earlier model can be the best.
+            counts = sent[self.size + 1 : place + 2 : 2]
+            sent[self.size : place + 2 : 2] = OUTDATED * counts
 
     def _after_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
         """Train, or in the last round return this member's best average."""
@@ -240,7 +262,9 @@ class StoppingTrainer(Trainer):
 
     def _back(self, vector: Vector, losses: dict[int, float]) -> Trained:
         """Return the best average in place of a trained model; after that, vectors as they are."""
-        best, sent, note = self._best, vector.copy(), ""
+        best = self._best
+        sent = vector.copy()
+        note = ""
         if not self._is_back or vector[-1] <= LEAST * self._unit:  # again if that sum was lost
             sent[-1] += self._unit
             sent[CAN_LEAVE] -= self._unit
@@ -263,11 +287,14 @@ class StoppingTrainer(Trainer):
         }
 
     def _restore_extra(self, values: dict[str, Any]) -> None:
-        best, last = self._copy_of(values["best"]), self._copy_of(values.get("stopped"))
+        best = self._copy_of(values["best"])
+        last = self._copy_of(values.get("stopped"))
         objects, is_vetoed = values.get("veto", (False, False))  # older states have only the best model
         if "own" in values:
             self._own.restore(values["own"], self.size)
-        self._best, self._objects, self._is_vetoed = best, bool(objects), bool(is_vetoed)
+        self._best = best
+        self._objects = bool(objects)
+        self._is_vetoed = bool(is_vetoed)
         self._has_stepped, self._has_contributed = map(bool, values.get("contributed", (True, True)))
         self._is_back = bool(len(last.model))
         if self._is_back:
@@ -275,7 +302,7 @@ class StoppingTrainer(Trainer):
 
     def _copy_of(self, state: list[Any] | None) -> "_Copy":
         if state is None:
-            return _Copy(-1, np.empty(0, np.float32))
+            return _Copy.empty()
         rounds, model = state
         if model.shape != (self.size,) or model.dtype != torch.float32:
             raise ValueError("the best model belongs to another task")
@@ -288,6 +315,10 @@ class _Copy:
 
     rounds: int
     model: Vector
+
+    @classmethod
+    def empty(cls) -> "_Copy":
+        return cls(-1, np.empty(0, np.float32))
 
     def state(self) -> list[object] | None:
         return [self.rounds, torch.from_numpy(self.model)] if len(self.model) else None

@@ -38,8 +38,10 @@ _MAX_ROWS = 1 << 12
 """The most rows at a time. Each adds at most `CLIP_UNITS` to a value of the sum, which so stays below 2^48."""
 _MAX_VALUES = 1 << 22
 """The most values of one layer at a time: 32 MiB. A guess at what fits into memory beside everything else."""
-_EXP_STEPS, _EXP_RANGE = 4096, 24
-"""Logits are rounded to 1 / 4096, and one that is 24 below the largest has the probability 0."""
+_EXP_STEPS = 4096
+"""Logits are rounded to 1 / `_EXP_STEPS`."""
+_EXP_RANGE = 24
+"""A logit that is so far below the largest has the probability 0."""
 _TINY = 1e-300
 
 
@@ -102,7 +104,8 @@ class TableGradients:
         self._scaling = nn.Sequential(model.get_submodule("scaling"), model.get_submodule("gain"))
         self._layers = [layer for layer in model.modules() if isinstance(layer, nn.Linear)]
         self._target = next((part for part in model.children() if isinstance(part, TargetScaling)), None)
-        self._examples, self._clip = examples, clip
+        self._examples = examples
+        self._clip = clip
         widest = max(max(layer.weight.shape) for layer in self._layers)
         self._batch_size = max(1, min(_MAX_ROWS, _MAX_VALUES // widest))
         self.fault = ""
@@ -200,7 +203,8 @@ def _longest_squares(weights: Sequence[Floats], inputs: Sequence[Input], probabi
     squares = (rounded.squared_lengths() - 2 * probabilities + 1) * inputs[-1].squared_lengths
     if len(weights) == 1:
         return np.asarray(squares.max(0))
-    last, is_active = weights[-1][:, :-1], inputs[-1].is_active
+    last = weights[-1][:, :-1]  # W, without the bias
+    is_active = inputs[-1].is_active
     common = Rounded.by_column(rounded.times(last.T) * is_active)
     active = Rounded.by_column(is_active.astype(np.float64))
     of_hidden = common.squared_lengths() - 2 * common.times(last) + active.times(last * last)

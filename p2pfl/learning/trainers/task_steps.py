@@ -29,8 +29,11 @@ class TaskSteps:
 
     def __init__(
         self, task: Task, data: Data, model: nn.Module, batch_size: int, seed: int, device: torch.device
-    ) -> None:  # fmt: skip
-        self._task, self._test, self._model, self._device = task, data.test, model, device
+    ) -> None:
+        self._task = task
+        self._test = data.test
+        self._model = model
+        self._device = device
         self.optimizer = self._make_optimizer()
         self._batches = Batches(data.train, batch_size, seed)
         self._last: tuple[Nested, Nested] | None = None
@@ -50,7 +53,8 @@ class TaskSteps:
             steer: is called before each step, and may change the gradients.
         """
         self._model.train()
-        total, steps = 0.0, 0
+        total = 0.0
+        steps = 0
         while goes_on(steps):
             total += self.backward(number)
             steer()
@@ -61,7 +65,8 @@ class TaskSteps:
 
     def backward(self, number: int, *, again: bool = False) -> float:
         """Compute the gradient of the next minibatch, or `again` of the last one; return its loss."""
-        task, context = self._task, f"round {number}: "
+        task = self._task
+        context = f"round {number}: "
         if self._last is None or not again:
             with blame(task, "data", RoundFailed, context):
                 self._last = self._batches.take()
@@ -88,10 +93,10 @@ class TaskSteps:
         """Return what `restore` takes."""
         batches = self._batches
         with blame(self._task, "optimizer"):
-            moved = self.optimizer.state_dict()
+            optimizer_state = self.optimizer.state_dict()
         return {
             "optimizer": self._signature(),
-            "state": moved,
+            "state": optimizer_state,
             "task": task_state(self._task, self.optimizer),
             "examples": batches.count,
             "order": batches.order,
@@ -110,7 +115,8 @@ class TaskSteps:
         batches, notes = self._batches.resumed(values["examples"], values["order"], values["generator"])
         and_the_rest()
         notes += restore_task(self._task, optimizer, values.get("task"))
-        self.optimizer, self._batches = optimizer, batches
+        self.optimizer = optimizer
+        self._batches = batches
         return notes
 
     def _signature(self) -> list[Any]:
@@ -134,7 +140,7 @@ def verify_finite(number: int, what: str, value: float) -> None:
     """Check that a result of training is finite.
 
     Raises:
-        RoundFailed: it is not.
+        RoundFailed: the value is nan or infinite.
     """
     if not math.isfinite(value):
         raise RoundFailed(

@@ -42,7 +42,7 @@ def verify_copies(task: Task, data: Data) -> None:
     """Check that two models of a task with the same state compute the same, as averaging assumes.
 
     Raises:
-        InvalidConfig: they do not, because `model` draws something that is not in `state_dict`.
+        InvalidConfig: the models differ, because `model` draws something that is not in `state_dict`.
     """
     if is_built_in(task):
         return
@@ -61,10 +61,11 @@ def verify_copies(task: Task, data: Data) -> None:
     else:
         try:
             few = data.test.subset(torch.arange(min(len(data.test), 2)))
-            outputs = [_seeded_outputs(model, few) for model in (first, first, second)]
+            once, again, of_second = [_seeded_outputs(model, few) for model in (first, first, second)]
         except Exception:  # noqa: BLE001 - training says what is wrong, and where
             return
-        differ = _are_equal(*outputs[:2]) and not _are_equal(*outputs[1:])
+        # A model that does not even repeat its own outputs shows nothing.
+        differ = _are_equal(once, again) and not _are_equal(again, of_second)
     if differ:
         raise InvalidConfig(
             f"{type(task).__name__}.model draws {min(drawn, default='something')} at random, which is not in its "
@@ -84,9 +85,12 @@ def _are_equal(one: Tensor, other: Tensor) -> bool:
 
 def _loose_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Return the tensors that a model holds beside its state, by name. Those that it computes are not among them."""
-    return {
-        f"{prefix}.{name}".lstrip("."): value
-        for prefix, module in model.named_modules()
-        for name, value in (vars(module) | {n: module._buffers[n] for n in module._non_persistent_buffers_set}).items()
-        if isinstance(value, Tensor) and value.layout == torch.strided and not module._forward_pre_hooks
-    }
+    loose = {}
+    for prefix, module in model.named_modules():
+        if module._forward_pre_hooks:  # such as weight norm, which computes a tensor before each call
+            continue
+        unsaved_buffers = {name: module._buffers[name] for name in module._non_persistent_buffers_set}
+        for name, value in (vars(module) | unsaved_buffers).items():
+            if isinstance(value, Tensor) and value.layout == torch.strided:
+                loose[f"{prefix}.{name}".lstrip(".")] = value
+    return loose

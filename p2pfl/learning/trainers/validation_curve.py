@@ -18,8 +18,10 @@ from p2pfl.learning.evaluation import are_classes
 from p2pfl.learning.task import Task
 from p2pfl.learning.vector import Vector
 
-BLOCKS, FEWEST_BLOCKS = 32, 8
-"""Into how many blocks examples are divided to get a standard error, and how many it takes to trust it. Guesses."""
+BLOCKS = 32
+"""Into how many blocks examples are divided to get a standard error. A guess."""
+FEWEST_BLOCKS = 8
+"""How many blocks it takes to trust that error. A guess."""
 ERRORS = 3.0
 """By how many standard errors a difference must exceed its margin. 40 honest runs on real tables reached 2.1."""
 FITTED_MARGIN, PLAIN_MARGIN = 0.02, 1 / 3
@@ -29,6 +31,7 @@ TIE = 1e-3
 FITTING_STEPS = 10
 """Of iterative scaling, which fits the bias of a classifier. A guess."""
 FITTED, PLAIN = 0, 1
+"""The rows of the two losses in what `ValidationCurve.measure` returns."""
 
 
 class ValidationCurve:
@@ -44,7 +47,9 @@ class ValidationCurve:
     """
 
     def __init__(self, task: Task, targets: Tensor, patience: int) -> None:
-        self._task, self._targets, self._patience = task, targets, patience
+        self._task = task
+        self._targets = targets
+        self._patience = patience
         self._checksum = zlib.crc32(targets.detach().double().numpy().tobytes())
         self._losses: dict[int, Tensor] = {}
         """By round, as `measure` returns them: of the recent rounds, and the lowest before these."""
@@ -52,7 +57,8 @@ class ValidationCurve:
 
     def add(self, round: int, model: Vector, outputs: Tensor) -> None:
         """Record the model with which a round began, and its outputs for the held-out examples, [n, ...]."""
-        losses = self._losses[round] = self.measure(outputs)
+        losses = self.measure(outputs)
+        self._losses[round] = losses
         # The bias of a number is part of its error: a model that is off by a constant must not be kept.
         kind = FITTED if are_classes(outputs, self._targets) else PLAIN
         lowest = min(self._losses, key=lambda each: float(self._losses[each][kind].mean()))
@@ -95,9 +101,11 @@ class ValidationCurve:
             return
         if best.shape != (size,) or best.dtype != torch.float32:
             raise ValueError("the best model belongs to another task")
-        self._losses, self.best = dict(zip(state["rounds"], state["losses"], strict=True)), best.numpy()
+        self._losses = dict(zip(state["rounds"], state["losses"], strict=True))
+        self.best = best.numpy()
 
     def _ranked(self, until: float = math.inf) -> list[int]:
+        """Return the rounds up to `until`, the one with the lowest fitted loss first."""
         means = {round: float(losses[FITTED].mean()) for round, losses in self._losses.items() if round <= until}
         return sorted(means, key=means.__getitem__)
 
@@ -107,7 +115,8 @@ class ValidationCurve:
     @torch.no_grad()
     def measure(self, outputs: Tensor) -> Tensor:
         """Return the fitted and the plain loss of each block, float64 [2, blocks]."""
-        task, targets = self._task, self._targets
+        task = self._task
+        targets = self._targets
         count = max(1, min(BLOCKS, len(targets) // 2))
         blocks = [slice(first, None, count) for first in range(count)]
         rows = self._of_rows(outputs.double())
@@ -122,7 +131,8 @@ class ValidationCurve:
         """Return both losses of each example, [2, n]; None unless the outputs are logits or estimate the targets."""
         targets = self._targets
         if are_classes(outputs, targets):
-            classes, fitted = targets.long(), outputs
+            classes = targets.long()
+            fitted = outputs
             wanted = torch.bincount(classes, minlength=outputs.shape[1]).double().clamp(min=1e-9).log()
             for _ in range(FITTING_STEPS):
                 fitted = fitted + wanted - fitted.log_softmax(1).logsumexp(0)
