@@ -12,7 +12,7 @@ from p2pfl.node.disk.charter_file import load_charter, save_charter
 from p2pfl.node.disk.home import Home, begin_next, open_home, upcoming
 from p2pfl.node.disk.run_files import FINISHED_FILE, STATE_FOLDER
 from p2pfl.node.disk.state_file import Owner
-from p2pfl.node.disk.upload_log import Ledger, LogContents
+from p2pfl.node.disk.upload_log import LogContents, UploadLog
 from p2pfl.node.monitoring.status import status_of
 from tests.node.homes import NAMES
 from tests.test_cli import Commands, p2pfl
@@ -90,7 +90,7 @@ def run_under(home: Home) -> Home:
     """Leave what a peer leaves that has run under the present charter."""
     state, charter = home.run_path / STATE_FOLDER, load_charter(home.charter_path)
     state.mkdir(parents=True)
-    Ledger(state / "ledger", Owner(charter.hash().hex(), PeerId("peer")), LogContents()).close()
+    UploadLog(state / "ledger", Owner(charter.hash().hex(), PeerId("peer")), LogContents()).close()
     return home
 
 
