@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from pathlib import Path
 from types import SimpleNamespace
 
 import pandas as pd
@@ -62,7 +63,7 @@ def edit_table(banks, change):
 
 
 def objection(charter, **keys):
-    return _against_job(Policy(**POLICY | keys), Job("0" * 64, "training", charter, "a", 3, None, None))
+    return _against_job(Policy(**POLICY | keys), Job("0" * 64, "training", charter, "a", 3, None, Path("JOB")))
 
 
 @pytest.mark.parametrize("setting", BOUNDED)
