@@ -118,7 +118,7 @@ def _option(name: str, field: "FieldInfo") -> Any:
         parsed_as = list[str]
     elif kind in (int, float, bool):
         parsed_as = kind
-    metavar = {tuple: "A,B,...", dict: "COLUMN=A,B"}.get(origin)  # type: ignore[arg-type]
+    metavar = {tuple: "A,B,...", dict: "COLUMN=A,B"}.get(origin)
     return Annotated[parsed_as | None, typer.Option(f"--{name.replace('_', '-')}", help=text, metavar=metavar)]
 
 

@@ -1,0 +1,113 @@
+"""The processor time of each method of the studies, against a library on the pooled rows.
+
+    python benchmarks/study_methods.py                  # 200,000 rows
+    python benchmarks/study_methods.py --rows 20000 splines
+
+Four members run in this process, so a study's time is that of all members together. `growth` is its time against that
+for a quarter of the rows: 4 if it is linear.
+"""
+
+import argparse
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import statsmodels.api as sm
+import statsmodels.formula.api as smf
+from calibration import report
+from threadpoolctl import threadpool_limits
+
+from p2pfl import studies
+from p2pfl.studies.rehearsal import rehearse_rows
+from p2pfl.studies.rows import Column, category
+from p2pfl.studies.study import Study
+
+MEMBERS = 4
+INPUTS = " + ".join(f"x{at}" for at in range(10))
+Work = Callable[[], object]
+
+
+def made_up(rows: int) -> pd.DataFrame:
+    """Return ten inputs x0 to x9, a binary outcome y, weights w, an id for each five rows, and each row's member."""
+    draw = np.random.default_rng(0)
+    table = pd.DataFrame(draw.standard_normal((rows, 10)), columns=INPUTS.split(" + "))
+    member = np.arange(rows) * MEMBERS // rows
+    y = draw.logistic(size=rows) < table.to_numpy() @ np.linspace(-0.5, 0.5, 10) + member / 4
+    return table.assign(y=y.astype(int), w=draw.uniform(0.5, 2, rows), id=np.arange(rows) // 5, member=member)
+
+
+def rehearsal(study: Study, table: pd.DataFrame) -> Work:
+    """Return the study as work, with the members' rows at hand. A category holds the numbers 0, 1, and so on."""
+    needs = study.all_needs()
+
+    def column(name: str, part: pd.DataFrame) -> Column:
+        values = part[name].to_numpy(float)
+        if name not in needs.categories:
+            return Column(name, values)
+        return Column(name, values, category(map(str, range(int(table[name].max()) + 1))))
+
+    members = {f"m{at}": {name: column(name, part) for name in needs.names()} for at, part in table.groupby("member")}
+    return lambda: rehearse_rows(study, members)
+
+
+def member_intercepts(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a logistic regression with an intercept for each member."""
+    study = studies.Regression(f"y ~ {INPUTS}", family="logistic", member_intercepts=True)
+    return rehearsal(study, table), lambda: smf.logit(f"y ~ C(member) + {INPUTS}", table).fit(disp=0)
+
+
+def weights_and_clusters(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a weighted logistic regression with errors for clusters."""
+    study = studies.Regression(f"y ~ {INPUTS}", family="logistic", weights="w", cluster="id")
+
+    def pooled() -> Any:
+        model = smf.glm(f"y ~ {INPUTS}", table, family=sm.families.Binomial(), var_weights=table.w)
+        return model.fit(cov_type="cluster", cov_kwds={"groups": table.id})
+
+    return rehearsal(study, table), pooled
+
+
+def splines(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a logistic regression with two splines, whose knots are quantiles."""
+    formula = "y ~ bs(x0, df = 5) + bs(x1, df = 5) + x2 + x3"
+    return rehearsal(studies.Regression(formula, family="logistic"), table), lambda: smf.logit(formula, table).fit(
+        disp=0
+    )
+
+
+METHODS = {method.__name__: method for method in (member_intercepts, weights_and_clusters, splines)}
+"""Each returns the study and the pooled library's fit, given `made_up` rows."""
+
+
+def seconds(work: Work) -> float:
+    """Return the lesser processor time of two runs."""
+    times = []
+    for _ in range(2):
+        began = time.process_time()
+        work()
+        times.append(time.process_time() - began)
+    return min(times)
+
+
+def main() -> None:
+    """Measure the methods that are named, or all."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("methods", nargs="*", help=", ".join(METHODS))
+    parser.add_argument("--rows", type=int, default=200_000)
+    arguments = parser.parse_args()
+    figures = {}
+    targets = {}
+    with threadpool_limits(1):
+        for name in arguments.methods or METHODS:
+            own, pooled = map(seconds, METHODS[name](made_up(arguments.rows)))
+            quarter, _ = METHODS[name](made_up(arguments.rows // 4))
+            figures[name] = {"seconds": own, "pooled_seconds": pooled, "growth": own / seconds(quarter)}
+            targets[name] = {"value": own / pooled, "target": 2, "met": own <= 2 * pooled}
+            print(f"{name:24}{own / pooled:6.2f} of the pooled library's time; growth {figures[name]['growth']:.1f}")
+    report("study_methods", figures, targets)
+
+
+if __name__ == "__main__":
+    main()
