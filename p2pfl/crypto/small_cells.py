@@ -30,7 +30,7 @@ class _Tests(NamedTuple):
     """What a member holds after step 2.
 
     Attributes:
-        u: r (x - j) of its own test, uint64 [cells, min_rows - 1].
+        u: r (x - j) of its own test, uint64 [cells, number of the j].
         v: s u, of the same shape.
         others_secrets: the sum of the secrets that the other readers must show, uint64 [cells].
     """
@@ -51,8 +51,21 @@ def small_cells(member: StudyMember, counts: Array, min_rows: int | None = None)
     min_rows = min_rows or member.min_rows
     if member.members == 1 or min_rows <= 1 or not counts.size:
         return (counts > 0) & (counts < min_rows)
+    return (yield from _cells_within(member, counts, 1, min_rows))
+
+
+def large_cells(member: StudyMember, counts: Array) -> Sums[Array]:
+    """Return for each cell whether the others have at least `min_rows` rows in it, for each of several members.
+
+    Unlike `small_cells`, it does not tell an empty cell from a small one.
+    """
+    return ~(yield from _cells_within(member, counts, 0, member.min_rows))
+
+
+def _cells_within(member: StudyMember, counts: Array, least: int, min_rows: int) -> Sums[Array]:
+    """Return for each cell whether, for any member, the others have `least` to `min_rows` - 1 rows in it."""
     keys = yield from _keys(member)
-    tests = yield from _tests(member, keys, counts.ravel(), min_rows)
+    tests = yield from _tests(member, keys, counts.ravel(), least, min_rows)
     is_small = yield from _verdicts(member, tests)
     # A cheater can make a cell open for one member only, whose counts would then be the next total. With the verdict in
     # a label, members whose verdicts differ end the study here.
@@ -87,9 +100,9 @@ def _keys(member: StudyMember) -> Sums[Array]:
     return np.asarray(total[:, member.place] - pads)
 
 
-def _tests(member: StudyMember, keys: Array, counts: Array, min_rows: int) -> Sums[_Tests]:
+def _tests(member: StudyMember, keys: Array, counts: Array, least: int, min_rows: int) -> Sums[_Tests]:
     """Add this member's `counts` [cells] to the other readers' tests, and return its own test."""
-    shape = (len(counts), min_rows - 1)
+    shape = (len(counts), min_rows - least)
     # The cap changes no verdict. Without it, a member that cheats could read large counts, too.
     capped = np.minimum(counts, min_rows)[:, None]
     shares = np.zeros((member.members, 2, *shape), np.uint64)  # [reader, u or v, cell, j]
@@ -97,7 +110,7 @@ def _tests(member: StudyMember, keys: Array, counts: Array, min_rows: int) -> Su
     for reader in range(member.members):
         if reader == member.place:
             continue
-        factors, secrets, small_counts = _drawn(member, keys[reader], shape)
+        factors, secrets, small_counts = _drawn(member, keys[reader], shape, least)
         # The members' terms add up to x - j, so only one of them subtracts j.
         term = capped - small_counts if reader == _served_reader(member) else capped
         u = factors * (term % PRIME).astype(np.uint64) % PRIME
@@ -114,14 +127,14 @@ def _tests(member: StudyMember, keys: Array, counts: Array, min_rows: int) -> Su
     return _Tests(u, v, others_secrets)
 
 
-def _drawn(member: StudyMember, key: Array, shape: tuple[int, int]) -> tuple[Array, Array, Array]:
+def _drawn(member: StudyMember, key: Array, shape: tuple[int, int], least: int) -> tuple[Array, Array, Array]:
     """Return r, s and j of one reader's test, each of this shape. All who have the key draw the same."""
     stream = member.expand(key.tobytes(), 3 * 8 * math.prod(shape))  # three arrays of 8-byte words
     factor_words, secret_words, order_words = np.frombuffer(stream, "<u8").reshape(3, *shape)
     factors = 1 + factor_words % (PRIME - 1)  # Never 0, so u is 0 only if x = j.
     secrets = secret_words % PRIME
     # In a known order, the place of the u that is 0 would show the count.
-    small_counts = 1 + order_words.argsort(1)
+    small_counts = least + order_words.argsort(1)
     return factors, secrets, small_counts
 
 

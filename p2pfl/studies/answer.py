@@ -3,12 +3,13 @@
 import csv
 import html
 import io
+import itertools
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from rich.cells import cell_len
@@ -18,7 +19,15 @@ from p2pfl.core.text import printable
 from p2pfl.studies.plots import Plot, Series, draw
 
 Cell = str | int | float | None
-HIDDEN: Literal["hidden"] = "hidden"
+
+
+class Hidden(str):
+    """The type of `HIDDEN`. It tells that cell from a level or a column that is named "hidden"."""
+
+    __slots__ = ()
+
+
+HIDDEN = Hidden("hidden")
 """The cell of a number that too few rows stand behind."""
 ANSWER_FILE = "answer.json"
 MODEL_FILE = "model.json"
@@ -51,6 +60,15 @@ class Table:
         """Return the cells of a column."""
         return [row[self.columns.index(column)] for row in self.rows]
 
+    def is_hidden(self, row: int, column: int) -> bool:
+        """Return whether a cell is a hidden number, and no text that reads the same."""
+        return isinstance(self.rows[row][column], Hidden)
+
+    def hidden_cells(self) -> list[list[int]]:
+        """Return the row and the column of each hidden number, counted from 0."""
+        cells = itertools.product(range(len(self.rows)), range(len(self.columns)))
+        return [[row, column] for row, column in cells if self.is_hidden(row, column)]
+
     def texts(self) -> list[list[str]]:
         """Return the rows with their numbers rounded for people."""
         return [[printable(number_text(cell)) for cell in row] for row in self.rows]
@@ -77,12 +95,13 @@ class Table:
         return text.getvalue()
 
     def to_pandas(self) -> Any:
-        """Return a DataFrame. Hidden numbers are NaN."""
+        """Return a DataFrame. Hidden numbers are NaN, and its `attrs["hidden"]` has their `hidden_cells`."""
         import pandas as pd  # noqa: PLC0415 - only for those who ask for it
 
         frame = pd.DataFrame(self.rows, columns=self.columns)
-        for at in range(1, len(self.columns)):
-            if all(row[at] == HIDDEN or not isinstance(row[at], str) for row in self.rows):
+        frame.attrs["hidden"] = self.hidden_cells()
+        for at in range(len(self.columns)):
+            if all(isinstance(row[at], Hidden) or not isinstance(row[at], str) for row in self.rows):
                 frame.isetitem(at, pd.to_numeric(frame.iloc[:, at], errors="coerce"))
         return frame
 
@@ -141,7 +160,8 @@ class Answer:
 
     def to_json(self, *, models: bool = False) -> dict[str, Any]:
         """Return the answer as plain values with all digits. Models have files of their own, and are left out."""
-        values = vars(self) | {"tables": [*map(vars, self.tables)], "plots": [*map(asdict, self.plots)]}
+        tables = [vars(table) | {"hidden": table.hidden_cells()} for table in self.tables]
+        values = vars(self) | {"tables": tables, "plots": [*map(asdict, self.plots)]}
         return {"format": FORMAT, **values, "models": self.models if models else {}}
 
     @classmethod
@@ -154,10 +174,10 @@ class Answer:
         try:
             if values["format"] == FORMAT:
                 parts = {key: value for key, value in values.items() if key != "format"}
-                parts["tables"] = [Table(**table) for table in values["tables"]]
+                parts["tables"] = [_table_of(table) for table in values["tables"]]
                 parts["plots"] = [_plot_of(plot) for plot in values["plots"]]
                 return cls(**parts)
-        except (KeyError, TypeError):
+        except (LookupError, TypeError, ValueError):
             pass
         raise InvalidConfig(f"{ANSWER_FILE}: is damaged, or from a later release; run the study again")
 
@@ -194,6 +214,17 @@ class Answer:
         return "".join([f"<h4>{html.escape(self.title)}</h4>", *tables, "<ul>", *notes, "</ul>", *plots])
 
 
+def _table_of(values: Any) -> Table:
+    fields = dict(values)
+    rows = [list(row) for row in fields["rows"]]
+    if "hidden" in fields:
+        for row, column in fields.pop("hidden"):
+            rows[row][column] = HIDDEN
+    else:  # Release 0.2 did not list them.
+        rows = [[HIDDEN if cell == HIDDEN else cell for cell in row] for row in rows]
+    return Table(**fields | {"rows": rows})
+
+
 def _plot_of(values: Any) -> Plot:
     series = [Series(**each) for each in values["series"]]
     return Plot(**values | {"series": series})
@@ -220,6 +251,11 @@ def number_text(cell: Cell) -> str:
     if isinstance(cell, int) or 999.95 <= abs(cell) < 1e15:
         return f"{cell:,.0f}"
     return f"{cell:#.4g}"
+
+
+def has_hidden(cells: Iterable[Any]) -> bool:
+    """Return whether any of the cells is a hidden number."""
+    return any(isinstance(cell, Hidden) for cell in cells)
 
 
 def shown(count: int) -> Cell:

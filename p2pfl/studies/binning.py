@@ -1,7 +1,7 @@
 """Divides columns into bins against a binary target, such that no bin is small in either class.
 
 A column first has *cells*: its levels, or the ranges between its cuts, and last a cell for missing values. Small cells
-join their neighbors in *groups*, whose counts are summed. Groups join again until their rates are monotone, and are
+join others in *groups*, whose counts are summed. Groups join again until their rates are monotone, and are
 then the *bins*.
 """
 
@@ -12,12 +12,17 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, Sums
-from p2pfl.studies.disclosure import counts_shown, filled_cells_of, merged_groups
-from p2pfl.studies.evidence import information_value, monotone_groups, weights_of_evidence
+from p2pfl.studies.disclosure import class_counts, counts_shown, filled_cells_of
+from p2pfl.studies.evidence import information_value, loses_information, monotone_groups, weights_of_evidence
 from p2pfl.studies.fitted import ENDLESS, Part
-from p2pfl.studies.pooled import quantile_cuts
+from p2pfl.studies.groups import HiddenColumn
+from p2pfl.studies.joining import Grouping, evenest_counts, join_small_cells
+from p2pfl.studies.quantiles import quantile_cuts
 from p2pfl.studies.rows import Column
 from p2pfl.studies.sums import add_up, sums_by
+
+WEAK = 0.02
+"""An information value below this is commonly called useless (Siddiqi 2006)."""
 
 
 class Bin(NamedTuple):
@@ -35,13 +40,19 @@ class Binning(NamedTuple):
 
     Attributes:
         bins: a last one without rows, and with the weight 0, holds the values that no member has.
-        information_value: the column's.
+        information_value: that of these bins.
         bin_of_row: the position in `bins` of each own row.
+        has_joined: whether small cells have joined others, which can lower the information value.
+        is_hidden: whether that has cost so much that the information value is no longer the column's.
+        free_value: the information value before the bins were made monotone, if it is clearly higher; else None.
     """
 
     bins: list[Bin]
     information_value: float
     bin_of_row: Array
+    has_joined: bool = False
+    is_hidden: bool = False
+    free_value: float | None = None
 
     def filled_bins(self) -> list[Bin]:
         """Return the bins that have rows."""
@@ -70,36 +81,61 @@ class _Cells(NamedTuple):
 def binnings_of(
     member: StudyMember,
     columns: Sequence[Column],
+    target: str,
     labels: Array,
     given_cuts: Mapping[str, Sequence[float]],
     most_bins: int,
+    not_monotone: Sequence[str] = (),
 ) -> Sums[dict[str, Binning]]:
     """Return the bins of each column, by its name.
 
     Args:
         member: this member.
         columns: its columns, which may have missing values.
+        target: the outcome's name.
         labels: 1 for each of its rows with the event, else 0; int64 [rows].
         given_cuts: of some numbers. Their bins are not made monotone.
         most_bins: into so many cells of about equal size the other numbers are cut.
+        not_monotone: those of them whose bins are not made monotone either.
+
+    Raises:
+        NoAnswer: a class is small.
     """
+    classes = yield from class_counts(member, target, labels)
     free = [column for column in columns if not column.levels and column.name not in given_cuts]
     free_cuts = yield from _cuts_at_quantiles(member, free, most_bins)
     cuts = free_cuts | {name: np.unique(given) for name, given in given_cuts.items()}
     all_cells = [_cells_of(column, cuts.get(column.name), labels) for column in columns]
 
     filled = yield from filled_cells_of(member, [cells.counts.sum(1) for cells in all_cells])
-    own_counts = [cells.counts[is_filled] for cells, is_filled in zip(all_cells, filled, strict=True)]
-    # From the end, so that few missing values join the last bin, but a small last bin does not join many of them.
-    from_the_end = yield from merged_groups(member, [counts[::-1] for counts in own_counts])
-    groups = [backward[-1] - backward[::-1] for backward in from_the_end]
-    pooled_counts = yield from add_up("bins", *map(sums_by, groups, own_counts), kind=np.int64)
+    groupings = []
+    for cells, is_filled in zip(all_cells, filled, strict=True):
+        ranges = 0 if cells.column.levels else int(is_filled[:-1].sum())
+        groupings.append(Grouping(cells.counts[is_filled], ranges, np.arange(is_filled.sum())))
+    yield from join_small_cells(member, groupings, classes[1] / classes.sum())
+    own_counts = [sums_by(each.group_of_cell, each.own_counts) for each in groupings]
+    pooled_counts = yield from add_up("bins", *own_counts, kind=np.int64)
 
     binnings = {}
     for at, column in enumerate(columns):
-        is_monotone = column.name in free_cuts
-        binnings[column.name] = _binning(all_cells[at], filled[at], groups[at], pooled_counts[at], is_monotone)
+        is_monotone = column.name in free_cuts and column.name not in not_monotone
+        binning = _binning(all_cells[at], filled[at], groupings[at].group_of_cell, pooled_counts[at], is_monotone)
+        is_hidden = isinstance(column, HiddenColumn) or _has_lost_most(member, groupings[at], pooled_counts[at])
+        binnings[column.name] = binning._replace(has_joined=groupings[at].rough_counts is not None, is_hidden=is_hidden)
     return binnings
+
+
+def _has_lost_most(member: StudyMember, grouping: Grouping, group_counts: Array) -> bool:
+    """Return whether joining small cells has cost a column all its information, or surely more than half of it."""
+    if grouping.rough_counts is None:
+        return False
+    if len(group_counts) == 1:
+        return True
+    classes = group_counts.sum(0)
+    evenest = evenest_counts(member, grouping.rough_counts, classes)
+    before = information_value(evenest[evenest.any(1)], classes)
+    after = information_value(group_counts)
+    return before - after > max(after, WEAK)
 
 
 def _cuts_at_quantiles(member: StudyMember, columns: Sequence[Column], most_bins: int) -> Sums[dict[str, Array]]:
@@ -145,7 +181,8 @@ def _binning(cells: _Cells, is_filled: Array, group_of_cell: Array, group_counts
             bins.append(Bin(label, indicator, others + events, events, weights[at]))
         else:
             bins.append(Bin(label, indicator, rows=0, events=0, weight=0.0))
-    return Binning(bins, information_value(counts), bin_of_cell[cells.cell_of_row])
+    free_value = information_value(group_counts) if loses_information(group_counts, bin_of_group) else None
+    return Binning(bins, information_value(counts), bin_of_cell[cells.cell_of_row], free_value=free_value)
 
 
 def _label_and_indicator(cells: _Cells, is_inside: Array) -> tuple[str, Part]:

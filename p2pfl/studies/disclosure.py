@@ -14,6 +14,8 @@ from p2pfl.studies.sums import joined, split_like, sums_by
 
 HIDDEN_COUNT = -1
 """Stands for a hidden count in an array of counts."""
+LOWER_MIN_ROWS = "lower --min-rows if all members allow that"
+"""The advice that lifts every rule on small cells."""
 
 
 def is_small_count(member: StudyMember, count: int, min_rows: int | None = None) -> Sums[bool]:
@@ -55,8 +57,10 @@ def class_counts(member: StudyMember, target: str, labels: Array) -> Sums[Array]
         NoAnswer: a class is empty, or small. Then any result by class would be about its few rows.
     """
     counts = yield from counts_shown(member, np.bincount(labels, minlength=2))
-    if (counts <= 0).any():
-        raise NoAnswer(f"too few rows have one of the two values of {target!r}; choose other rows")
+    if (counts == HIDDEN_COUNT).any():
+        raise NoAnswer(f"too few rows have one of the two values of {target!r}; {LOWER_MIN_ROWS}")
+    if not counts.all():
+        raise NoAnswer(f"all rows have the same value of {target!r}; widen --where, or name another --target")
     return counts
 
 

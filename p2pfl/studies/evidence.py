@@ -9,28 +9,48 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array
+from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.sums import sums_by
 
 DIGITS = 9
 """Information values are compared to so many decimals, because `log` differs between processors in its last bits."""
+KEPT_SHARE = 0.75
+CHANCE = 0.01
 
 
 def weights_of_evidence(counts: Array) -> Array:
     """Return each bin's ln(share of the others / share of the events)."""
-    shares = _class_shares(counts)
+    shares = _class_shares(counts, counts.sum(0))
     return np.asarray(np.log(shares[:, 0] / shares[:, 1]))
 
 
-def information_value(counts: Array) -> float:
-    """Return the sum over the bins of (share of the others - share of the events) times the weight of evidence."""
-    shares = _class_shares(counts)
-    return math.fsum((shares[:, 0] - shares[:, 1]) * weights_of_evidence(counts))
+def information_value(counts: Array, classes: Array | None = None) -> float:
+    """Return the sum over the bins of (share of the others - share of the events) times the weight of evidence.
+
+    `classes` are the sizes of both classes, if the bins do not have all rows.
+    """
+    others, events = _class_shares(counts, counts.sum(0) if classes is None else classes).T
+    return math.fsum((others - events) * np.log(others / events))
 
 
-def _class_shares(counts: Array) -> Array:
+def _class_shares(counts: Array, classes: Array) -> Array:
     """Return each bin's share of each class. A bin that lacks a class gets half a row of each, for a finite weight."""
     has_both = counts.all(1, keepdims=True)
-    return np.asarray(np.where(has_both, counts, counts + 0.5) / counts.sum(0))
+    return np.asarray(np.where(has_both, counts, counts + 0.5) / classes)
+
+
+def loses_information(counts: Array, groups: Array) -> bool:
+    """Return whether joining bins in these groups costs a quarter of the information value, and more than chance does.
+
+    Chance is judged by the likelihood-ratio test of one rate for each group against one for each bin.
+    """
+    joined = sums_by(groups, counts)
+    if information_value(joined) >= KEPT_SHARE * information_value(counts):
+        return False
+    expected = (joined / joined.sum(1, keepdims=True))[groups] * counts.sum(1, keepdims=True)
+    is_filled = counts > 0
+    statistic = 2 * math.fsum(counts[is_filled] * np.log(counts[is_filled] / expected[is_filled]))
+    return chi_squared_p(statistic, len(counts) - len(joined)) < CHANCE
 
 
 def monotone_groups(counts: Array, ordered: int) -> Array:

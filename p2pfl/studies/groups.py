@@ -9,8 +9,12 @@ import numpy as np
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows, small_cells
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.disclosure import few_rows_differ, small_cells_of
-from p2pfl.studies.rows import Rows, count, take
+from p2pfl.studies.disclosure import LOWER_MIN_ROWS, few_rows_differ, small_cells_of
+from p2pfl.studies.rows import Column, Rows, count, take
+
+
+class HiddenColumn(Column):
+    """A column whose values have all been made missing. What an answer would say of it is hidden."""
 
 
 def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[str, Rows], list[str]]]:
@@ -24,7 +28,7 @@ def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[st
     is_small = yield from small_cells(member, column.counts())
     is_used = yield from has_rows(member, np.where(is_small, 0, column.counts()))
     if not is_used.any():
-        raise NoAnswer(f"each value of {by!r} has too few rows; divide the rows by another column")
+        raise NoAnswer(f"each value of {by!r} has too few rows; leave --by out, or {LOWER_MIN_ROWS}")
     groups = {level: take(rows, column.values == at) for at, level in enumerate(column.levels) if is_used[at]}
     notes = []
     if is_small.any():
@@ -63,7 +67,7 @@ def without_rare_numbers(
     for name in itertools.compress(numbers, few_differ):
         if name in required:
             raise NoAnswer(f"too few rows differ from the others in {name}; leave the column out")
-        columns[name] = replace(rows[name], values=np.full(count(rows), np.nan))
+        columns[name] = HiddenColumn(name, np.full(count(rows), np.nan), rows[name].terms)
         rare.append(f"the column {name}")
     return columns, rare
 

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import Answer, Table, table_of_columns, table_of_figures
-from p2pfl.studies.disclosure import any_member_has, class_counts, merged_groups
+from p2pfl.studies.answer import HIDDEN, Answer, Table, table_of_columns, table_of_figures
+from p2pfl.studies.disclosure import LOWER_MIN_ROWS, any_member_has, class_counts, merged_groups
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.pooled import Ranks, doubled_midranks, pooled_ranks
 from p2pfl.studies.sums import add_up, sums_by, total_of
@@ -18,13 +18,22 @@ PERCENTILES = 100
 DECILES = 10
 LEAST_PROBABILITY = 1e-15
 """Keeps the log loss of a certain, wrong prediction finite."""
+KS_TOLERANCE = 0.05
+"""KS is hidden if the bands leave it more open than this."""
 
 
 class _Bands(NamedTuple):
-    """Ascending bands of scores: that of each own row, and the pooled rows without and with the event [bands, 2]."""
+    """Ascending bands of scores.
+
+    Attributes:
+        band_of_row: for each own row.
+        counts: the pooled rows without and with the event, int64 [bands, 2].
+        is_one_score: for each band, whether all its rows are known to have the same score.
+    """
 
     band_of_row: Array
     counts: Array
+    is_one_score: Array
 
 
 def number_metrics(truth: Array, predictions: Array) -> Sums[Answer]:
@@ -69,8 +78,10 @@ def binary_metrics(member: StudyMember, target: str, labels: Array, scores: Arra
     others, events = classes.tolist()
     rows = others + events
     (ranks,) = yield from pooled_ranks(member, [scores], np.array([rows]))
+    if len(ranks.ties) == 1 and ranks.is_one_value[0]:
+        raise NoAnswer("all rows have the same score; name another --score or --model")
     if len(ranks.ties) == 1:
-        raise NoAnswer("too few rows differ from the others in their score; choose other rows")
+        raise NoAnswer(f"too few rows differ from the others in their score; {LOWER_MIN_ROWS}")
     # The ranks of the events are summed as one number, so that no fine bin shows a label.
     doubled_rank_sum = yield from total_of("ranks", ranks.doubled @ labels, np.int64)
     mann_whitney_u = int(doubled_rank_sum) / 2 - events * (events + 1) / 2
@@ -78,24 +89,36 @@ def binary_metrics(member: StudyMember, target: str, labels: Array, scores: Arra
     bands = yield from _bands(member, ranks, labels, rows)
     # From the highest band down: the shares of the others and of the events that lie above each threshold.
     false_rates, true_rates = np.r_[[[0, 0]], bands.counts[::-1].cumsum(0) / classes].T
+    least_ks, most_ks = _ks_bounds(bands)
+    has_ks = most_ks - least_ks <= KS_TOLERANCE
     figures = {
         "rows": rows,
         "events": events,
         "AUC": mann_whitney_u / (events * others),
-        "KS": np.abs(true_rates - false_rates).max(),
+        "KS": least_ks if has_ks else HIDDEN,
     }
     axes = ("false positive rate", "true positive rate")
     roc = Table("roc", "ROC", axes, list(zip(false_rates, true_rates, strict=True)), is_shown=False)
-    plots = [Plot("roc", "ROC", "lines", *axes, [Series("", [*false_rates], [*true_rates])], has_diagonal=True)]
-    notes = [f"The AUC is approximate, from {len(ranks.ties)} bins of scores, and KS from {len(bands.counts)} bands."]
+    bounds = Table("ks", "Bounds of KS", ["at least", "at most"], [[least_ks, most_ks]], is_shown=False)
+    plots = []
+    if len(bands.counts) > 1:  # A single band would draw the diagonal, as if the score said nothing.
+        plots.append(Plot("roc", "ROC", "lines", *axes, [Series("", [*false_rates], [*true_rates])], has_diagonal=True))
+    notes = []
+    if not ranks.is_one_value.all():
+        notes.append(f"The AUC is approximate, from {len(ranks.ties)} bins of scores.")
+    if not bands.is_one_score.all():
+        notes.append(
+            f"KS lies between {least_ks:.3f} and {most_ks:.3f}, and the ROC curve is as coarse: "
+            f"scores are joined in bands without a small cell, here {len(bands.counts)}."
+        )
     if (yield from any_member_has(member, (scores < 0) | (scores > 1))):
-        notes.append("The scores are no probabilities, so nothing is calibrated.")
-        return Answer([_metrics_table(figures), roc], notes, plots)
+        notes.append("The scores are no probabilities of the event, so nothing is calibrated.")
+        return Answer([_metrics_table(figures), roc, bounds], notes, plots)
 
     figures["Brier score"], calibration = yield from _brier_score_and_calibration(bands, labels, scores)
     points = Series("", calibration["predicted"], calibration["observed"])
     plots.append(Plot("calibration", "Calibration", "lines", "predicted", "observed", [points], has_diagonal=True))
-    return Answer([_metrics_table(figures), calibration, roc], notes, plots)
+    return Answer([_metrics_table(figures), calibration, roc, bounds], notes, plots)
 
 
 def _bands(member: StudyMember, ranks: Ranks, labels: Array, rows: int) -> Sums[_Bands]:
@@ -104,12 +127,27 @@ def _bands(member: StudyMember, ranks: Ranks, labels: Array, rows: int) -> Sums[
     def percentile_of(doubled_ranks: Array) -> Array:
         return doubled_ranks * PERCENTILES // (2 * rows + 1)
 
-    filled = np.unique(percentile_of(doubled_midranks(ranks.ties))[ranks.ties > 0])
+    filled, cell_of_tie = np.unique(percentile_of(doubled_midranks(ranks.ties)), return_inverse=True)
     cell_of_row = filled.searchsorted(percentile_of(ranks.doubled))
     own_counts = np.bincount(2 * cell_of_row + labels, minlength=2 * len(filled)).reshape(-1, 2)
     (band_of_cell,) = yield from merged_groups(member, [own_counts])
     counts = yield from total_of("bands", sums_by(band_of_cell, own_counts), np.int64)
-    return _Bands(band_of_cell[cell_of_row], counts)
+    band_of_tie = band_of_cell[cell_of_tie]
+    is_one_score = (np.bincount(band_of_tie) == 1) & (np.bincount(band_of_tie, ranks.is_one_value) == 1)
+    return _Bands(band_of_cell[cell_of_row], counts, is_one_score)
+
+
+def _ks_bounds(bands: _Bands) -> tuple[float, float]:
+    """Return the least and the most that the statistic of Kolmogorov and Smirnov can be.
+
+    The distance of the two classes' distributions is known between bands. Within one, either class may come first.
+    """
+    shares = bands.counts / bands.counts.sum(0)
+    up_to = shares.cumsum(0)
+    below = up_to - shares
+    least = np.abs(up_to[:, 0] - up_to[:, 1]).max()
+    within = (up_to - below[:, ::-1])[~bands.is_one_score]
+    return float(least), float(within.max(initial=least))
 
 
 def _brier_score_and_calibration(bands: _Bands, labels: Array, probabilities: Array) -> Sums[tuple[float, Table]]:

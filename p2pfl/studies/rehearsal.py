@@ -141,7 +141,7 @@ def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
         for table, rows in tables.items():
             outcome = rows[name]
             listed = zip(outcome.levels[:-1], outcome.counts()[:-1], strict=True)
-            if lacking := [level for level, count in listed if not count]:
+            if len(outcome.values) and (lacking := [level for level, count in listed if not count]):
                 notes.append(f"{table} has no row with {name} = {lacking[0]}; check that all tables code it alike.")
     return notes
 

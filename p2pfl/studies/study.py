@@ -14,7 +14,7 @@ from p2pfl.core.study import MAX_MEMBERS, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
 from p2pfl.studies.answer import Answer
-from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
+from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, any_member_has, counts_shown, is_small_count
 from p2pfl.studies.filters import matches, parse_filter
 from p2pfl.studies.groups import large_groups, side_by_side, without_rare_levels, without_rare_numbers
 from p2pfl.studies.rows import Rows, count, take, verify_size
@@ -24,6 +24,7 @@ MAX_LEVELS = 254
 """With "(other)" and a missing value, a level fits one byte."""
 MAX_GROUPS = 50
 MAX_MIN_ROWS = 100
+WITHOUT_MEMBER = "propose the study to the others only, each with --member, or rehearse without this table"
 
 
 def _distinct(names: tuple[str, ...]) -> tuple[str, ...]:
@@ -250,21 +251,41 @@ class Study(Settings):
         return Prepared(complete, dropped=count(rows) - count(complete))
 
     def _complete_rows(self, rows: Rows) -> Rows:
-        """Return the rows that have all needed values, if these are at least `min_rows`."""
+        """Return the rows that have all needed values, if these are at least `min_rows`.
+
+        With a filter they may be fewer, or none: a children's hospital need not stop a study of the old.
+        """
         is_missing = {name: np.isnan(rows[name].values) for name in self.all_needs().complete}
         is_complete = np.ones(count(rows), bool)
         for lacks_value in is_missing.values():
             is_complete &= ~lacks_value
-        if is_complete.sum() >= self.min_rows:
+        if is_complete.sum() >= self.min_rows or self.where:
             return take(rows, is_complete)
+        which = "are there"
+        advice = WITHOUT_MEMBER
         if count(rows) >= self.min_rows:
             most_missing = max(is_missing, key=lambda name: is_missing[name].sum())
             which = f"have all values, and most lack {most_missing!r}"
-        elif self.where:
-            which = "meet the filter"
-        else:
-            which = "are there"
-        raise InvalidConfig(f"only {is_complete.sum()} rows {which}; each member needs at least {self.min_rows}")
+            advice = f"leave that column out, or {advice}"
+        raise InvalidConfig(
+            f"only {is_complete.sum()} rows {which}; each member needs at least {self.min_rows}, so {advice}"
+        )
+
+    def _verify_filtered_rows(self, member: StudyMember, rows: Rows) -> Sums[None]:
+        """Refuse a filter that leaves few rows, or so few members with rows that these learn each other's sums."""
+        if not (yield from any_member_has(member, np.array([count(rows) > 0]))):
+            raise NoAnswer("no row meets the filter and has all values; widen --where")
+        if (yield from is_small_count(member, count(rows))):
+            raise NoAnswer(f"too few rows meet the filter and have all values; widen --where, or {LOWER_MIN_ROWS}")
+        if member.members == 1 or (self.open_sums and not self.detail()):
+            return
+        # Each member counts as one row here. So nobody learns how many have rows, if they are enough.
+        if (yield from is_small_count(member, int(count(rows) >= member.min_rows), self.colluders + 1)):
+            advice = "widen --where" if self.detail() else "widen --where, or go on without this rule by --open-sums"
+            raise NoAnswer(
+                f"fewer than {self.colluders + 2} members have {member.min_rows} rows that meet the filter, "
+                f"so the others could work out one member's sums; {advice}"
+            )
 
     def groups(self, member: StudyMember, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:
         """Return the rows of each group of `by` that is large enough, and a note if others are not."""
@@ -277,6 +298,8 @@ class Study(Settings):
             NoAnswer: the study has no answer.
         """
         member.tell("adds up", 0, 0)
+        if self.where:
+            yield from self._verify_filtered_rows(member, prepared.rows)
         (dropped,) = yield from counts_shown(member, np.array([prepared.dropped]))
         if self.by and not self.compares_groups:
             answer = yield from self._answer_by_group(member, prepared.rows)
@@ -284,7 +307,7 @@ class Study(Settings):
             answer = yield from self.compute(member, prepared.rows)
         notes = list(answer.notes)
         if dropped:
-            how_many = "a few" if dropped == HIDDEN_COUNT else f"{dropped:,}"
+            how_many = "their number is hidden" if dropped == HIDDEN_COUNT else f"{dropped:,}"
             notes.append(f"Rows that lack a value are left out: {how_many}.")
         return replace(answer, title=self.title(), notes=notes)
 

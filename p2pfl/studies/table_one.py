@@ -1,6 +1,7 @@
 """Lays out the summaries of columns as the "Table 1" of a paper. Nothing here is summed, or decides what is hidden."""
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2pfl.studies.answer import HIDDEN, Cell, Table, number_text
@@ -8,7 +9,9 @@ from p2pfl.studies.answer import HIDDEN, Cell, Table, number_text
 ALL = "all"
 """The name of the group of all rows."""
 QUARTILES = (0.25, 0.5, 0.75)
-_MISSING = "  missing"
+MAX_DECIMALS = 8
+_Line = tuple[str, str]
+"""What a line shows, and its label. A level may have any label, also that of another line."""
 
 
 class NumberSummary(NamedTuple):
@@ -19,10 +22,6 @@ class NumberSummary(NamedTuple):
     deviation: Cell
     quantiles: Sequence[Cell]
 
-    def missing(self, group_size: int) -> Cell:
-        """Return how many rows of the group have no value."""
-        return group_size - self.present if isinstance(self.present, int) else HIDDEN
-
 
 class LevelSummary(NamedTuple):
     """A level of a category in one group: its rows, and their share of the rows with a value. Both may be `HIDDEN`."""
@@ -32,8 +31,20 @@ class LevelSummary(NamedTuple):
     share: Any
 
 
-Summary = NumberSummary | list[LevelSummary]
+class CategorySummary(NamedTuple):
+    """A category in one group: how many rows have a value, which may be `HIDDEN`, and its levels."""
+
+    present: Cell
+    levels: list[LevelSummary]
+
+
+Summary = NumberSummary | CategorySummary
 """Of one column in one group."""
+
+
+def missing(summary: Summary, group_size: int) -> Cell:
+    """Return how many rows of the group have no value."""
+    return group_size - summary.present if isinstance(summary.present, int) else HIDDEN
 
 
 def percent(share: float) -> str:
@@ -42,57 +53,101 @@ def percent(share: float) -> str:
 
 
 def table_one(
-    summaries: Mapping[str, Mapping[str, Summary]], sizes: Mapping[str, int], shares: Sequence[float]
+    summaries: Mapping[str, Mapping[str, Summary]],
+    sizes: Mapping[str, int],
+    shares: Sequence[float],
+    differences: Table | None,
 ) -> Table:
-    """Return a table of texts, with a column for each group.
+    """Return a table of texts, with a column for each group, and one for their standardized differences.
 
     Args:
         summaries: by column and group. A column may lack the group `ALL`, which is then hidden.
         sizes: the rows of each group.
         shares: of the quantiles.
+        differences: the `differences_table`, if there are groups.
     """
+    head = ["", *sizes]
     lines = [["rows", *map(number_text, sizes.values())]]
+    first_lines = {}
     for name, by_group in summaries.items():
-        texts: dict[str, dict[str, str]] = {}  # by the line's label, and by group
-        for group, summary in by_group.items():
-            if isinstance(summary, NumberSummary):
-                labeled = _number_texts(name, summary, sizes[group], shares)
-            else:
-                labeled = _category_texts(name, summary)
-            for label, text in labeled.items():
-                texts.setdefault(label, {})[group] = text
-        for label, cells in texts.items():
-            if label == _MISSING and set(cells.values()) == {"0"}:
-                continue
-            if any(cells.values()):  # The heading of a category stays empty.
-                cells.setdefault(ALL, HIDDEN)
-            lines.append([label, *(cells.get(group, "") for group in sizes)])
-    return Table("table1", "Table 1", ["", *sizes], lines)
+        first_lines[name] = len(lines)
+        lines += _lines_of(name, by_group, sizes, shares)
+    if differences:
+        head.append("SMD")
+        lines = [[*line, ""] for line in lines]
+        for name, level, difference in differences.rows:
+            if level is None:
+                lines[first_lines[name]][-1] = _rounded(difference, 3)
+    return Table("table1", "Table 1", head, lines)
 
 
-def _number_texts(name: str, summary: NumberSummary, group_size: int, shares: Sequence[float]) -> dict[str, str]:
-    texts = {f"{name}, mean (SD)": _text("{} ({})", summary.mean, summary.deviation)}
+def _lines_of(
+    name: str, by_group: Mapping[str, Summary], sizes: Mapping[str, int], shares: Sequence[float]
+) -> list[list[str]]:
+    texts: dict[_Line, dict[str, str]] = {}  # by line and group
+    decimals = _decimals(by_group.values())
+    for group, summary in by_group.items():
+        if isinstance(summary, NumberSummary):
+            of_group = _number_texts(name, summary, shares, decimals)
+        else:
+            of_group = _category_texts(name, summary)
+        for line, text in of_group.items():
+            texts.setdefault(line, {})[group] = text
+
+    # A group lacks the line "(other)" if it has no such row. The whole lacks all lines if it is hidden.
+    absent = {ALL: HIDDEN} | dict.fromkeys(by_group, "0 (0.0)")
+    lines = []
+    for (shows, label), cells in texts.items():
+        if shows == "heading":
+            lines.append([label, *[""] * len(sizes)])
+        else:
+            lines.append([label, *(cells.get(group, absent[group]) for group in sizes)])
+    lacking = {group: missing(summary, sizes[group]) for group, summary in by_group.items()}
+    if any(lacking.values()):
+        lines.append(["  missing", *(number_text(lacking.get(group, HIDDEN)) for group in sizes)])
+    return lines
+
+
+def _decimals(summaries: Iterable[Summary]) -> int:
+    """Return the decimals for all numbers of a column: three significant digits of its least deviation above 0."""
+    deviations = [summary.deviation for summary in summaries if isinstance(summary, NumberSummary)]
+    least = min((each for each in deviations if isinstance(each, float) and each > 0), default=1.0)
+    return max(2 - math.floor(math.log10(least)), 0)
+
+
+def _number_texts(name: str, summary: NumberSummary, shares: Sequence[float], decimals: int) -> dict[_Line, str]:
+    mean, deviation, *quantiles = (
+        _rounded(cell, decimals) for cell in (summary.mean, summary.deviation, *summary.quantiles)
+    )
+    texts = {("mean", f"{name}, mean (SD)"): _text("{} ({})", mean, deviation)}
     if shares == QUARTILES:
-        lower, median, upper = summary.quantiles
-        texts["  median [quartiles]"] = _text("{} [{}, {}]", median, lower, upper)
+        lower, median, upper = quantiles
+        texts["quantile", "  median [quartiles]"] = _text("{} [{}, {}]", median, lower, upper)
     else:
-        for share, quantile in zip(shares, summary.quantiles, strict=True):
-            texts[f"  {percent(share)}"] = _text("{}", quantile)
-    texts[_MISSING] = _text("{}", summary.missing(group_size))
+        for share, quantile in zip(shares, quantiles, strict=True):
+            texts["quantile", f"  {percent(share)}"] = quantile
     return texts
 
 
-def _category_texts(name: str, levels: Sequence[LevelSummary]) -> dict[str, str]:
-    texts = {f"{name}, n (% of known)": ""}
-    for level, rows, share in levels:
-        texts[f"  {level}"] = HIDDEN if rows == HIDDEN else _text("{} ({})", rows, f"{100 * share:.1f}")
+def _category_texts(name: str, summary: CategorySummary) -> dict[_Line, str]:
+    texts = {("heading", f"{name}, n (% of known)"): ""}
+    for level, rows, share in summary.levels:
+        count = _rounded(rows, 0 if isinstance(rows, int) else 1)
+        texts["level", f"  {level}"] = f"{count} ({100 * share:.1f})" if isinstance(share, float) else count
     return texts
 
 
-def _text(form: str, first: Cell, *others: Cell) -> str:
-    """Return cells in a form. If the first is hidden or does not exist, that is all that the text says."""
-    if first == HIDDEN:
-        return HIDDEN
-    if first is None:
+def _rounded(cell: Cell, decimals: int) -> str:
+    """Return a cell with so many decimals. A number that would need very many digits gets an exponent."""
+    if cell is None or isinstance(cell, str):
+        return number_text(cell)
+    if math.isnan(cell):
         return ""
-    return form.format(*map(number_text, (first, *others)))
+    if decimals > MAX_DECIMALS or abs(cell) >= 1e15:
+        return number_text(cell)
+    return f"{cell:z,.{decimals}f}"
+
+
+def _text(form: str, first: str, *others: str) -> str:
+    """Return texts in a form. If the first is hidden or does not exist, that is all that the result says."""
+    return first if first in (HIDDEN, "") else form.format(first, *others)

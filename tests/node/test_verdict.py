@@ -102,16 +102,16 @@ HARMLESS_IN_STUDIES = {
     # They select rows, so a policy must list them word for word.
     "": "where by levels",
     # The rules for small cells hold for any value.
-    "describe": "columns quantiles",
+    "describe": "columns quantiles weights",
     "crosstab": "columns",
     "compare": "columns",
     "correlation": "columns",
     "regression": "formula positive merge_rare contrasts family robust weights cluster",
     "survival": "time event positive",
     "cox": "formula positive merge_rare contrasts ties",
-    "iv": "target positive columns bins cuts",
-    "scorecard": "target positive columns bins cuts min_iv points odds pdo",
-    "evaluate": "score target positive all_rows columns",
+    "iv": "target positive columns bins cuts not_monotone",
+    "scorecard": "target positive columns bins cuts not_monotone min_iv points odds pdo",
+    "evaluate": "score target positive higher_is_safer all_rows columns",
     # The verdict is the worst one for any value.
     "trees": "target predicts columns trees depth rate bins leaf_rows l2 weights increasing decreasing patience "
     "held_out",

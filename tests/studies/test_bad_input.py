@@ -68,7 +68,6 @@ def test_wrong_terms_are_refused(terms, words):
         (studies.Regression("y ~ offset(income)", family="poisson"), r"write offset\(log"),
         (studies.Regression("y ~ tiny"), "'tiny' has values of about"),
         (studies.Regression("y ~ empty"), "only 0 rows have all values, and most lack 'empty'"),
-        (studies.Describe(columns=["age"], where="age > 200"), "only 0 rows meet the filter"),
         (studies.Describe(columns=["age"], where="job == Baker"), "'job' has no value 'Baker', but baker"),
         (studies.Describe(columns=["age"], where="age > income"), "with a number, not 'income'"),
         (studies.Trees(target="y", columns=["job"], increasing=["job"]), "'job' cannot be monotone"),

@@ -31,7 +31,7 @@ def test_describe_is_that_of_pandas():
         assert found.loc[group, "gaps"]["missing"] == rows.gaps.isna().sum()
     levels = answer.to_pandas("levels").query("group == 'all'").set_index("level")["count"]
     assert levels.to_dict() == table.job.value_counts().to_dict()
-    assert answer["table1"].rows[0] == ["rows", "4,313", "2,053", "6,366"]
+    assert answer["table1"].rows[0] == ["rows", "4,313", "2,053", "6,366", ""]
 
 
 def test_crosstab_is_that_of_pandas_and_scipy():
@@ -104,7 +104,7 @@ def test_regression_is_that_of_statsmodels(family, outcome, reference, robust):
         close(answer["fit"]["R squared"], wanted.rsquared, rtol=1e-9)
     else:
         model = smf.glm(f"Q('{outcome}') ~ {right}", table, family=reference, offset=table.years)
-        wanted = model.fit(cov_type=kind, tol=1e-13, tol_criterion="params")
+        wanted = model.fit(cov_type=kind, use_t=family == "gamma" and not robust, tol=1e-13, tol_criterion="params")
         close(answer["fit"]["deviance"], wanted.deviance, rtol=1e-9)
     assert_coefficients(answer, wanted.params, wanted.bse)
     close(sorted(answer["coefficients"]["p"]), sorted(wanted.pvalues), rtol=1e-3, atol=1e-30)

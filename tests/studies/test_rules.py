@@ -74,7 +74,7 @@ def test_the_whole_is_not_shown_beside_a_hidden_group_or_cell():
 @pytest.mark.parametrize(
     "study",
     [
-        studies.Describe(columns=["age"], quantiles=[0.001, 0.012, 0.5, 0.999]),
+        studies.Describe(columns=["age"], quantiles=[0.001, 0.1, 0.5, 0.999]),
         studies.Evaluate(score="age", target="y"),
     ],
 )

@@ -21,18 +21,27 @@ except ImportError:
 
 
 def cut_ranks(rows: Array, bins: int) -> Array:
-    """Return the ranks, int64 [columns, bins], whose values `cuts_from` needs for columns of `rows` values each."""
-    ranks = rows[:, None] * np.arange(bins) // bins
-    ranks[:, 0] = np.minimum(rows // (2 * bins), ranks[:, 1])  # A cut at or below this would leave next to nothing.
+    """Return the ranks, int64 [columns, bins + 1], whose values `cuts_from` needs for columns of `rows` values each.
+
+    They are those between the bins, and at each end the middle of the outermost bin.
+    """
+    ranks = rows[:, None] * np.arange(bins + 1) // bins
+    half_bin = rows // (2 * bins)
+    ranks[:, 0] = half_bin
+    ranks[:, -1] = (rows - 1 - half_bin).clip(0)
     return ranks
 
 
 def cuts_from(quantiles: Array) -> Array:
     """Return ascending cuts from the values at `cut_ranks`, of their type. A value at a cut is in the upper bin."""
-    values, repeats = np.unique(quantiles[np.isfinite(quantiles)], return_counts=True)
-    # A frequent value gets a bin of its own. Otherwise a column that is nearly always 0 would have no cut.
-    after = np.nextafter(values[repeats > 1], np.inf)
-    return np.unique(np.r_[values[1:], after])[: len(quantiles) - 1]
+    known = quantiles[np.isfinite(quantiles)]
+    values, repeats = np.unique(known, return_counts=True)
+    # A frequent value gets a cut on each side. Otherwise it would share its bin with rare values above or below it.
+    frequent = values[repeats > 1]
+    cuts = np.unique(np.r_[known[1:-1], frequent, np.nextafter(frequent, np.inf)])
+    most_cuts = max(len(quantiles) - 2, 2)  # A flag needs two, since either of its values may be the rare one.
+    excess = max(len(cuts) - most_cuts, 0)
+    return cuts[(excess + 1) // 2 : len(cuts) - excess // 2]
 
 
 def cuts_of(values: Array, bins: int) -> Array:

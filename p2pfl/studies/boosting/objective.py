@@ -187,7 +187,7 @@ def _base_and_scale(target: str, y: Array, weights: Array, total_weight: float) 
 
 
 def _constant_target(target: str) -> NoAnswer:
-    return NoAnswer(f"the target {target!r} is the same in all rows; choose other rows")
+    return NoAnswer(f"the target {target!r} is the same in all rows; widen --where, or name another --target")
 
 
 def _as_float32(values: Array) -> Array:

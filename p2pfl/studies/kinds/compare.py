@@ -8,8 +8,8 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import HIDDEN, Answer, Table, shown
-from p2pfl.studies.disclosure import HIDDEN_COUNT, few_rows_differ
+from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden, shown
+from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, few_rows_differ
 from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_sided_p
 from p2pfl.studies.pooled import moments, pooled_ranks
 from p2pfl.studies.rows import Rows
@@ -29,6 +29,10 @@ class _Group(NamedTuple):
     rows: int
     mean: float
     variance: float
+
+    def is_hidden(self) -> bool:
+        """Return whether the group has values, but no mean."""
+        return self.rows != 0 and math.isnan(self.mean)
 
 
 class _Test(NamedTuple):
@@ -77,12 +81,13 @@ class Compare(Study):
         """Return the tests of each column, and each group's count, mean and deviation."""
         group_rows, notes = yield from self.groups(member, rows)
         if len(group_rows) < 2:
-            raise NoAnswer(f"only one value of {self.by!r} has enough rows; compare by another column")
+            advice = LOWER_MIN_ROWS if notes else "name another column with --by"
+            raise NoAnswer(f"only one value of {self.by!r} has enough rows; {advice}")
         groups = yield from self._described_groups(member, group_rows)
         tests = yield from _tests_table(member, groups)
         described = self._groups_table(groups)
-        if any(HIDDEN in line for line in described.rows):
-            notes.append("Hidden groups enter no test.")
+        if hidden := [f"{line[0]} for {self.by} = {line[1]}" for line in described.rows if has_hidden(line)]:
+            notes.append(f"Hidden groups enter no test: {', '.join(hidden)}.")
         notes.append(f"Tests of ranks are approximate: about {2 * member.min_rows} neighboring rows count as tied.")
         if len(group_rows) == 2:
             notes.append("The difference is the first group's mean less the second's.")
@@ -114,7 +119,7 @@ class Compare(Study):
         lines = []
         for name in self.columns:
             for group in groups[name]:
-                if group.rows != 0 and math.isnan(group.mean):
+                if group.is_hidden():
                     lines.append([name, group.level, shown(group.rows), HIDDEN, HIDDEN])
                 else:
                     lines.append([name, group.level, shown(group.rows), group.mean, group.variance**0.5])
@@ -142,6 +147,9 @@ def _tests_table(member: StudyMember, all_groups: Mapping[str, Sequence[_Group]]
             else:
                 welch, of_ranks = _welch_f(n, means, variances), _kruskal_wallis(n, sums, ties)
             lines += [[name, *test] for test in (welch, _analysis_of_variance(n, means, variances), of_ranks)]
+    for name, groups in all_groups.items():
+        if name not in tested and any(group.is_hidden() for group in groups):
+            lines.append([name, "all tests", HIDDEN, None, None, HIDDEN, None, None, None])
     return Table("tests", "Tests", TEST_COLUMNS, lines)
 
 

@@ -10,8 +10,8 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.studies.answer import Answer, Table, shown, table_of_figures
-from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, small_cells_of
+from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table, shown, table_of_figures
+from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, counts_shown, small_cells_of
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.rows import Column, Rows
 from p2pfl.studies.study import Names, Needs, Study
@@ -40,7 +40,9 @@ class Crosstab(Study):
     def check(self, rows: Rows) -> None:
         """Check the number of cells."""
         if len(rows[self.columns[0]].levels) * len(rows[self.columns[1]].levels) > MAX_CELLS:
-            raise InvalidConfig(f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; merge values")
+            raise InvalidConfig(
+                f"{' and '.join(self.columns)} give more than {MAX_CELLS:,} cells; list fewer values with --levels"
+            )
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
         """Return that members with release 0.2 may take part."""
@@ -55,7 +57,7 @@ class Crosstab(Study):
         is_closed = is_small_down[:, None] | is_small_across
         open_counts = yield from counts_shown(member, np.where(is_closed, 0, own))
         if not (open_counts > 0).any():
-            raise NoAnswer(f"each cell of {down.name} and {across.name} has too few rows; merge values")
+            raise NoAnswer(f"each cell of {down.name} and {across.name} has too few rows; {LOWER_MIN_ROWS}")
 
         counts = np.where(is_closed, HIDDEN_COUNT, open_counts)
         is_listed_down = open_counts.any(1) | is_small_down
@@ -66,14 +68,20 @@ class Crosstab(Study):
         tables = [_counts_table(f"{down.name} \\ {across.name}", down_levels, across_levels, counts)]
         notes = []
         if (counts == HIDDEN_COUNT).any():
-            notes.append(f"Hidden cells have fewer than {member.min_rows} rows of others. They enter no total or test.")
+            notes.append(
+                f"Hidden: cells and values with fewer than {member.min_rows} rows of others, and so all totals."
+            )
 
         # The test leaves out small and empty levels. With a hidden cell among the rest, it would give that cell away.
         tested = open_counts[open_counts.any(1)][:, open_counts.any(0)]
+        if min(counts.shape) < 2:
+            return Answer(tables, [*notes, "There is no test: it needs two values of each column."])
         if (tested == HIDDEN_COUNT).any() or min(tested.shape) < 2:
-            notes.append("There is no test: it needs two values of each column, and no hidden cell among them.")
-            return Answer(tables, notes)
+            hidden_test = _test_table(HIDDEN, (len(down_levels) - 1) * (len(across_levels) - 1), HIDDEN)
+            return Answer([*tables, hidden_test], [*notes, "The test is hidden: it would give a hidden cell away."])
         expected = np.multiply.outer(tested.sum(1) / tested.sum(), tested.sum(0))
+        if tested.shape != counts.shape:
+            notes.append("The test leaves out the values that are hidden.")
         if expected.min() < LEAST_EXPECTED:
             notes.append(f"The p-value is rough, because some cells expect fewer than {LEAST_EXPECTED} rows.")
         return Answer([*tables, _pearson_test(tested, expected)], notes)
@@ -100,5 +108,9 @@ def _pearson_test(observed: Array, expected: Array) -> Table:
     """Return Pearson's test of independence, without a correction for continuity."""
     statistic = ((observed - expected) ** 2 / expected).sum()
     df = (observed.shape[0] - 1) * (observed.shape[1] - 1)
-    figures = {"test": "Pearson's chi-squared", "statistic": statistic, "df": df, "p": chi_squared_p(statistic, df)}
+    return _test_table(statistic, df, chi_squared_p(statistic, df))
+
+
+def _test_table(statistic: Cell, df: int, p: Cell) -> Table:
+    figures = {"test": "Pearson's chi-squared", "statistic": statistic, "df": df, "p": p}
     return table_of_figures("test", "Independence", figures)

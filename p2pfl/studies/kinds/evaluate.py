@@ -12,7 +12,7 @@ from p2pfl.studies.answer import Answer
 from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.metrics import binary_metrics, multiclass_metrics, number_metrics
 from p2pfl.studies.rows import Column, Rows, count, held_out, take
-from p2pfl.studies.study import MaybeName, Names, Needs, Positive, Prepared, Study, Usable
+from p2pfl.studies.study import WITHOUT_MEMBER, MaybeName, Names, Needs, Positive, Prepared, Study, Usable
 
 TRUTH, SCORE = "\0truth", "\0score"
 """Columns that `prepare` adds. No column of a file has such a name."""
@@ -42,6 +42,7 @@ class Evaluate(Study):
     score: Annotated[MaybeName, Field(description="Instead: a column that is higher where the event is likelier.")] = ""
     target: Annotated[MaybeName, Field(description="The outcome. Default: the model's.")] = ""
     positive: Positive = ""
+    higher_is_safer: Annotated[bool | None, Field(description="The event is likelier where --score is lower.")] = None
     all_rows: Annotated[bool, Field(description="Use all rows, and not only those that the model held out.")] = False
     columns: Annotated[Names, Field(description="")] = ()
 
@@ -51,6 +52,8 @@ class Evaluate(Study):
             raise InvalidConfig("evaluate needs either --model, or --score and --target")
         if (self.model and self.positive) or (self.score and (self.all_rows or self.columns)):
             raise InvalidConfig("--positive is for --score, and --all-rows for --model; remove it")
+        if self.model and self.higher_is_safer:
+            raise InvalidConfig("--higher-is-safer is for --score; remove it")
         if self.score:
             return Needs(complete=(self.score, self.target), outcomes=(self.target,))
         # The model may read the column of `by`, too. The target is empty until `completed` has named it.
@@ -86,20 +89,25 @@ class Evaluate(Study):
             columns[f"{SCORE}{at}"] = Column(SCORE, scores)
         is_known = np.isfinite(scored.truth) & np.isfinite(scored.scores).all(1)
         rows = take(columns, scored.is_used & is_known)
-        if count(rows) < self.min_rows:
-            raise InvalidConfig(f"only {count(rows)} rows can be scored; each member needs at least {self.min_rows}")
+        if count(rows) < self.min_rows and not self.where:
+            advice = WITHOUT_MEMBER if scored.is_used.all() else "add --all-rows"
+            needed = f"each member needs at least {self.min_rows}"
+            raise InvalidConfig(f"only {count(rows)} rows can be scored, and {needed}; {advice}")
         return Prepared(rows, prepared.dropped + int((scored.is_used & ~is_known).sum()))
 
     def _scored_by_column(self, rows: Rows) -> _Scored:
         truth = rows[self.target].labels(self.positive)
-        return _Scored(truth, rows[self.score].numbers()[:, None], np.ones(count(rows), bool))
+        scores = rows[self.score].numbers()
+        if self.higher_is_safer:
+            scores = -scores
+        return _Scored(truth, scores[:, None], np.ones(count(rows), bool))
 
     def _scored_by_model(self, rows: Rows) -> _Scored:
         model = load_fitted(self.model)
         if missing := [name for name in model.about.columns if name not in rows]:
             raise InvalidConfig(f"the model reads {missing[0]!r}, which the study does not name; propose it anew")
         truth = model.truth(rows[self.target])
-        scores = model.predict(rows).reshape(count(rows), -1)
+        scores = model.predict(rows).reshape(count(rows), len(model.about.classes) or 1)
         if len(model.about.classes) == 2:
             scores = scores[:, 1:]
         is_used = np.ones(count(rows), bool)
@@ -123,6 +131,9 @@ class Evaluate(Study):
         notes = list(answer.notes)
         if len(classes) == 2:
             notes.append(f"The event is {self.target} = {classes[1]}.")
+        if self.score and answer["metrics"]["AUC"][0] < 0.5:
+            change = "remove" if self.higher_is_safer else "add"
+            notes.append(f"An AUC below 0.5 means that {self.score} runs the other way; {change} --higher-is-safer.")
         if about and about.held_out and not self.all_rows:
             notes.append(f"Of the {about.held_out:.0%} of rows that the model held out; --all-rows takes all.")
         elif about:

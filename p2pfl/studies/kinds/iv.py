@@ -8,9 +8,9 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import StudyMember, Sums
-from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.answer import HIDDEN, Answer, Table
 from p2pfl.studies.binning import Binning, binnings_of
-from p2pfl.studies.disclosure import class_counts
+from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.evidence import DIGITS
 from p2pfl.studies.fitted import Finite
 from p2pfl.studies.plots import Plot, Series
@@ -33,6 +33,7 @@ class InformationValue(Study):
     cuts: Annotated[
         dict[Name, Cuts], Field(max_length=MAX_COLUMNS, description="Given bins, each from its cut on: COLUMN=30,50.")
     ] = Field(default_factory=dict)
+    not_monotone: Annotated[Names | None, Field(description="Numbers whose rate of events may rise and fall.")] = None
 
     def needs(self) -> Needs:
         """Return the columns, which may have missing values, and the target as a binary outcome."""
@@ -40,6 +41,8 @@ class InformationValue(Study):
             raise InvalidConfig(f"{self.target!r} is the target; remove it from --columns")
         if self.columns and (unknown := sorted(set(self.cuts) - set(self.columns))):
             raise InvalidConfig(f"--cuts: {unknown[0]!r} is not among the study's columns; correct the name")
+        if self.columns and (unknown := sorted(set(self.not_monotone or ()) - set(self.columns))):
+            raise InvalidConfig(f"--not-monotone: {unknown[0]!r} is not among the study's columns; correct the name")
         return Needs(self.columns, complete=(self.target,), outcomes=(self.target,))
 
     def subject(self) -> str:
@@ -68,9 +71,10 @@ class InformationValue(Study):
     def binnings(self, member: StudyMember, rows: Rows) -> Sums[dict[str, Binning]]:
         """Return the bins of each column, those with the highest information value first."""
         labels = rows[self.target].labels(self.positive).astype(int)
-        yield from class_counts(member, self.target, labels)  # Refuses a small class.
         columns = [rows[name] for name in self.columns]
-        binnings = yield from binnings_of(member, columns, labels, self.cuts, self.bins)
+        binnings = yield from binnings_of(
+            member, columns, self.target, labels, self.cuts, self.bins, self.not_monotone or ()
+        )
         ranked = sorted(binnings, key=lambda name: -round(binnings[name].information_value, DIGITS))
         return {name: binnings[name] for name in ranked}
 
@@ -82,7 +86,11 @@ class InformationValue(Study):
         series = []
         for name, binning in binnings.items():
             bins = binning.filled_bins()
-            values.append([name, binning.information_value, len(bins)])
+            values.append([name, HIDDEN if binning.is_hidden else binning.information_value, len(bins)])
+            if binning.is_hidden and len(bins) == 1:  # Its only bin would read as a column without any evidence.
+                lines.append([name, bins[0].label, HIDDEN, HIDDEN, HIDDEN, HIDDEN])
+                stability.append([member.name, name, HIDDEN])
+                continue
             lines += [[name, each.label, each.rows, each.events, each.events / each.rows, each.weight] for each in bins]
             stability.append([member.name, name, _stability_index(binning)])
             series.append(Series(name, [each.weight for each in bins], names=[each.label for each in bins]))
@@ -96,9 +104,28 @@ class InformationValue(Study):
         event = f"{self.target} = {rows[self.target].event(self.positive)}"
         notes = [
             f"The event is {event}; WoE is ln(share of the others / share of the events).",
-            "Bins with too few rows or events have joined their neighbors.",
+            *_notes_on_losses(binnings),
         ]
         return Answer(tables, notes, [Plot("evidence", "Weights of evidence", "bars", "WoE", "", series)])
+
+
+def _notes_on_losses(binnings: Mapping[str, Binning]) -> list[str]:
+    """Return which columns have lost information, by small cells or by monotone bins."""
+    notes = []
+    if hidden := ", ".join(name for name, each in binnings.items() if each.is_hidden):
+        notes.append(
+            f"The information value of {hidden} is hidden, and may be high: it rests on a small cell. "
+            f"To see it, {LOWER_MIN_ROWS}."
+        )
+    if joined := ", ".join(name for name, each in binnings.items() if each.has_joined and not each.is_hidden):
+        notes.append(f"In {joined}, small cells have joined those with the nearest rate, which lowers the IV.")
+    for name, each in binnings.items():
+        if each.free_value is not None:
+            notes.append(
+                f"The rate of events rises and falls with {name}, so monotone bins lose information. "
+                f"With --not-monotone {name} its IV is {each.free_value:.3f}."
+            )
+    return notes
 
 
 def _stability_index(binning: Binning) -> float | None:

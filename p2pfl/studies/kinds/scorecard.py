@@ -11,6 +11,7 @@ from pydantic import Field
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.binning import Binning
+from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.evidence import DIGITS
 from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
 from p2pfl.studies.fitting.families import LOGISTIC
@@ -54,8 +55,11 @@ class Scorecard(InformationValue):
         notes = [
             f"{self.points} points mean odds of {self.odds:g} to 1 against the event; {self.pdo:g} more double them."
         ]
-        if left_out := ", ".join(name for name in binnings if name not in used):
-            notes.append(f"Left out for a low information value: {left_out}.")
+        left_out = [name for name in binnings if name not in used]
+        if weak := ", ".join(name for name in left_out if not binnings[name].is_hidden):
+            notes.append(f"Left out for a low information value: {weak}.")
+        if hidden := ", ".join(name for name in left_out if binnings[name].is_hidden):
+            notes.append(f"Left out for a small cell: {hidden}.")
         # A high weight of evidence means few events, so a column alone has the slope -1.
         if turned := ", ".join(name for name, slope in zip(used, fit.slopes, strict=True) if slope > 0):
             notes.append(f"Beside the other columns, the points of {turned} run against its own evidence; review it.")
@@ -66,9 +70,18 @@ class Scorecard(InformationValue):
         """Return the first columns that reach `min_iv`, as many as a model may have."""
         least = max(self.min_iv, 1e-9)  # A column without any information is constant.
         names = [name for name, binning in binnings.items() if round(binning.information_value, DIGITS) >= least]
-        if not names:
-            raise NoAnswer(f"no column has an information value of {self.min_iv:g} for {self.target!r}; lower --min-iv")
-        return {name: binnings[name] for name in names[:MAX_WIDTH]}
+        if names:
+            return {name: binnings[name] for name in names[:MAX_WIDTH]}
+        if hidden := ", ".join(name for name, binning in binnings.items() if binning.is_hidden):
+            raise NoAnswer(f"small cells hide what {hidden} says of {self.target!r}; {LOWER_MIN_ROWS}")
+        if any(binning.free_value is not None for binning in binnings.values()):
+            shaped = ",".join(name for name, binning in binnings.items() if binning.free_value is not None)
+            advice = f"add --not-monotone {shaped}"
+        elif any(len(binning.filled_bins()) > 1 for binning in binnings.values()):
+            advice = "lower --min-iv"
+        else:
+            advice = "name others with --columns"
+        raise NoAnswer(f"no column has an information value of {self.min_iv:g} for {self.target!r}; {advice}")
 
     def _card_and_terms(self, binnings: Mapping[str, Binning], fit: GlmFit) -> tuple[Table, list[Term]]:
         """Return the table of points, and the model's term for each bin.

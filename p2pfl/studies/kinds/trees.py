@@ -103,7 +103,7 @@ class Trees(Study):
         target = rows[self.target]
         classes = _classes_of(target)
         if len(classes) == 1:
-            raise NoAnswer(f"the target {self.target!r} is the same in all rows; choose other rows")
+            raise NoAnswer(f"the target {self.target!r} is the same in all rows; name another --target")
         y = target.values
         if classes:
             y = target.recoded([*map(classes.index, target.levels[:-1]), math.nan])

@@ -1,0 +1,105 @@
+"""Joins each small cell of a column with the cell whose rate of events is most like its own.
+
+The exact rates are not at hand: with the size of each class, the counts of the open cells would give a small one away.
+So the choice rests on *rough counts*. Each member rounds its counts down to a multiple of `min_rows` before they are
+summed, and the few rows that make a cell small add nothing.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.studies.disclosure import small_cells_of
+from p2pfl.studies.sums import add_up, sums_by
+
+
+@dataclass
+class Grouping:
+    """The cells of one column, and the groups in which they have joined so far.
+
+    Attributes:
+        own_counts: this member's rows without and with the event, int64 [cells, 2].
+        ranges: so many cells at the start are ranges of a number, which join only their neighbors.
+        group_of_cell: groups are numbered in the order of their first cells.
+        rough_counts: pooled, int64 [cells, 2]. None as long as no cell has been small.
+    """
+
+    own_counts: Array
+    ranges: int
+    group_of_cell: Array
+    rough_counts: Array | None = None
+
+
+def join_small_cells(member: StudyMember, groupings: Sequence[Grouping], rate: float) -> Sums[None]:
+    """Change each grouping until no group is small, or only one is left. `rate` is that of events among all rows."""
+    # Cells are first tested by their rows alone. A cell that is small in one class and empty in the other would show
+    # the class of its rows.
+    for by_class in (False, True):
+        waiting = list(groupings)
+        while waiting := [each for each in waiting if each.group_of_cell.any()]:
+            counts = [sums_by(each.group_of_cell, each.own_counts) for each in waiting]
+            if not by_class:
+                counts = [each.sum(1, keepdims=True) for each in counts]
+            verdicts = yield from small_cells_of(member, counts)
+            waiting = [each for each, is_small in zip(waiting, verdicts, strict=True) if is_small.any()]
+            small = [np.asarray(is_small.any(1)) for is_small in verdicts if is_small.any()]
+            yield from _add_rough_counts(member, [each for each in waiting if each.rough_counts is None])
+            for grouping, is_small in zip(waiting, small, strict=True):
+                _join(member, grouping, is_small, rate)
+
+
+def _add_rough_counts(member: StudyMember, groupings: Sequence[Grouping]) -> Sums[None]:
+    if groupings:
+        rounded = [each.own_counts - each.own_counts % member.min_rows for each in groupings]
+        totals = yield from add_up("rough", *rounded, kind=np.int64)
+        for grouping, total in zip(groupings, totals, strict=True):
+            grouping.rough_counts = total
+
+
+def _join(member: StudyMember, grouping: Grouping, is_small: Array, rate: float) -> None:
+    """Let each small group join its nearest partner. Neither choice nor order depends on the names of levels."""
+    assert grouping.rough_counts is not None  # noqa: S101
+    counts = sums_by(grouping.group_of_cell, grouping.rough_counts)
+    sizes = counts.sum(1)
+    # The rows that rounding may have lost count at the common rate. So a group of few rows is an average one.
+    lost_rows = member.members * member.min_rows
+    rates = (counts[:, 1] + rate * lost_rows) / (sizes + lost_rows)
+    rates[sizes == 0] = rate  # without an error of rounding
+    ranges = grouping.group_of_cell[: grouping.ranges].max(initial=-1) + 1
+
+    joined = np.arange(len(counts))
+    has_grown = np.zeros(len(counts), bool)
+    for group in np.lexsort((rates, sizes)).tolist():
+        partners = _partners(group, len(counts), ranges)
+        # Levels that the rough counts cannot tell apart all go together.
+        is_twin = (counts[partners] == counts[group]).all(1) & is_small[partners] & (not ranges)
+        if is_small[group] and is_twin.any():
+            chosen = partners[is_twin]
+        elif is_small[group] and not has_grown[group]:  # A group that has just got a partner is tested again first.
+            chosen = partners[np.lexsort((-sizes[partners], np.abs(rates[partners] - rates[group])))[:1]]
+        else:
+            continue
+        is_joined = np.isin(joined, joined[[group, *chosen]])
+        joined[is_joined] = is_joined.argmax()
+        has_grown |= is_joined
+    grouping.group_of_cell = np.unique(joined, return_inverse=True)[1][grouping.group_of_cell]
+
+
+def _partners(group: int, groups: int, ranges: int) -> Array:
+    """Return the groups that one may join. A range joins missing values only if it is the last range."""
+    others = np.delete(np.arange(groups), group)
+    if group < ranges and ranges > 1:
+        return others[(np.abs(others - group) == 1) & (others < ranges)]
+    return others
+
+
+def evenest_counts(member: StudyMember, rough_counts: Array, classes: Array) -> Array:
+    """Return the counts, float64 [cells, 2], that fit the rough ones and lie nearest to the common odds of events.
+
+    Their information value is about the least that the cells can have. `classes` are the pooled sizes of both.
+    """
+    most_lost = member.members * (member.min_rows - 1)
+    at_common_odds = rough_counts[:, ::-1] * (classes / classes[::-1])
+    return np.asarray(at_common_odds.clip(rough_counts, rough_counts + most_lost))
