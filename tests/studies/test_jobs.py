@@ -70,6 +70,16 @@ def test_four_peers_get_the_rehearsals_regression(living, files):  # noqa: F811
 
 
 @pytest.mark.long
+def test_four_peers_keep_their_own_intercepts_and_cluster_ids(living, files):  # noqa: F811
+    terms = {"family": "logistic", "member_intercepts": True, "cluster": "tsize", "weights": "pnodes"}
+    study = studies.Regression("cens ~ ns(age, df = 3) + tgrade", **terms)
+    job = living.finish(started(living, study, files))
+    answers, wanted = assert_as_rehearsed(living, job, study, files)
+    own = [estimate for answer in answers for estimate in answer["intercept"]["estimate"]]
+    assert own == pytest.approx(wanted["intercept"]["estimate"])
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("study", EACH, ids=lambda study: study.kind)
 def test_four_peers_get_the_rehearsals_answer(living, files, study):  # noqa: F811
     assert_as_rehearsed(living, living.finish(started(living, study, files)), study, files)

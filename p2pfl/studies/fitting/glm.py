@@ -245,7 +245,8 @@ def _response(
         NoAnswer: the outcome is constant.
     """
     y = outcome.values
-    constant = NoAnswer(f"the outcome {outcome.name!r} is the same in all rows; choose other rows")
+    advice = "change --where, or leave out a column that the other rows lack"
+    constant = NoAnswer(f"the outcome {outcome.name!r} is the same in all rows; {advice}")
     if family is LINEAR:
         # The outcome is standardized, so that the criterion of convergence does not depend on its unit.
         total = yield from total_of("shift", (weights * (y - offset)).sum())
