@@ -22,6 +22,8 @@ from p2pfl.tables.arrow import as_text, distinct, flags, floats, is_numeric, is_
 from p2pfl.tables.database import read_query
 from p2pfl.tables.dates import are_dates, as_years
 from p2pfl.tables.delimited import read_cells, read_layout, row_numbers
+from p2pfl.tables.derived import derived_cells
+from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.faults import UnclearReading, rows_text
 from p2pfl.tables.formats import MAX_BYTES, opened, read_typed, verify_width
 from p2pfl.tables.header import name_of
@@ -306,11 +308,14 @@ def read_columns(
 ) -> Columns:
     """Read all columns of a table, or only those `wanted`. With `every_row`, no row counts as totals or as a remark.
 
+    A derived column is there only if it is wanted by its name.
+
     Raises:
         InvalidConfig: the file cannot be read, or holds no table.
     """
+    stored = None if wanted is None else sources_of(wanted, options.derive)
     with opened(path) as source:
-        columns = _read(path, source.file, source.format, wanted, options)
+        columns = _read(path, source.file, source.format, stored, options)
         lines = _no_rows(columns, every_row)
         if lines and len(columns.table.columns) < len(columns.names):
             # Only all cells show whether a row is empty, or has totals.
@@ -320,7 +325,24 @@ def read_columns(
         last = len(columns) + len(columns.ragged) + len(columns.left_out)
         lines |= {row: "its number in reading.skip" for row in options.skip if row <= last}
     columns = replace(columns, options=options, every_row=every_row).without(lines)
-    return columns if wanted is None else columns.named_as(wanted)
+    return columns if wanted is None else with_derived_columns(path, columns, wanted)
+
+
+def with_derived_columns(path: Path, file: Columns, wanted: Collection[str]) -> Columns:
+    """Return a file's columns, named as they are wanted, and after them the derived columns among the wanted.
+
+    Raises:
+        InvalidConfig: the file does not fit a declaration.
+    """
+    file = file.named_as(sources_of(wanted, file.options.derive))
+    try:
+        cells, notes = derived_cells(file, wanted)
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{path}: {error}") from error
+    table = file.table
+    for place, column in enumerate(cells.values(), len(file.names)):
+        table = table.append_column(str(place), column)
+    return replace(file, names=(*file.names, *cells), table=table, notes=(*file.notes, *notes))
 
 
 def matched_names(names: Sequence[str], wanted: Collection[str] | None) -> tuple[str, ...]:

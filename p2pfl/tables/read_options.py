@@ -12,16 +12,18 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.table_terms import Codes, Notation
 from p2pfl.tables.answers import DateOrder, Decimal, FileAnswers
+from p2pfl.tables.expressions import declarations_for
 from p2pfl.tables.matching import same_texts
 from p2pfl.tables.notes import Note
 
 KEY, KEPT = "reading", "kept"
+MAX_DERIVED = 200
 
 
 class ColumnOptions(Settings):
@@ -58,6 +60,7 @@ class ReadOptions(Settings):
         quotes: false if quotes in a text file are plain text; true if quoted cells may hold lines that look like rows.
         line_breaks: whether a quoted cell may go on in the next line, where each row is read by itself.
         columns: answers for single columns, by name.
+        derive: further columns for studies, each with its expression as in R: `bmi = "weight / height^2"`.
         kept: the guessed answers about each file, by its path. p2pfl puts them here, and not the member.
     """
 
@@ -71,7 +74,17 @@ class ReadOptions(Settings):
     quotes: bool | None = None
     line_breaks: bool | None = None
     columns: dict[str, ColumnOptions] = Field(default_factory=dict)
+    derive: dict[str, str] = Field(default_factory=dict, max_length=MAX_DERIVED)
     kept: dict[str, FileAnswers] = Field(default_factory=dict)
+
+    @field_validator("derive")
+    @classmethod
+    def _check_derive(cls, derive: dict[str, str]) -> dict[str, str]:
+        try:
+            declarations_for(derive, derive)
+        except InvalidConfig as error:
+            raise ValueError(str(error)) from error
+        return derive
 
     def of(self, name: str) -> ColumnOptions:
         """Return the answers for a column, whose name may differ in letter case."""
@@ -112,6 +125,22 @@ def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
         table[key] = _value_of(key, text)
         options = validate(ReadOptions, values, f"--read {answer}")
     return options
+
+
+def with_derived(options: ReadOptions, declarations: Iterable[str]) -> ReadOptions:
+    """Return options with more derived columns, each as `bmi = weight / height^2`.
+
+    Raises:
+        InvalidConfig: a declaration is not valid.
+    """
+    derive = {}
+    for declaration in declarations:
+        parts = re.fullmatch(r"\s*(`[^`]+`|[\w.]+)\s*(?:=(?!=)|<-)(.*)", declaration, re.DOTALL)
+        if parts is None or parts[1].strip("`") in derive:
+            raise InvalidConfig('--derive: needs NAME = EXPRESSION, once for each name: "bmi = weight / height^2"')
+        derive[parts[1].strip("`")] = parts[2].strip()
+    values = options.model_dump(exclude_defaults=True) | {"derive": options.derive | derive}
+    return validate(ReadOptions, values, "--derive")
 
 
 def _value_of(key: str, text: str) -> Any:

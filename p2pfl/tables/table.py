@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TargetTerms
 from p2pfl.tables.categories import read_codes
-from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.columns import Columns, read_columns, with_derived_columns
 from p2pfl.tables.faults import Fault, quoted, rows_text
 from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.ranges import number_faults
@@ -111,7 +111,9 @@ def read_table(
         InvalidConfig: the file cannot be read or lacks a column; without `every_row`, also if a row does not fit.
     """
     wanted = None if texts is None else {*terms, *texts}
-    file = read_columns(path, wanted, options, every_row=every_row).named_as(terms)
+    file = read_columns(path, wanted, options, every_row=every_row)
+    if wanted is None:
+        file = with_derived_columns(path, file, terms)
     columns = replace(file, ragged=()) if every_row and len(file) else file
     read = read_each(columns, terms, lambda column: column)
     faults = [*shape_faults(columns, sorted(terms)), *(fault for each in read for fault in each.faults)]

@@ -190,8 +190,9 @@ def _unseen_failure(file: LedgerFile, policy: Policy) -> str:
 
 
 def _absent_columns(home: Home, dataset: str, columns: Collection[str]) -> tuple[str, ...]:
-    """Return the columns that the header of a data set's table lacks."""
+    """Return the columns that the header of a data set's table lacks; of a derived column, its sources."""
     from p2pfl.node.disk.kept_answers import with_kept_answers  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.tables.expressions import sources_of  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
     from p2pfl.tables.translate import absent_columns  # noqa: PLC0415
 
@@ -199,7 +200,7 @@ def _absent_columns(home: Home, dataset: str, columns: Collection[str]) -> tuple
         return ()
     path = home.dataset(dataset).table_path()
     options = options_of(with_kept_answers(home.path, home.dataset(dataset).data))
-    return absent_columns(path, columns, options)
+    return absent_columns(path, sources_of(columns, options.derive), options)
 
 
 def _has_columns(home: Home, columns: Collection[str]) -> bool:

@@ -104,6 +104,6 @@ def _file_of(folder: Path, table: Path, options: ReadOptions) -> Path:
     home = folder.resolve()
     place = table.parent.resolve() / table.name  # the name may be a link to each month's export
     name = place.relative_to(home) if place.is_relative_to(home) else place
-    reading = options.model_dump_json(exclude_defaults=True, exclude={KEPT})
+    reading = options.model_dump_json(exclude_defaults=True, exclude={KEPT, "derive"})
     digest = hashlib.sha256(os.fsencode(name) + b"\0" + reading.encode()).hexdigest()
     return folder / FOLDER / f"{digest[:16]}.json"

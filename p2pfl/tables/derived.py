@@ -1,0 +1,323 @@
+"""Computes the columns that a member declares under `reading.derive`. Results and missing values are R's.
+
+Truth values are the numbers 1 and 0. A column of the file is read as text where it meets a text, and else as numbers.
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import reduce
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.expressions import COMPARISONS, Call, Constant, Expression, Reference, declarations_for
+from p2pfl.tables.matching import folded
+from p2pfl.tables.missing import ALL_MISSING
+from p2pfl.tables.notes import Note
+
+if TYPE_CHECKING:
+    from p2pfl.tables.columns import Columns
+
+Numbers = NDArray[np.float64]
+
+_WORDS = frozenset({"none", "nil", "无"})
+"""Marks of a missing number that are values in a column of text: no pain."""
+_CHOICES = ("ifelse", "coalesce")
+_ARITHMETIC: dict[str, Callable[..., Any]] = {
+    "+": np.add,
+    "-": np.subtract,
+    "*": np.multiply,
+    "/": np.divide,
+    "^": np.power,
+    "%%": np.mod,
+    "%/%": np.floor_divide,
+    "abs": np.abs,
+    "sqrt": np.sqrt,
+    "exp": np.exp,
+    "log": lambda x, base: np.log(x) / np.log(base),
+    "log1p": np.log1p,
+    "log2": np.log2,
+    "log10": np.log10,
+    "floor": np.floor,
+    "ceiling": np.ceil,
+    "round": lambda x, digits: np.round(x * 10**digits) / 10**digits,
+    "as.numeric": np.positive,
+    "as.integer": np.trunc,
+    "pmin": lambda *columns: reduce(np.minimum, columns),
+    "pmax": lambda *columns: reduce(np.maximum, columns),
+    "!": lambda x: _truth(x == 0, np.isnan(x)),
+    "&": lambda x, y: np.where((x == 0) | (y == 0), 0.0, _truth(True, np.isnan(x) | np.isnan(y))),
+    "|": lambda x, y: np.where((np.abs(x) > 0) | (np.abs(y) > 0), 1.0, _truth(False, np.isnan(x) | np.isnan(y))),
+}
+_COMPARE = dict(
+    zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
+)
+
+
+class Texts(NamedTuple):
+    """Row i holds `values[codes[i]]`, or nothing if its code is -1."""
+
+    values: tuple[str, ...]
+    codes: NDArray[np.int64]
+
+
+def derived_cells(file: "Columns", names: Collection[str]) -> tuple[dict[str, Any], list[Note]]:
+    """Return the derived columns among `names` as Arrow arrays, and notes on how their sources were read.
+
+    Raises:
+        InvalidConfig: the file lacks a source, or its cells do not fit the expression.
+    """
+    evaluation = _Evaluation(file)
+    for name, expression in declarations_for(names, file.options.derive).items():
+        try:
+            evaluation.add(name, expression)
+        except InvalidConfig as error:
+            raise InvalidConfig(f"the derived column {name!r} {error}") from error
+    cells = {name: _arrow(column) for name, column in evaluation.derived.items() if name in names}
+    return cells, list(dict.fromkeys(evaluation.notes))
+
+
+class _Evaluation:
+    """Evaluates expressions on all rows of a file."""
+
+    def __init__(self, file: "Columns") -> None:
+        self._file = file
+        self._numbers_read: dict[str, Numbers] = {}
+        self.derived: dict[str, Numbers | Texts] = {}
+        self.notes: list[Note] = []
+
+    def add(self, name: str, expression: Expression) -> None:
+        if name in self._file.names:
+            raise InvalidConfig("has the name of a column of the table; give it a new name")
+        if self._is_text(expression) or self._is_text_in_file(expression):
+            self.derived[name] = self._texts(expression)
+            return
+        with np.errstate(all="ignore"):
+            numbers = self._numbers(expression)
+        if np.isinf(numbers).any():
+            rows = self._file.where(np.isinf(numbers))
+            raise InvalidConfig(f"is infinite in {rows}; give these rows another value, as ifelse(x > 0, log(x), NA)")
+        self.derived[name] = numbers
+
+    def _is_text(self, expression: Expression) -> bool:
+        """Return whether an expression gives text. This follows from the declarations alone."""
+        if isinstance(expression, Constant):
+            return isinstance(expression.value, str)
+        if isinstance(expression, Reference):
+            return isinstance(self.derived.get(expression.name), Texts)
+        if expression.function in _CHOICES:
+            return any(self._is_text(each) for each in _alternatives(expression))
+        return expression.function in ("cut", "as.character")
+
+    def _is_text_in_file(self, expression: Expression) -> bool:
+        """Return whether an expression only names a column of the file, and that has cells other than numbers."""
+        if not isinstance(expression, Reference) or expression.name in self.derived:
+            return False
+        column = self._file.numbers(self._source(expression.name))
+        return bool((np.isnan(column.values) & ~column.empty).any())
+
+    def _source(self, name: str) -> str:
+        if name not in self._file.names:
+            raise InvalidConfig(f"needs a column {name!r}, which the table lacks; correct it, or put a text in quotes")
+        if name in self._file.twice:
+            raise InvalidConfig(f"needs the column {name!r}, which occurs twice; rename one")
+        return name
+
+    def _numbers(self, expression: Expression) -> Numbers:
+        if self._is_text(expression):
+            raise InvalidConfig("has a text where it needs a number; compare texts with ==, != or %in%")
+        if isinstance(expression, Constant):
+            return np.full(len(self._file), math.nan if expression.value is None else expression.value)
+        if isinstance(expression, Reference):
+            return self._column_numbers(expression.name)
+        function = expression.function
+        arguments = expression.arguments
+        if function in COMPARISONS:
+            return self._compared(function, *arguments)
+        if function == "%in%":
+            return self._is_among(*arguments)
+        if function == "is.na":
+            return self._is_missing(*arguments).astype(float)
+        if function == "ifelse":
+            test, yes, no = map(self._numbers, arguments)
+            return _chosen(test, yes, no, math.nan)
+        if function == "coalesce":
+            return reduce(lambda first, then: np.where(np.isnan(first), then, first), map(self._numbers, arguments))
+        if function == "c":
+            raise InvalidConfig("can have c() only after %in%, and in cut()")
+        return np.asarray(_ARITHMETIC[function](*map(self._numbers, arguments)), float)
+
+    def _column_numbers(self, name: str) -> Numbers:
+        if name in self.derived:
+            return np.asarray(self.derived[name])
+        if name not in self._numbers_read:
+            column = self._file.numbers(self._source(name))
+            if column.doubt is not None:
+                raise InvalidConfig(f"needs {name!r}: {self._file.problem_of(column.doubt)}; {column.doubt.advice}")
+            if (is_foreign := np.isnan(column.values) & ~column.empty).any():
+                raise InvalidConfig(
+                    f"needs numbers in {name!r}, which has text in {self._file.where(is_foreign)}; "
+                    f"correct that, or write as.character({name}) for a column of text"
+                )
+            self.notes += [note.about(name) for note in column.notes]
+            self._numbers_read[name] = column.values
+        return self._numbers_read[name]
+
+    def _texts(self, expression: Expression) -> Texts:
+        if isinstance(expression, Reference) and expression.name not in self.derived:
+            return self._column_texts(expression.name)
+        if not self._is_text(expression):
+            with np.errstate(all="ignore"):
+                return _written(self._numbers(expression))
+        if isinstance(expression, Constant):
+            return Texts((str(expression.value),), np.zeros(len(self._file), np.int64))
+        if isinstance(expression, Reference):
+            return Texts(*self.derived[expression.name])
+        if expression.function == "as.character":
+            return self._texts(*expression.arguments)
+        with np.errstate(all="ignore"):
+            if expression.function == "cut":
+                return _cut(self._numbers(expression.arguments[0]), *expression.arguments[1:])
+            _verify_no_marks(each.value for each in _alternatives(expression) if isinstance(each, Constant))
+            values, codes = _on_one_list([self._texts(each) for each in _alternatives(expression)])
+            if expression.function == "ifelse":
+                return Texts(values, _chosen(self._numbers(expression.arguments[0]), codes[0], codes[1], -1))
+        return Texts(values, reduce(lambda first, then: np.where(first < 0, then, first), codes))
+
+    def _column_texts(self, name: str) -> Texts:
+        text = self._file.text(self._source(name))
+        own = self._file.options.of(name)
+        marks = {mark for mark in ALL_MISSING if mark.casefold() not in _WORDS} - set(own.values)
+        codes = {folded(code) for code in own.missing}
+        is_missing = np.array([*(value in marks or folded(value) in codes for value in text.values), True])
+        return Texts(text.values, np.where(is_missing[text.codes], -1, text.codes))
+
+    def _is_missing(self, expression: Expression) -> NDArray[np.bool_]:
+        if self._is_text(expression) or self._is_text_in_file(expression):
+            return self._texts(expression).codes < 0
+        return np.isnan(self._numbers(expression))
+
+    def _compared(self, sign: str, left: Expression, right: Expression) -> Numbers:
+        if not self._is_text(left) and not self._is_text(right):
+            x = self._numbers(left)
+            y = self._numbers(right)
+            return _truth(_COMPARE[sign](x, y), np.isnan(x) | np.isnan(y))
+        if sign not in ("==", "!="):
+            raise InvalidConfig(f"cannot compare texts by {sign}; use ==, != or %in%")
+        texts = [self._texts(left), self._texts(right)]
+        self._note_absent(left, texts[0], [right])
+        _, (first, second) = _on_one_list([_folded(each) for each in texts])
+        return _truth(_COMPARE[sign](first, second), (first < 0) | (second < 0))
+
+    def _is_among(self, left: Expression, right: Expression) -> Numbers:
+        """Return `left %in% right`. As in R it is never missing, and a missing value is among a list with NA."""
+        items = _constants(right, "constants after %in%, such as c('a', 'b')")
+        known = [item for item in items if item is not None]
+        if self._is_text(left) or any(isinstance(item, str) for item in known):
+            texts = self._texts(left)
+            self._note_absent(left, texts, [Constant(item) for item in known])
+            wanted = {folded(_text_of(item)) for item in known}
+            is_wanted = [*(folded(value) in wanted for value in texts.values), None in items]
+            return np.array(is_wanted, float)[texts.codes]
+        numbers = self._numbers(left)
+        return np.where(np.isnan(numbers), None in items, np.isin(numbers, known)).astype(float)
+
+    def _note_absent(self, column: Expression, texts: Texts, others: Sequence[Expression]) -> None:
+        """Tell of a text that a column never has. It may be misspelled, or this member may use other codes."""
+        if not isinstance(column, Reference):
+            return
+        present = set(_folded(texts).values)
+        for other in others:
+            if isinstance(other, Constant) and isinstance(other.value, str) and folded(other.value) not in present:
+                text = f"no row has the value {other.value!r}, which a derived column asks for"
+                self.notes.append(Note("suspect", text, column.name))
+
+
+def _truth(is_true: Any, is_missing: NDArray[np.bool_]) -> Numbers:
+    return np.where(is_missing, math.nan, is_true)
+
+
+def _chosen(test: Numbers, yes: NDArray[Any], no: NDArray[Any], missing: float) -> NDArray[Any]:
+    return np.where(np.isnan(test), missing, np.where(test != 0, yes, no))
+
+
+def _alternatives(choice: Call) -> tuple[Expression, ...]:
+    return choice.arguments[1:] if choice.function == "ifelse" else choice.arguments
+
+
+def _text_of(value: float | str) -> str:
+    return value if isinstance(value, str) else f"{value:.15g}".replace("inf", "Inf")
+
+
+def _written(numbers: Numbers) -> Texts:
+    distinct, codes = np.unique(numbers, return_inverse=True)
+    return Texts(tuple(map(_text_of, distinct.tolist())), np.where(np.isnan(numbers), -1, codes))
+
+
+def _folded(texts: Texts) -> Texts:
+    return Texts(tuple(map(folded, texts.values)), texts.codes)
+
+
+def _on_one_list(columns: Sequence[Texts]) -> tuple[tuple[str, ...], list[NDArray[np.int64]]]:
+    """Return the values of all columns, each once, and each column's codes for that list."""
+    values = tuple(dict.fromkeys(value for column in columns for value in column.values))
+    places = {value: place for place, value in enumerate(values)}
+    return values, [np.array([*map(places.get, column.values), -1], np.int64)[column.codes] for column in columns]
+
+
+def _constants(expression: Expression, description: str) -> list[float | str | None]:
+    is_list = isinstance(expression, Call) and expression.function == "c"
+    items = expression.arguments if isinstance(expression, Call) and is_list else (expression,)
+    constants = [item.value for item in items if isinstance(item, Constant)]
+    if len(constants) < len(items):
+        raise InvalidConfig(f"needs {description}")
+    return constants
+
+
+def _cut(numbers: Numbers, breaks: Expression, labels: Expression, lowest: Expression, right: Expression) -> Texts:
+    """Return the interval of each number, as R's `cut`. A number outside all is missing."""
+    description = "two or more ascending breaks in cut(), such as cut(age, c(0, 40, 60, Inf))"
+    given = _constants(breaks, description)
+    ends = [end for end in given if isinstance(end, float)]
+    if len(ends) < 2 or given != sorted(set(ends)):
+        raise InvalidConfig(f"needs {description}")
+    if not {lowest, right} <= {Constant(0.0), Constant(1.0)}:
+        raise InvalidConfig("needs TRUE or FALSE for right and include.lowest in cut()")
+    is_right_closed = right == Constant(1.0)
+    intervals = len(ends) - 1
+    codes = np.searchsorted(ends, numbers, "left" if is_right_closed else "right") - 1
+    brackets = [["(", "]"] if is_right_closed else ["[", ")"] for _ in range(intervals)]
+    if lowest == Constant(1.0) and is_right_closed:
+        codes[numbers == ends[0]] = 0
+        brackets[0][0] = "["
+    elif lowest == Constant(1.0):
+        codes[numbers == ends[-1]] = intervals - 1
+        brackets[-1][1] = "]"
+    codes[codes >= intervals] = -1  # NaN sorts last, too.
+
+    if labels == Constant(None):
+        spans = [f"{_text_of(low)},{_text_of(high)}" for low, high in itertools.pairwise(ends)]
+        return Texts(tuple(span.join(pair) for span, pair in zip(spans, brackets, strict=True)), codes)
+    description = f"{intervals} labels in cut(), one for each interval"
+    names = [_text_of(label) for label in _constants(labels, description) if label is not None]
+    if len(names) != intervals:
+        raise InvalidConfig(f"needs {description}")
+    _verify_no_marks(names)
+    return Texts(tuple(names), codes)
+
+
+def _verify_no_marks(results: Iterable[float | str | None]) -> None:
+    if marks := [result for result in results if result in ALL_MISSING]:
+        raise InvalidConfig(f"gives {marks[0]!r}, which tables have for a missing value; write NA, or another word")
+
+
+def _arrow(column: Numbers | Texts) -> Any:
+    import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
+
+    if not isinstance(column, Texts):
+        return pa.chunked_array([pa.array(column + 0.0, from_pandas=True)])  # Adding 0 turns -0 into 0.
+    codes = pa.array(column.codes, mask=column.codes < 0)
+    return pa.chunked_array([pa.array(column.values, pa.string()).take(codes)])
