@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from p2pfl.studies.answer import Answer
     from p2pfl.studies.study import Study
+    from p2pfl.tables.read_options import ReadOptions
 
 PAUSE = 2.0
 """Seconds between two lines of progress."""
@@ -157,6 +158,10 @@ def _run(
     as_json: AsJson = False,
     config: ReadingConfig = None,
     read: ReadAnswers = None,
+    derive: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=EXPRESSION", help='A further column for a rehearsal: "bmi = kg / m^2". Repeatable.'),
+    ] = None,
     dataset: DatasetName = None,
     member: Invited = None,
     min_members: MinMembers = None,
@@ -166,6 +171,7 @@ def _run(
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Only propose it; p2pfl jobs shows the answer.")] = False,
 ) -> None:
     from p2pfl.node.jobs.study import ANSWER_FOLDER, save_answer
+    from p2pfl.tables.read_options import with_derived
 
     proposing = {
         "dataset": dataset,
@@ -176,6 +182,8 @@ def _run(
     }
     if rehearse and (wrong := [name for name, value in proposing.items() if value]):
         raise InvalidConfig(f"--{wrong[0]} is for a proposal, and --rehearse makes none; remove one of them")
+    if derive and not rehearse:
+        raise InvalidConfig("--derive is for a rehearsal; each member declares it in peer.toml, as reading.derive")
     if not rehearse and (config or read or len(places) > 1 or (places[0].is_file() and places[0].suffix != ".toml")):
         raise InvalidConfig("name only this member's folder; or add --rehearse to run the study on files")
     if output is not None and no_wait:
@@ -183,7 +191,7 @@ def _run(
     verify_new_folder(output)
     study = kind(**terms)
     if rehearse:
-        answer = _rehearsed(study, places, config, read)
+        answer = _rehearsed(study, places, with_derived(answers_of(config, read), derive or ()))
         folder = output or _new_folder(kind.kind)
     else:
         from p2pfl.node.consortium.client import Consortium
@@ -224,7 +232,7 @@ def verify_new_folder(output: Path | None) -> None:
         raise InvalidConfig(f"{output}: is not empty, and files of two answers would mix; name a new folder")
 
 
-def _rehearsed(study: "Study", files: list[Path], config: Path | None, read: list[str] | None) -> "Answer":
+def _rehearsed(study: "Study", files: list[Path], options: "ReadOptions") -> "Answer":
     from p2pfl.studies import rehearse
 
     told = time.monotonic()
@@ -236,7 +244,7 @@ def _rehearsed(study: "Study", files: list[Path], config: Path | None, read: lis
             steps = f", {done} of {total}" if total else ""
             _aside(f"still running: {text}{steps}")
 
-    return rehearse(study, files, reading=answers_of(config, read).model_dump(exclude_defaults=True), tell=tell)
+    return rehearse(study, files, reading=options.model_dump(exclude_defaults=True), tell=tell)
 
 
 def _new_folder(kind: str) -> Path:
