@@ -227,7 +227,7 @@ def test_a_count_has_the_noise_that_the_budget_pays_for_and_is_at_least_one():
 
 @pytest.mark.parametrize(
     ("count", "batch_size", "rate", "divisor"),
-    [(1, 1024, 0.25, 128), (2000, 1024, 0.25, 500), (2**20, 1024, 2**-10, 1024), (25, 32, 0.25, 32)],
+    [(1, 1024, 0.25, 256), (2000, 1024, 0.25, 500), (2**20, 1024, 2**-10, 1024), (25, 32, 0.25, 32)],
 )
 def test_rate_and_divisor_follow_from_the_noisy_count_alone(count, batch_size, rate, divisor):
     assert {counting(count).sampling(examples, batch_size) for examples in (0, 25, 10**6)} == {(rate, divisor)}

@@ -70,7 +70,7 @@ def released(task, settings, content, monkeypatch):
         data = task.data(rest)
     sums = []
     monkeypatch.setattr(private_trainer, "with_noise", lambda total, *_: sums.append(total) or np.ones(len(total)))
-    noise = ExampleNoise(DEFAULT.model_copy(update={"rate": 1.0}), suite("aes"), os.urandom, count=200)
+    noise = ExampleNoise(DEFAULT.model_copy(update={"rate": 1.0}), suite("aes"), os.urandom, count=300)
     trainer = make_trainer(task, data, TrainingTerms(local_steps=1, batch_size=1024), AveragingTerms(), 0, noise)
     trainer.train(initial(task, 0), 0)
     divisor = 1 / float(next(trainer.model.parameters()).grad.flatten()[0])
@@ -91,7 +91,7 @@ def test_one_row_more_in_a_file_adds_exactly_what_it_gives_alone(tmp_path, targe
         both, divisor_of_both, counts_of_both = released(task, settings, content, monkeypatch)
         assert (both == table + alone).all()
         assert (counts_of_both == counts + counts_alone).all()
-        assert divisor_of_both == divisor_alone == divisor == pytest.approx(200)
+        assert divisor_of_both == divisor_alone == divisor == pytest.approx(300)
 
 
 # What the noise costs

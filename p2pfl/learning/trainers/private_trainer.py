@@ -36,7 +36,7 @@ from p2pfl.learning.trainers.table_gradients import TableGradients
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.vector import Vector, assign
 
-MIN_DIVISOR = 128
+MIN_DIVISOR = 256
 """The least that a step's sum is divided by, unless `batch_size` is smaller. Otherwise the noise of one member with 25
 rows would drown the updates of all others."""
 NO_MEAN = (

@@ -187,5 +187,5 @@ def few_rows_notes(charter: Charter, rows: int) -> tuple[str, ...]:
         return ()
     return (
         f"{rows} rows are few for a training with noise: they are protected like all others, but add little to the "
-        "model. If all members have as few, expect a model that is clearly worse than one without noise",
+        "model. If all members have as few, the model can be clearly worse than one without noise",
     )

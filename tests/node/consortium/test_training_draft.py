@@ -221,3 +221,11 @@ def test_a_long_tail_widens_the_deviation_of_a_target_but_not_of_an_input(banks)
     (banks.folders["bank-a"] / "loans.csv").write_text("amount,loss\n" + rows)
     table = terms(banks, target="loss").task.table
     assert (table.columns["amount"].deviation, table.target.deviation) == (7, 200)
+
+
+def test_named_classes_replace_a_target_that_is_drafted_as_a_number(banks):
+    rows = "".join(f"{number % 37},{number % 2 if number else 2}\n" for number in range(100))
+    (banks.folders["bank-a"] / "loans.csv").write_text("age,grade\n" + rows)
+    assert terms(banks, target="grade").task.table.target.classes is None
+    named = {"table": {"target": {"classes": ["0", "1", "2"]}}}
+    assert terms(banks, target="grade", task=named).task.table.target.classes == ("0", "1", "2")

@@ -253,6 +253,10 @@ def _table(request: Request, given: _JobFile, *, has_noise: bool) -> TableTerms 
         return None
     drafted, review = ({}, ()) if given.target is None else _drafted_table(request, given.target, given.columns)
     values = merged(drafted, written or {})
+    if drafted and isinstance(values["target"], dict) and "classes" in values["target"]:
+        # Classes that are numbers are drafted as one number if the proposer has few rows of some.
+        range_keys = drafted["target"].keys() & {"low", "high", "outside", "notation"}
+        values["target"] = {key: value for key, value in values["target"].items() if key not in range_keys}
     scaling = values.setdefault("scaling", "charter" if has_noise else "session")
     # A table that is written out with its scales takes nothing from the proposer's rows.
     if scaling == "charter" and (given.target is not None or "scaling" not in (written or {})):
