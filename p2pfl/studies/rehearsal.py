@@ -129,7 +129,7 @@ def rehearse(
         causes = [
             note for name, note in rare_notes.items() if f"{name}[{OTHER}]" in error.problem
         ]  # a term that it names
-        raise type(error)(". ".join([str(error), *causes])) from error
+        raise type(error)(". ".join([str(error), *(cause.rstrip(".") for cause in causes)])) from error
     unlike = lacking_outcomes(study, {name: rows for name, (rows, _) in read.items()})
     return replace(answer, notes=[*answer.notes, *unlike, *notes, *rare_notes.values(), *told])
 

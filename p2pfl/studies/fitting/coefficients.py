@@ -139,7 +139,7 @@ class Coefficients:
         """Return contrasts as coefficients. One has no estimate if it cannot be read, or names a term without one."""
         names = [*self.names, *references]
         factors = np.array([_factors_in(contrast, names)[: len(self.names)] for contrast in contrasts])
-        is_estimated = factors.any(1) & ~factors[:, ~self.is_estimated].any(1)
+        is_estimated = np.asarray(factors.any(1) & ~factors[:, ~self.is_estimated].any(1))
         return replace(
             self,
             names=contrasts,

@@ -132,7 +132,7 @@ class _Likelihood:
             by_row = self.family.likelihoods(eta[block], self.response.y[block])
             weights = self.weights[block]
             row_information[block] = weights * by_row.weight
-            value += weights @ by_row.value
+            value += float(weights @ by_row.value)
             gradient += z[:, block] @ (weights * by_row.score)
             weighted = z[:, block] * np.sqrt(row_information[block])
             information += weighted @ weighted.T

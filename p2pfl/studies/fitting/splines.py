@@ -12,10 +12,10 @@ import numpy as np
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times
-from p2pfl.studies.disclosure import counts_shown, without_extremes
+from p2pfl.studies.disclosure import counts_shown
 from p2pfl.studies.fitted import ENDLESS, Part, Spline
 from p2pfl.studies.formula import Factor, SplineTerms
-from p2pfl.studies.pooled import order_statistics
+from p2pfl.studies.quantiles import values_at
 from p2pfl.studies.rows import SMALLEST
 
 LEAST_GAP = 1e-9
@@ -91,7 +91,8 @@ def _outermost_and_quantiles(
         raise NoAnswer(f"too few rows for the knots of {name}; write the column without a spline")
     positions = np.r_[first, last, ((rows - 1) * np.arange(1, knots + 1) / (knots + 1)).clip(first, last)]
     ranks = np.array([np.floor(positions), np.ceil(positions)], np.int64)
-    ((lower, upper),) = yield from order_statistics([without_extremes(member, values)], [ranks])
+    (searched,) = yield from values_at(member, [values], [ranks])
+    lower, upper = searched.values  # A knot need not be exact, because the answer names it.
     quantiles = (lower + (upper - lower) * (positions - ranks[0])).tolist()
     return tuple(quantiles[:2]), tuple(quantiles[2:])
 
@@ -137,7 +138,7 @@ def _natural(pieces: Array) -> Array:
         matrix = reflected[1:, 1:]
     natural = matrix.reshape(splines - 2, *shape)
     natural[:, [0, -1], 2:] = 0
-    return natural
+    return np.asarray(natural)
 
 
 def _intervals(column: str, knots: Sequence[float]) -> dict[str, Part]:
