@@ -125,8 +125,7 @@ def test_a_separating_column_is_named(y, family, column):
 
 def test_a_column_that_only_tells_members_apart_is_named_in_a_cox_model():
     parts = [part.assign(site=at) for at, part in enumerate(shares(people()))]
-    with pytest.raises(NoAnswer, match="site does not vary"):
-        answer_of(studies.Cox("age + y ~ site + income"), parts)
+    assert answer_of(studies.Cox("age + y ~ site + income"), parts).notes[0].startswith("No estimate for site:")
 
 
 @pytest.mark.parametrize(

@@ -151,8 +151,7 @@ def test_survival_is_that_of_lifelines_and_statsmodels(every_event):
     answer = answer_of(studies.Survival(time="time", event="cens", by="horTh", every_event=every_event), parts)
     for level, curve in answer.to_pandas("curves").groupby("horTh"):
         wanted = KaplanMeierFitter().fit(*table[table.horTh == level][["time", "cens"]].T.values)
-        # A point of an interval is the share just before its end.
-        off = np.abs(wanted.predict(curve.time.values - 1e-6 * (not every_event)).values - curve.survival)
+        off = np.abs(wanted.predict(curve.time.values).values - curve.survival)
         assert len(curve) > 3
         assert (off <= (1e-12 if every_event else 0.5 * curve.error)).all()
         if every_event:

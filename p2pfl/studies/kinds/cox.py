@@ -3,109 +3,206 @@
 A shared baseline would need sums for each time of an event, and most of these are one patient's values.
 """
 
-from functools import partial
-from typing import Annotated, Literal
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.algebra import times
-from p2pfl.studies.answer import Answer, Table, table_of_figures
+from p2pfl.studies.answer import Answer, table_of_figures
+from p2pfl.studies.disclosure import any_member_has
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.coefficients import Coefficients, covariance_of
-from p2pfl.studies.fitting.newton import Maximum, maximum_of
-from p2pfl.studies.fitting.terms import FormulaStudy
-from p2pfl.studies.fitting.whitening import Outcome, whitened
-from p2pfl.studies.rows import Column, Rows, verify_rows
+from p2pfl.studies.fitting.design import Design
+from p2pfl.studies.fitting.newton import Separation
+from p2pfl.studies.fitting.sandwich import sandwich
+from p2pfl.studies.fitting.terms import WeightedStudy
+from p2pfl.studies.fitting.whitening import Outcome, Weights
+from p2pfl.studies.formula import reads_as_in_0_2
+from p2pfl.studies.rows import Column, Rows, count, verify_rows
 from p2pfl.studies.study import Needs
-from p2pfl.studies.sums import add_up, total_of
-from p2pfl.studies.time_to_event.partial_likelihood import Stratum
+from p2pfl.studies.sums import total_of
+from p2pfl.studies.time_to_event.cox_fit import (
+    CoxFit,
+    columns_and_events,
+    fit_cox,
+    verify_compared_events,
+    verify_many_differ_in_blocks,
+)
+from p2pfl.studies.time_to_event.follow_up import EVENT, FollowUp, starts_of, verify_times
+from p2pfl.studies.time_to_event.partial_likelihood import RiskSets
+from p2pfl.studies.time_to_event.proportional_hazards import Transform, event_scale, hazards_test
 
 
-class Cox(FormulaStudy):
-    """Fit a Cox model, written as "time + event ~ age + stage". Each member has a baseline hazard of its own."""
+class Cox(WeightedStudy):
+    """Fit a Cox model, written as "Surv(time, event) ~ age + stage". Each member has a baseline hazard of its own."""
 
     kind = "cox"
-    reveals = "the model, the number of events, and the means, covariances and weighted sums of its columns; no time"
+    reveals = (
+        "the model, the number of events, and the means, covariances and weighted sums of its columns; "
+        "no time, but with --zph the mean time of events, or for km a life table"
+    )
+    takes = ("strata",)
 
     ties: Annotated[Literal["efron", "breslow"], Field(description="How events at the same time count.")] = "efron"
+    robust: Annotated[bool | None, Field(description="Give sandwich errors, as with --cluster.")] = None
+    zph: Annotated[Transform | None, Field(description="Test proportional hazards, on this scale of time.")] = None
 
     def needs(self) -> Needs:
-        """Return the formula's columns. The event is a binary outcome."""
+        """Return the formula's columns. The event is an outcome."""
         formula = self.parsed()
-        if len(formula.outcome) != 2 or any(factor.function for factor in formula.outcome) or not formula.terms:
+        if len(formula.outcome) < 2 or any(factor.function for factor in formula.outcome) or not formula.terms:
             raise InvalidConfig(
                 "the formula needs the columns of the time and the event, and a term: days + died ~ age"
             )
-        return self.needs_with(formula.outcome[1].column)
+        return self.needs_with(formula.outcome[-1].column)
 
     def subject(self) -> str:
         """Return the formula."""
         return f"Cox model {self.formula}"
 
+    def expressions(self) -> tuple[str, ...]:
+        """Return the expressions of any model, and the start. It too decides which rows are compared."""
+        start, _, _ = self._outcome_names()
+        return (*super().expressions(), f"start({start})") if start else super().expressions()
+
+    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
+        """Return whether release 0.2 reads and fits this model in the same way."""
+        formula = self.parsed()
+        new_terms = (self.merge_rare, self.weights, self.cluster, self.contrasts, self.robust, self.zph, formula.strata)
+        # If an approver adds a second value, that release may sort the two in another way.
+        has_single_value = any(len(columns[factor.column].values or ()) == 1 for factor in formula.inputs())
+        is_plain = len(formula.outcome) == 2 and not any(new_terms)
+        return is_plain and reads_as_in_0_2(self.formula) and not has_single_value
+
     def check(self, rows: Rows) -> None:
         """Check the formula, the times, the coding of the event, and the offset."""
         super().check(rows)
-        time, status = self._time_and_status(rows)
-        verify_rows(time.numbers() < 0, f"the time {time.name!r} is negative", "correct them")
-        status.labels(self.positive)
+        start, time, event = self._outcome_names()
+        verify_times(rows, start, time)
+        has_event = rows[event].labels(self.positive) > 0
+        if self.zph == "log":
+            verify_rows(has_event & (rows[time].numbers() == 0), "an event has the time 0", "take --zph km")
         self.check_exponent(rows)
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
-        """Return the hazard ratios, and the likelihood ratio test of the whole model."""
-        formula = self.parsed()
-        time, status = self._time_and_status(rows)
+        """Return the hazard ratios with their tests, the figures of the fit, and with `zph` its test."""
+        start, time, event = self._outcome_names()
         design = yield from self.design(member, rows)
         names = list(design.columns)
-        event = status.labels(self.positive)
-        columns = yield from whitened(member, names, design.x, Outcome(status.name, event))
-        events = int((yield from total_of("events", event.sum(), np.int64)))
-        if not events:
-            raise NoAnswer(f"no row has an event in {status.name!r}")
-        if not columns.is_used.any():
-            raise NoAnswer("no column of the formula varies")
-        offset = self.offset_of(rows)
-        if formula.offset:
-            yield from rules.verify_offset(member, str(formula.offset), offset, log_weights=offset)
+        weights = yield from self.checked_weights(member, rows)
+        labels = rows[event].labels(self.positive)
+        follow_up = FollowUp(starts_of(rows, start), rows[time].numbers(), EVENT * labels.astype(int))
+        if weights:
+            follow_up = follow_up._replace(weights=weights.values)
+        risk_sets = RiskSets(follow_up, self._strata(rows), self.offset_of(rows), self.ties)
+        fit = yield from self._fit(member, rows, design, weights, risk_sets)
 
-        stratum = Stratum(time.numbers(), event, columns.z, offset, self.ties)
-        maximum = yield from maximum_of(member, partial(_pooled_likelihood, stratum, events), names, columns.basis)
-        estimates = times(columns.basis, maximum.parameters)
-        covariance = covariance_of(columns.basis, maximum.covariance)
-        coefficients = Coefficients(names, columns.is_used, estimates, covariance, ratio="hazard ratio")
+        is_robust = yield from self._is_robust(member, rows)
+        mean_weight = weights.mean if weights else 1.0
+        covariance = fit.maximum.covariance / mean_weight
+        clusters = 0
+        if is_robust:
+            scores = risk_sets.scores(risk_sets.risks(fit.columns.z, fit.maximum.parameters))
+            covariance, clusters = yield from sandwich(member, scores, fit.maximum.covariance, self.clusters_of(rows))
+        basis = fit.columns.basis
+        estimates = times(basis, fit.maximum.parameters)
+        coefficients = Coefficients(
+            names, fit.columns.is_used, estimates, covariance_of(basis, covariance), ratio="hazard ratio"
+        )
         answer = coefficients.answer(design.terms, self.contrasts, design.references)
-        tables = [answer.tables[0], _fit_table(maximum, columns.rows, events), *answer.tables[1:]]
-        notes = [*answer.notes, *design.notes]
-        notes.append(f"The event is {status.name} = {status.event(self.positive)}. Each member is a stratum.")
-        return Answer(tables, notes, [coefficients.plot()])
 
-    def _time_and_status(self, rows: Rows) -> tuple[Column, Column]:
-        time, status = self.parsed().outcome
-        return rows[time.column], rows[status.column]
+        figures = yield from _likelihood_figures(fit, labels, weights)
+        figures |= _null_test(fit, coefficients, mean_weight, is_robust=is_robust)
+        if self.cluster:
+            figures["clusters"] = clusters
+        tables = [answer.tables[0], table_of_figures("fit", "Fit", figures), *answer.tables[1:]]
+        notes = [*answer.notes, *design.notes, *self._notes(rows[event], fit, is_robust=is_robust)]
+        if self.zph:
+            scale = yield from event_scale(member, follow_up, follow_up.time[risk_sets.event_rows], fit, self.zph)
+            tables.append((yield from hazards_test(risk_sets, fit, scale, design, mean_weight)))
+        return replace(answer, tables=tables, notes=notes)
+
+    def _outcome_names(self) -> tuple[str | None, str, str]:
+        """Return the columns of the start, if any, of the time, and of the event."""
+        *start, time, event = (factor.column for factor in self.parsed().outcome)
+        return start[0] if start else None, time, event
+
+    def _strata(self, rows: Rows) -> Array:
+        """Return a number from 0 for each row's values in `strata()`."""
+        strata = np.zeros(count(rows), np.int64)
+        for name in self.parsed().strata:
+            _, codes = np.unique(rows[name].values, return_inverse=True)
+            _, strata = np.unique(strata * len(codes) + codes, return_inverse=True)
+        return strata
+
+    def _fit(
+        self, member: StudyMember, rows: Rows, design: Design, weights: Weights | None, risk_sets: RiskSets
+    ) -> Sums[CoxFit]:
+        """Return the fit, if the rules of disclosure allow it."""
+        formula = self.parsed()
+        start, _, event = self._outcome_names()
+        names = list(design.columns)
+        if start or formula.strata:
+            yield from verify_compared_events(member, event, risk_sets)
+            yield from verify_many_differ_in_blocks(member, names, design.x, risk_sets)
+        outcome = Outcome(event, rows[event].labels(self.positive))
+        columns, events = yield from columns_and_events(member, names, design.x, outcome, weights, risk_sets)
+        if formula.offset:
+            offset = self.offset_of(rows)
+            log_weights = offset + np.log(weights.values) if weights else offset
+            yield from rules.verify_offset(member, str(formula.offset), offset, log_weights)
+        try:
+            return (yield from fit_cox(member, names, columns, events, risk_sets))
+        except Separation as separation:
+            raise self.advised(separation, design) from None
+
+    def _is_robust(self, member: StudyMember, rows: Rows) -> Sums[bool]:
+        """Return whether the errors are robust. As in R, whole weights are numbers of rows, and others are not."""
+        if self.robust or self.cluster:
+            return True
+        if not self.weights:
+            return False
+        return (yield from any_member_has(member, rows[self.weights].numbers() % 1 != 0))
+
+    def _notes(self, event: Column, fit: CoxFit, *, is_robust: bool) -> list[str]:
+        notes = []
+        if not fit.columns.is_used.all():
+            notes.append("A column that is constant within each member or stratum has no estimate in a Cox model.")
+        if self.cluster:
+            notes.append(f"The errors are robust for clusters of {self.cluster}, within each member.")
+        elif is_robust:
+            notes.append("The errors are robust.")
+        elif self.weights:
+            notes.append("The errors take the weights as numbers of rows. For sampling weights, add --robust.")
+        if self.zph:
+            notes.append("In the test of proportional hazards, a small p says that a ratio changes over time.")
+        if len(event.levels[:-1]) > 2:
+            notes.append(f"All other values of {event.name} count as censored, so the hazards are cause-specific.")
+        notes.append(f"The event is {event.name} = {event.event(self.positive)}. Each member is a stratum.")
+        return notes
 
 
-def _pooled_likelihood(stratum: Stratum, events: int, parameters: Array) -> Sums[list[Array]]:
-    """Return the log partial likelihood of all members, its gradient and its information."""
-    value, gradient, information = yield from add_up("newton", *stratum.likelihood(parameters))
-    if not parameters.any():
-        # What is constant within each member leaves only rounding errors, which must not count as information. A
-        # whitened column that varies has an information of about 1 for each event.
-        information = information * (np.diag(information) > 1e-9 * events)
-    return [value, gradient, information]
+def _likelihood_figures(fit: CoxFit, labels: Array, weights: Weights | None) -> Sums[dict[str, Any]]:
+    value = fit.maximum.value
+    if weights:  # The fit has divided the weights by their mean.
+        weight_of_events = yield from total_of("weight of events", labels @ weights.values)
+        value = weights.mean * (value - float(weight_of_events) * math.log(weights.mean))
+    aic = 2 * (len(fit.maximum.parameters) - value)
+    return {"rows": fit.columns.rows, "events": fit.events, "log likelihood": value, "AIC": aic}
 
 
-def _fit_table(maximum: Maximum, rows: int, events: int) -> Table:
-    statistic = 2 * (maximum.value - maximum.null_value)
-    df = len(maximum.parameters)
-    figures = {
-        "rows": rows,
-        "events": events,
-        "log likelihood": maximum.value,
-        "likelihood ratio": statistic,
-        "df": df,
-        "p": chi_squared_p(statistic, df),
-    }
-    return table_of_figures("fit", "Fit", figures)
+def _null_test(fit: CoxFit, coefficients: Coefficients, mean_weight: float, *, is_robust: bool) -> dict[str, Any]:
+    """Return the test against the model without columns. The likelihood ratio holds only for independent rows."""
+    if is_robust:
+        return dict(zip(("Wald", "df", "p"), coefficients.joint_test(coefficients.names), strict=True))
+    statistic = 2 * mean_weight * (fit.maximum.value - fit.maximum.null_value)
+    df = len(fit.maximum.parameters)
+    return {"likelihood ratio": statistic, "df": df, "p": chi_squared_p(statistic, df)}

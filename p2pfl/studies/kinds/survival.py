@@ -1,27 +1,36 @@
 """The study "survival": a curve for each group, and the log-rank test. The methods are in `time_to_event/`."""
 
 from collections.abc import Mapping
-from typing import Annotated, Literal
+from typing import Annotated
 
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import NoAnswer, StudyMember, Sums
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table, shown
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, is_small_count
+from p2pfl.studies.fitting.terms import pooled_weights, verify_own_weights
 from p2pfl.studies.plots import Plot, Series
-from p2pfl.studies.rows import Rows, verify_rows
-from p2pfl.studies.study import Name, Needs, Positive, Study
-from p2pfl.studies.time_to_event.curves import Curve, curve_of, median_time
-from p2pfl.studies.time_to_event.life_tables import FollowUp, exact_tables, interval_tables
+from p2pfl.studies.rows import Column, Rows, first_few
+from p2pfl.studies.study import Levels, Name, Needs, Positive, Study
+from p2pfl.studies.time_to_event.curves import Curve
+from p2pfl.studies.time_to_event.estimates import Estimate, exact_estimates, interval_estimates
+from p2pfl.studies.time_to_event.follow_up import COMPETING, EVENT, FollowUp, starts_of, verify_times
 from p2pfl.studies.time_to_event.log_rank import log_rank_test
 
 MAX_EVENTS = 1_000_000
 """The most events of a group with `every_event`. Each of 64 sums has a count for each event."""
+MAX_TIMES = 20
+"""The most `times`. Each takes two tests for small cells."""
 FEW_POINTS = 10
 """A curve with fewer points gets a note that says why."""
 MAX_POINTS_SHOWN = 30
 """A longer table of curves is only in its file."""
+ESTIMATE_HEAD = ("error", "2.5 %", "97.5 %")
+
+Time = Annotated[float, Field(ge=0, allow_inf_nan=False, strict=False)]
+Times = Annotated[tuple[Time, ...], Field(min_length=1, max_length=MAX_TIMES, strict=False)]
 
 
 class Survival(Study):
@@ -35,119 +44,234 @@ class Survival(Study):
     event: Annotated[Name, Field(description="The column that says whether the event happened.")]
     positive: Positive = ""
     every_event: Annotated[bool, Field(description="The exact Kaplan-Meier curve. It shows each event's time.")] = False
+    times: Annotated[Times | None, Field(description="Also give the estimates at these times.")] = None
+    start: Annotated[Name | None, Field(description="The column with the time after which a row is at risk.")] = None
+    competing: Annotated[
+        Levels | None, Field(description="The values of --event that are competing events. Gives cumulative incidence.")
+    ] = None
+    weights: Annotated[Name | None, Field(description="The column with each row's weight. Errors are robust.")] = None
 
     def needs(self) -> Needs:
-        """Return the time, and the event as a binary outcome."""
-        return Needs(complete=(self.time, self.event), outcomes=(self.event,))
+        """Return the times, the weights, and the event as an outcome."""
+        columns = (self.time, self.event, self.start, self.weights)
+        return Needs(complete=tuple(name for name in columns if name), outcomes=(self.event,))
 
     def subject(self) -> str:
-        """Return the names of the event and the time."""
-        return f"Survival until {self.event} over {self.time}"
+        """Return the names of the event and the time, and what else decides the curves."""
+        parts = [f"Survival until {self.event} over {self.time}"]
+        if self.start:
+            parts.append(f"from {self.start}")
+        if self.competing:
+            parts.append(f"with {' or '.join(self.competing)} competing")
+        if self.weights:
+            parts.append(f"weighted by {self.weights}")
+        if self.times:
+            parts.append(f"at {self._times_text()}")
+        return ", ".join(parts)
 
     def detail(self) -> str:
         """Return what an exact curve shows of single rows."""
+        if self.every_event and self.weights:
+            return "the curves show the time of every single event, and the weights of single rows"
         return "the curves show the time of every single event" if self.every_event else ""
 
+    def expressions(self) -> tuple[str, ...]:
+        """Return the expressions of any study, and the times, start and weights. They too can aim at single rows."""
+        terms = {"times": self._times_text(), "start": self.start, "weights": self.weights}
+        return (*super().expressions(), *(f"{key}({value})" for key, value in terms.items() if value))
+
     def check(self, rows: Rows) -> None:
-        """Check the times, and the coding of the event."""
-        verify_rows(rows[self.time].numbers() < 0, f"the time {self.time!r} is negative", "correct them")
-        rows[self.event].labels(self.positive)
+        """Check the times, the weights, and the coding of the event."""
+        verify_times(rows, self.start, self.time)
+        self._statuses(rows[self.event])
+        if self.weights:
+            verify_own_weights(rows[self.weights])
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the curves, each group's events and median, and with several groups their test."""
         groups, notes = yield from self._follow_ups(member, rows)
-        own_counts = np.array([[len(group.time), group.has_event.sum()] for group in groups.values()], np.int64)
-        counts = yield from counts_shown(member, own_counts)
-        sizes = dict(zip(groups, counts[:, 0].tolist(), strict=True))
-        events = dict(zip(groups, counts[:, 1].tolist(), strict=True))
+        own_counts = [
+            [len(group.time), (group.status == EVENT).sum(), (group.status == COMPETING).sum()]
+            for group in groups.values()
+        ]
+        pooled_counts = yield from counts_shown(member, np.array(own_counts, np.int64))
+        counts = dict(zip(groups, pooled_counts, strict=True))
+        estimates = yield from self._estimates(member, groups, counts)
 
-        curves = yield from self._curves(member, groups, events)
-        medians = {level: median_time(curve, has_steps=self.every_event) for level, curve in curves.items()}
-        tables = [self._curves_table(curves), self._groups_table(sizes, events, medians)]
-        if without_curve := [level for level in groups if level not in curves]:
-            notes.append(f"Too few events for a curve: {self.by} = {', '.join(without_curve)}.")
-        if not self.every_event:
-            notes.append("The curves have a point for each interval with enough events; medians are interpolated.")
-            if any(len(curve.times) < FEW_POINTS for curve in curves.values()):
-                notes.append(
-                    f"Points are few, because each needs {member.min_rows} events of others; see --every-event."
-                )
-        if None in medians.values():
-            notes.append("A curve that ends above 0.5 has no median.")
+        survival = {level: estimate.survival for level, estimate in estimates.items()}
+        tables = [self._curves_table(survival), self._groups_table(counts, estimates)]
+        plots = [self._plot("survival", "Survival", survival, beginning=1)]
+        if self.competing:
+            tables.append(self._incidence_table(rows[self.event], estimates))
+            incidence = {level: estimate.incidences[0] for level, estimate in estimates.items()}
+            plots.append(self._plot("incidence", "Cumulative incidence", incidence, beginning=0))
+        if self.times:
+            tables += self._tables_at_times(rows[self.event], list(groups), estimates)
+        notes += self._notes_on_curves(member, list(groups), estimates)
 
-        # The test sums each group's observed less expected events, which would give a hidden count away.
-        tested = [group for level, group in groups.items() if events[level] != HIDDEN_COUNT]
-        if len(tested) > 1:
-            test = yield from log_rank_test(tested)
-            tables.append(
-                Table("test", "Do the groups differ?", ["test", "statistic", "df", "p"], [["log-rank", *test]])
-            )
-            notes.append("The test is stratified by member, so it differs from a test of the pooled rows.")
-            if len(tested) < len(groups):
-                notes.append("The test leaves out groups whose events are hidden.")
-        notes.append(f"The event is {self.event} = {rows[self.event].event(self.positive)}.")
-        return Answer(tables, notes, [self._plot(curves)])
+        test_tables, test_notes = yield from self._test(groups, counts)
+        notes += [*test_notes, f"The event is {self.event} = {rows[self.event].event(self.positive)}."]
+        return Answer([*tables, *test_tables], notes, plots)
 
-    def _follow_up(self, rows: Rows) -> FollowUp:
-        return FollowUp(rows[self.time].numbers(), rows[self.event].labels(self.positive) > 0)
+    def _given_times(self) -> Array:
+        return np.unique(np.array(self.times or (), float))
+
+    def _times_text(self) -> str:
+        return ",".join(f"{time:.15g}" for time in self._given_times())
+
+    def _statuses(self, column: Column) -> Array:
+        """Return how each row ends."""
+        statuses = np.where(column.labels(self.positive) > 0, EVENT, 0)
+        for level in self.competing or ():
+            if level not in column.levels[:-1] or level == column.event(self.positive):
+                others = [each for each in column.levels[:-1] if each != column.event(self.positive)]
+                raise InvalidConfig(f"--competing cannot be {level!r}; choose among {first_few(others, 5)}")
+            statuses[column.values == column.levels.index(level)] = COMPETING
+        return statuses
+
+    def _follow_up(self, member: StudyMember, rows: Rows) -> Sums[FollowUp]:
+        weights = None
+        if self.weights:
+            scaled = yield from pooled_weights(member, rows[self.weights])
+            weights = scaled.values * scaled.mean
+        return FollowUp(
+            starts_of(rows, self.start), rows[self.time].numbers(), self._statuses(rows[self.event]), weights
+        )
 
     def _follow_ups(self, member: StudyMember, rows: Rows) -> Sums[tuple[dict[str, FollowUp], list[str]]]:
         """Return this member's rows of each group, and a note if groups are left out."""
-        everybody = self._follow_up(rows)
         if not self.by:
-            return {"all": everybody}, []
+            return {"all": (yield from self._follow_up(member, rows))}, []
         # With few events in all, "0, hidden" would show their group.
-        if (yield from is_small_count(member, everybody.has_event.sum())):
-            raise self._too_few_events()
+        statuses = self._statuses(rows[self.event])
+        for status in (EVENT, COMPETING):
+            if (yield from is_small_count(member, (statuses == status).sum())):
+                raise self._too_few_events()
         groups, notes = yield from self.groups(member, rows)
-        return {level: self._follow_up(group) for level, group in groups.items()}, notes
+        follow_ups = {}
+        for level, group in groups.items():
+            follow_ups[level] = yield from self._follow_up(member, group)
+        return follow_ups, notes
 
-    def _curves(
-        self, member: StudyMember, groups: Mapping[str, FollowUp], events: Mapping[str, int]
-    ) -> Sums[dict[str, Curve]]:
-        """Return the curve of each group that has enough pooled `events` for one."""
-        if self.every_event and max(events.values()) > MAX_EVENTS:
-            raise NoAnswer(f"--every-event takes at most {MAX_EVENTS:,} events; leave it out")
-        # The first point needs two intervals, each of 2 min_rows events.
-        least_events = 1 if self.every_event else 4 * member.min_rows
-        levels = [level for level in groups if events[level] >= least_events]
-        drawn = [groups[level] for level in levels]
-        drawn_events = np.array([events[level] for level in levels], int)
-        if self.every_event:
-            tables = yield from exact_tables(drawn, drawn_events)
-        else:
-            tables = yield from interval_tables(member, drawn, drawn_events)
-        curves = {level: curve_of(table) for level, table in zip(levels, tables, strict=True) if len(table.times)}
-        if not curves:
+    def _estimates(
+        self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, Array]
+    ) -> Sums[dict[str, Estimate]]:
+        """Return the estimates of each group that has enough events, given its pooled rows and both kinds of events."""
+        levels = [level for level in groups if HIDDEN_COUNT not in counts[level] and counts[level][1:].any()]
+        if not levels:
             raise self._too_few_events()
-        return curves
+        drawn = [groups[level] for level in levels]
+        sizes = np.array([[counts[level][0], counts[level][1:].sum()] for level in levels])
+        if self.every_event and sizes[:, 1].max() > MAX_EVENTS:
+            raise NoAnswer(f"--every-event takes at most {MAX_EVENTS:,} events; leave it out")
+        method = exact_estimates if self.every_event else interval_estimates
+        estimates = yield from method(member, drawn, sizes, self._given_times(), has_competing=bool(self.competing))
+        if not estimates:
+            raise NoAnswer(f"too few rows have an event in {self.event!r} for a curve; --every-event needs fewer")
+        return {levels[at]: estimate for at, estimate in estimates.items()}
 
     def _too_few_events(self) -> NoAnswer:
-        return NoAnswer(f"too few rows have an event in {self.event!r} for a curve; --every-event needs fewer")
+        advice = "take more rows, or agree on a lower --min-rows"
+        return NoAnswer(f"too few rows have an event in {self.event!r} for a curve; {advice}")
+
+    def _test(self, groups: Mapping[str, FollowUp], counts: Mapping[str, Array]) -> Sums[tuple[list[Table], list[str]]]:
+        """Return the table of the log-rank test, if groups can be compared, and notes on it."""
+        # The test sums each group's observed less expected events, which would give a hidden count away.
+        tested = [group for level, group in groups.items() if counts[level][EVENT] != HIDDEN_COUNT]
+        if len(tested) < 2:
+            return [], []
+        if self.weights:
+            return [], ["The log-rank test takes no weights; a Cox model with --weights compares the groups."]
+        test = yield from log_rank_test(tested)
+        notes = ["The test is stratified by member, so it differs from a test of the pooled rows."]
+        if self.competing:
+            notes.append("The test compares the hazards of the event, with competing events as censored.")
+        if len(tested) < len(groups):
+            notes.append("The test leaves out groups whose events are hidden.")
+        return [Table("test", "Do the groups differ?", ["test", "statistic", "df", "p"], [["log-rank", *test]])], notes
+
+    def _notes_on_curves(self, member: StudyMember, levels: list[str], estimates: Mapping[str, Estimate]) -> list[str]:
+        notes = []
+        if without_curve := [level for level in levels if level not in estimates]:
+            notes.append(f"Too few events for a curve: {self.by} = {', '.join(without_curve)}.")
+        if not self.every_event:
+            notes.append("The curves have a point for each interval with enough events, and are close to Kaplan-Meier.")
+            if self.start:
+                notes.append("If most rows enter within one interval, a curve can be off by more than its error.")
+            if any(len(each.survival.times) < FEW_POINTS for each in estimates.values()):
+                notes.append(
+                    f"Points are few, because each needs {member.min_rows} events of others; see --every-event."
+                )
+        if any(each.medians[0] is None for each in estimates.values()):
+            notes.append("A curve that ends above 0.5 has no median.")
+        if any(HIDDEN in each.medians for each in estimates.values()):
+            notes.append("A hidden median or limit lies among few events, or is not reached; --every-event tells.")
+        if any(not each.is_time_shown.all() for each in estimates.values()):
+            notes.append("A time is hidden if few events lie after it, or since the one before; choose other --times.")
+        if self.competing:
+            notes.append("Survival and medians are until the event or a competing one, whichever comes first.")
+        return notes
 
     def _curves_table(self, curves: Mapping[str, Curve]) -> Table:
-        head = [self.by or "group", "time", "events", "at risk", "survival", "error", "2.5 %", "97.5 %"]
+        head = [self.by or "group", "time", "events", "at risk", "survival", *ESTIMATE_HEAD]
         points = [[level, *point] for level, curve in curves.items() for point in zip(*curve, strict=True)]
         return Table("curves", "Curves", head, points, is_shown=len(points) <= MAX_POINTS_SHOWN)
 
-    def _groups_table(
-        self, sizes: Mapping[str, int], events: Mapping[str, int], medians: Mapping[str, float | None]
-    ) -> Table:
-        lines = []
-        for level, size in sizes.items():
-            median: Cell = medians.get(level)
-            if level not in medians and events[level] != 0:  # It has events, but too few for a curve.
-                median = HIDDEN
-            lines.append([level, shown(size), shown(events[level]), median])
-        return Table("groups", "Events", [self.by or "group", "rows", "events", "median time"], lines)
+    def _causes(self, column: Column) -> tuple[str, str]:
+        """Return names for the event and the competing ones."""
+        return column.event(self.positive), " or ".join(self.competing or ())
 
-    def _plot(self, curves: Mapping[str, Curve]) -> Plot:
+    def _incidence_table(self, column: Column, estimates: Mapping[str, Estimate]) -> Table:
+        head = [self.by or "group", "cause", "time", "events", "at risk", "incidence", *ESTIMATE_HEAD]
+        points = [
+            [level, cause, *point]
+            for level, estimate in estimates.items()
+            for cause, curve in zip(self._causes(column), estimate.incidences, strict=True)
+            for point in zip(*curve, strict=True)
+        ]
+        return Table("incidence", "Cumulative incidence", head, points, is_shown=len(points) <= MAX_POINTS_SHOWN)
+
+    def _tables_at_times(self, column: Column, levels: list[str], estimates: Mapping[str, Estimate]) -> list[Table]:
+        """Return the survival at the given times, and with competing events the incidence."""
+        survival = []
+        incidence = []
+        for level in levels:
+            for at, time in enumerate(self._given_times()):
+                if level in estimates:
+                    of_survival, *of_causes = estimates[level].cells_at(at, time)
+                else:
+                    of_survival, *of_causes = [[HIDDEN] * 5] * 3
+                survival.append([level, time, *of_survival])
+                for cause, cells in zip(self._causes(column), of_causes, strict=False):
+                    incidence.append([level, cause, time, *cells])
+        group = self.by or "group"
+        tables = [Table("times", "Survival at", [group, "time", "at risk", "survival", *ESTIMATE_HEAD], survival)]
+        if self.competing:
+            head = [group, "cause", "time", "at risk", "incidence", *ESTIMATE_HEAD]
+            tables.append(Table("incidence_times", "Cumulative incidence at", head, incidence))
+        return tables
+
+    def _groups_table(self, counts: Mapping[str, Array], estimates: Mapping[str, Estimate]) -> Table:
+        head = [self.by or "group", "rows", "events", "median time", "median 2.5 %", "median 97.5 %"]
+        if self.competing:
+            head.append("competing events")
+        lines = []
+        for level, (size, events, competing) in counts.items():
+            medians: list[Cell] = [None] * 3
+            if level in estimates:
+                medians = estimates[level].medians
+            elif events or competing:  # It has events, but too few for a curve.
+                medians = [HIDDEN] * 3
+            lines.append([level, shown(size), shown(events), *medians, shown(competing)][: len(head)])
+        return Table("groups", "Events", head, lines)
+
+    def _plot(self, name: str, title: str, curves: Mapping[str, Curve], beginning: float) -> Plot:
         series = [
-            Series(level, x=[0, *curve.times], y=[1, *curve.survival], low=[1, *curve.low], high=[1, *curve.high])
+            Series(level, [0, *curve.times], *([beginning, *each] for each in (curve.share, curve.low, curve.high)))
             for level, curve in curves.items()
         ]
-        title = "Survival with 95 % intervals"
+        title += " with 95 % intervals"
         if self.by:
             title += f", by {self.by}"
-        kind: Literal["steps", "lines"] = "steps" if self.every_event else "lines"
-        return Plot("survival", title, kind, self.time, "share without the event", series)
+        label = "share without the event" if beginning else "share with the event"
+        return Plot(name, title, "steps" if self.every_event else "lines", self.time, label, series)

@@ -1,42 +1,136 @@
-"""The survival curve of a life table (Kaplan and Meier 1958), with the standard errors of Greenwood (1926)."""
+"""The curves of a life table: survival (Kaplan and Meier 1958) and cumulative incidence (Aalen and Johansen 1978).
 
+Survival without weights has the standard errors of Greenwood (1926). All other curves have those of the infinitesimal
+jackknife, as in R's `survfit`: each member works out the influence of its own rows on the pooled curve.
+"""
+
+import itertools
 from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.core.study import Array, Sums
 from p2pfl.studies.distributions import critical_value
+from p2pfl.studies.sums import total_of
+from p2pfl.studies.time_to_event.follow_up import CENSORED, EVENT, FollowUp
 from p2pfl.studies.time_to_event.life_tables import LifeTable
+
+NOBODY_LEFT = 1e-12
+"""A smaller share of the weight at risk is a rounding error."""
 
 
 class Curve(NamedTuple):
-    """A life table with the share that is without the event at each time, its standard error and its 95 % interval."""
+    """A life table with a share of the rows at each time, its standard error and its 95 % interval."""
 
     times: Array
     events: Array
     at_risk: Array
-    survival: Array
+    share: Array
     error: Array
     low: Array
     high: Array
 
 
-def curve_of(table: LifeTable) -> Curve:
-    """Return the curve of a life table. Its intervals are on the scale log(-log), and so stay between 0 and 1."""
-    times, events, at_risk = table
-    with np.errstate(all="ignore"):  # A curve that has reached 0 has no error.
-        survival = np.cumprod(1 - events / at_risk)
-        error_of_log = np.sqrt(np.cumsum(events / at_risk / (at_risk - events)))
-        power = np.exp(-critical_value() * error_of_log / np.log(survival))
-        low, high = survival**power, survival ** (1 / power)
-        return Curve(times, events, at_risk, survival, survival * error_of_log, low, high)
+class _Influence(NamedTuple):
+    """How a row of weight 1 moves a sum over the times of a life table. Both arrays have an entry for each time.
+
+    Attributes:
+        at_risk: what it adds by being at risk.
+        by_status: what it adds by ending there, [3, times].
+    """
+
+    at_risk: Array
+    by_status: Array
 
 
-def median_time(curve: Curve, *, has_steps: bool) -> float | None:
-    """Return when a curve reaches 0.5, or None if it does not. Without steps, it is linear between its points."""
-    if curve.survival[-1] > 0.5:
-        return None
-    if has_steps:
-        return float(curve.times[(curve.survival <= 0.5).argmax()])
-    # `interp` needs ascending points, so the signs are turned.
-    return float(np.interp(-0.5, -np.r_[1, curve.survival], np.r_[0, curve.times]))
+def survival_of(table: LifeTable) -> Array:
+    """Return the share that is without any event at each time."""
+    return np.cumprod(_share_left(table))
+
+
+def survival_curve(group: FollowUp, table: LifeTable) -> Sums[Curve]:
+    """Return the curve of the share without any event, given this member's rows and the pooled table."""
+    events = table.events + table.competing
+    survival = survival_of(table)
+    if group.weights is None:
+        with np.errstate(all="ignore"):
+            variance = survival**2 * np.cumsum(events / table.at_risk / (table.at_risk - events))
+    else:
+        nothing = _Influence(np.zeros(len(events)), np.zeros((3, len(events))))
+        variance = yield from _variance(group, table, survival, nothing)
+    # A curve that has reached 0 has no error.
+    return _curve(table, events, survival, np.where(survival > 0, variance, np.nan))
+
+
+def incidence_curve(group: FollowUp, table: LifeTable, status: int) -> Sums[Curve]:
+    """Return the curve of the share that has had the event, or with `status` = `COMPETING` a competing one."""
+    events = table.events if status == EVENT else table.competing
+    per_event = np.r_[1, survival_of(table)][:-1] / table.at_risk
+    incidence = np.cumsum(per_event * events)
+
+    # A row moves the hazard of this cause at a time, and through the survival all incidence that comes later. Later
+    # incidence is the curve less its value so far; `_variance` adds the part of the curve.
+    on_survival = _influence_on_log_survival(table)
+    by_status = -incidence * on_survival.by_status
+    by_status[status] += per_event
+    direct = _Influence(-per_event * events / table.at_risk - incidence * on_survival.at_risk, by_status)
+    variance = yield from _variance(group, table, incidence, direct)
+    return _curve(table, events, incidence, variance)
+
+
+def _share_left(table: LifeTable) -> Array:
+    share = 1 - (table.events + table.competing) / table.at_risk
+    return np.where(share > NOBODY_LEFT, share, 0.0)
+
+
+def _curve(table: LifeTable, events: Array, share: Array, variance: Array) -> Curve:
+    """Return a curve with its intervals. They are on the scale log(-log), and so stay between 0 and 1."""
+    with np.errstate(all="ignore"):  # The shares 0 and 1 have no interval.
+        error = np.sqrt(np.maximum(variance, 0))
+        power = np.exp(-critical_value() * error / (share * np.log(share)))
+        return Curve(table.times, events, table.at_risk, share, error, share**power, share ** (1 / power))
+
+
+def _influence_on_log_survival(table: LifeTable) -> _Influence:
+    share_left = _share_left(table)
+    per_event = -1 / np.where(share_left > 0, share_left * table.at_risk, np.inf)
+    by_status = np.array([np.zeros_like(per_event), per_event, per_event])
+    return _Influence(-per_event * (1 - share_left), by_status)
+
+
+def _variance(group: FollowUp, table: LifeTable, share: Array, direct: _Influence) -> Sums[Array]:
+    """Return the pooled sum of the rows' squared influences at each time, in time linear in rows and times.
+
+    A row's influence on the curve is its `direct` one, plus `share` times that on the log of the survival.
+    """
+    points = len(table.times)
+    place = table.times.searchsorted(group.time)
+    status = np.where(place < points, group.status, CENSORED)
+    missed = table.times.searchsorted(group.start, "right")
+    seen = np.where(status == CENSORED, table.times.searchsorted(group.time, "right"), place + 1)
+    last = np.maximum(seen - 1, missed)
+
+    influences = (direct, _influence_on_log_survival(table))
+    so_far = np.array([np.r_[0, each.at_risk.cumsum()] for each in influences])
+    endings = np.array([np.pad(each.by_status, ((0, 0), (0, 1)))[status, place] for each in influences])
+    factors = np.array([np.ones(points), share])
+
+    # While a row is at risk, its influence is that of any such row, less what it has missed. Then it stays as it is.
+    weights = group.row_weights
+    of_any_row = (factors * so_far[:, 1:]).sum(0)
+    while_at_risk = np.vstack([weights, -weights * so_far[:, missed]])
+    at_the_end = weights * (so_far[:, seen] - so_far[:, missed] + endings)
+    squares = _squares(np.vstack([of_any_row, factors]), while_at_risk, missed, last)
+    squares += _squares(factors, at_the_end, last, np.full_like(last, points))
+    return (yield from total_of("influences", squares))
+
+
+def _squares(factors: Array, values: Array, first: Array, end: Array) -> Array:
+    """Return for each time t the sum of (factors[:, t] @ values[:, row])² over the rows with first <= t < end."""
+    points = factors.shape[1]
+    squares = np.zeros(points)
+    for one, other in itertools.product(range(len(factors)), repeat=2):
+        products = values[one] * values[other]
+        changes = np.bincount(first, products, points + 1) - np.bincount(end, products, points + 1)
+        squares += factors[one] * factors[other] * changes.cumsum()[:-1]
+    return squares

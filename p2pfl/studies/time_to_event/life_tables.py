@@ -6,77 +6,94 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, Sums
-from p2pfl.studies.disclosure import merged_groups
-from p2pfl.studies.pooled import order_statistics, quantile_cuts
-from p2pfl.studies.sums import add_up, sums_by
-
-MAX_INTERVALS = 50
-
-
-class FollowUp(NamedTuple):
-    """A member's rows of one group: how long each was observed, and whether that ended with the event."""
-
-    time: Array
-    has_event: Array
-
-    def event_times(self) -> Array:
-        """Return the times of the rows with the event."""
-        return np.asarray(self.time[self.has_event])
-
-    def at_risk(self, times: Array) -> Array:
-        """Return for each of these times how many rows were observed at least so long."""
-        return np.asarray(len(self.time) - np.sort(self.time).searchsorted(times))
+from p2pfl.crypto.small_cells import has_rows
+from p2pfl.studies.quantiles import order_statistics
+from p2pfl.studies.sums import total_of
+from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp
 
 
 class LifeTable(NamedTuple):
-    """A group's pooled counts: ascending times, the events since the time before, and the rows at risk of them."""
+    """A group's pooled counts, or sums of weights.
+
+    Attributes:
+        times: ascending.
+        events: since the time before, up to and including this one.
+        competing: the same for competing events.
+        at_risk: the rows at risk of them.
+        is_complete: whether no event comes after the last time.
+    """
 
     times: Array
     events: Array
+    competing: Array
     at_risk: Array
+    is_complete: bool
 
 
-def exact_tables(groups: Sequence[FollowUp], events: Array) -> Sums[list[LifeTable]]:
-    """Return for each group the table of Kaplan and Meier, given its pooled `events`. It shows each event's time."""
+def event_times(groups: Sequence[FollowUp], events: Array) -> Sums[list[Array]]:
+    """Return for each group the distinct times of its pooled `events`. They show single rows."""
     own_times = [group.event_times() for group in groups]
     pooled_times = yield from order_statistics(own_times, [np.arange(count) for count in events])
-    distinct = [np.unique(times, return_counts=True) for times in pooled_times]
-    own_at_risk = [group.at_risk(times) for group, (times, _) in zip(groups, distinct, strict=True)]
-    pooled_at_risk = yield from add_up("at risk", *own_at_risk, kind=np.int64)
-    return [LifeTable(times, tied, at_risk) for (times, tied), at_risk in zip(distinct, pooled_at_risk, strict=True)]
+    return [np.unique(times) for times in pooled_times]
 
 
-def interval_tables(member: StudyMember, groups: Sequence[FollowUp], events: Array) -> Sums[list[LifeTable]]:
-    """Return for each group a table of intervals with about equally many of its pooled `events`, and never few.
+def exact_table(group: FollowUp, times: Array) -> Sums[LifeTable]:
+    """Return the table of Kaplan and Meier, given the pooled `event_times`."""
+    return (yield from _pooled_table(group, times, group.at_risk(times), is_complete=True))
 
-    The last interval is left out, because it has no end: that would be the time of a single row.
+
+def interval_table(member: StudyMember, group: FollowUp, ends: Array) -> Sums[LifeTable]:
+    """Return the table of the intervals with these ends. It equals the exact one while each has one time of events."""
+    later_events = (group.event_times() > ends.max(initial=-np.inf)).sum()
+    (has_later_events,) = yield from has_rows(member, np.array([later_events]))
+    return (yield from _pooled_table(group, ends, _effective_at_risk(group, ends), is_complete=not has_later_events))
+
+
+def has_rough_end(group: FollowUp, table: LifeTable) -> Sums[bool]:
+    """Return whether most rows are censored within the last of several intervals.
+
+    The exact curve then depends on just when its few last events came, which an interval does not show.
     """
-    own_times = [group.event_times() for group in groups]
-    # With twice min_rows events in each, most intervals are large enough without joining.
-    intervals = np.minimum(MAX_INTERVALS, events // (2 * member.min_rows))
-    all_cuts = yield from quantile_cuts(member, own_times, events, intervals)
-    own_events = [
-        np.bincount(cuts.searchsorted(times, "right"), minlength=len(cuts) + 1)
-        for cuts, times in zip(all_cuts, own_times, strict=True)
-    ]
-    # An interval with few events would show about when these rows had theirs.
-    merged = yield from merged_groups(member, [counts[:, None] for counts in own_events])
+    if len(table.times) < 2:
+        return False
+    begin, end = table.times[-2:]
+    is_there = group.time > begin
+    is_lost = is_there & (group.time < end) & (group.status == CENSORED)
+    return bool((yield from total_of("lost", 2 * is_lost.sum() - is_there.sum(), np.int64)) > 0)
 
-    all_ends = []
-    own_tables = []
-    for group, cuts, counts, interval_of in zip(groups, all_cuts, own_events, merged, strict=True):
-        ends = cuts[interval_of[1:] > interval_of[:-1]]
-        at_risk = [_at_risk_between(group, begin, end) for begin, end in zip(np.r_[0, ends], ends, strict=False)]
-        all_ends.append(ends)
+
+def _pooled_table(group: FollowUp, times: Array, own_at_risk: Array, *, is_complete: bool) -> Sums[LifeTable]:
+    """Return the sum of the members' tables, without the times that have no event."""
+    endings = group.endings(times)[:, :-1]
+    own = np.array([endings[EVENT], endings[COMPETING], own_at_risk])
+    if group.weights is None:
         # Whole numbers: a fraction would show the time of a censored row.
-        own_tables.append(np.rint(np.array([sums_by(interval_of, counts)[:-1], at_risk])))
-    totals = yield from add_up("life table", *own_tables, kind=np.int64)
-    return [LifeTable(ends, counts, at_risk) for ends, (counts, at_risk) in zip(all_ends, totals, strict=True)]
+        events, competing, at_risk = yield from total_of("life table", np.rint(own), np.int64)
+    else:
+        events, competing, at_risk = yield from total_of("life table", own)
+    # Rows that enter within an interval can have more events than there are rows at risk on average.
+    at_risk = np.maximum(at_risk, events + competing)
+    has_event = events + competing > 0
+    return LifeTable(times[has_event], events[has_event], competing[has_event], at_risk[has_event], is_complete)
 
 
-def _at_risk_between(group: FollowUp, begin: float, end: float) -> float:
-    """Return the rows at risk in an interval. A row that is censored within it counts for the part that it saw."""
-    with_event = (group.event_times() >= begin).sum()
-    censored_times = group.time[~group.has_event]
-    shares_seen = (censored_times.clip(begin, end) - begin) / (end - begin)
-    return float(with_event + shares_seen.sum())
+def _effective_at_risk(group: FollowUp, ends: Array) -> Array:
+    """Return for each interval the number of rows among which its events take the share that the curve loses in it.
+
+    A row with an event stays at risk to the end of its interval. A censored row counts for the events that it saw, so
+    the rows at risk are averaged over the times of this member's events; harmonically, because hazards add up. The
+    middle of the interval counts as one more event, for members that have few or none.
+    """
+    interval = ends.searchsorted(group.time)
+    has_event = (group.status != CENSORED) & (interval < len(ends))
+    extended = group._replace(time=np.where(has_event, np.r_[ends, 0][interval], group.time))
+    times, place = np.unique(group.time[has_event], return_inverse=True)
+    weights = group.row_weights[has_event]
+    interval = interval[has_event]
+
+    events = np.bincount(interval, minlength=len(ends))
+    hazard = np.bincount(interval, weights / extended.at_risk(times)[place], len(ends))
+    at_events = np.bincount(interval, weights, len(ends)) / np.where(events > 0, hazard, 1)
+    begins = np.minimum(np.maximum(np.r_[0, ends][:-1], group.start.min(initial=np.inf)), ends)
+    at_middle = extended.at_risk((begins + ends) / 2)
+    return np.asarray((events * at_events + at_middle) / (events + 1))

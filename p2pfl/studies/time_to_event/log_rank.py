@@ -1,4 +1,4 @@
-"""The log-rank test (Mantel 1966), with each member as a stratum."""
+"""The log-rank test (Mantel 1966), with each member as a stratum. A competing event counts as censoring."""
 
 import math
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from p2pfl.core.study import Array, Sums
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.sums import add_up
-from p2pfl.studies.time_to_event.life_tables import FollowUp
+from p2pfl.studies.time_to_event.follow_up import EVENT, FollowUp
 
 
 class LogRank(NamedTuple):
@@ -38,11 +38,9 @@ def log_rank_test(groups: Sequence[FollowUp]) -> Sums[LogRank]:
 
 def _excess_events(groups: Sequence[FollowUp]) -> tuple[Array, Array]:
     """Return observed less expected events [groups] in one stratum, and their hypergeometric covariance."""
-    event_times = np.unique(np.concatenate([group.event_times() for group in groups]))
-    at_risk = np.array([group.at_risk(event_times) for group in groups], float)  # [groups, times]
-    events = np.array(
-        [np.bincount(event_times.searchsorted(group.event_times()), minlength=len(event_times)) for group in groups]
-    )
+    event_times = np.unique(np.concatenate([group.time[group.status == EVENT] for group in groups]))
+    at_risk = np.array([group.at_risk(event_times) for group in groups])  # [groups, times]
+    events = np.array([group.endings(event_times)[EVENT, :-1] for group in groups], float)
     all_events = events.sum(0)
     all_at_risk = at_risk.sum(0)
     shares = at_risk / all_at_risk

@@ -1,73 +1,151 @@
-"""The partial likelihood of one stratum (Cox 1972), with ties after Efron (1977) or Breslow (1974)."""
+"""The partial likelihood of a member's rows (Cox 1972), with ties after Efron (1977) or Breslow (1974)."""
 
 import math
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 
 from p2pfl.core.study import Array
+from p2pfl.studies.time_to_event.follow_up import EVENT, FollowUp
 
 LOWEST_EXPONENT = -600
 """Keeps each risk above 0, so that no risk set is empty: `exp` leaves the normal floats at -708."""
 
 
-class Stratum:
-    """Rows that share a baseline hazard. Nothing here is summed over members.
+class Risks(NamedTuple):
+    """A model's risks at given parameters.
 
-    Args:
-        time: of each row's event or censoring, float64 [rows].
-        event: 1.0 for a row with the event, else 0.0.
-        z: the columns, [parameters, rows].
-        offset: [rows].
-        ties: how events at the same time count.
+    Attributes:
+        z: its columns, [parameters, rows].
+        eta: the log of each row's relative hazard.
+        of_rows: each row's relative hazard, times its weight.
+        totals: their sum over the risk set of each event, [events].
+        means: of the columns in that risk set, weighted by the risks; [parameters, events].
     """
 
-    def __init__(self, time: Array, event: Array, z: Array, offset: Array, ties: Literal["efron", "breslow"]) -> None:
-        self._event = event
-        self._z = z
-        self._offset = offset
-        distinct_times, self._time_of_row = np.unique(time, return_inverse=True)
-        self._times = len(distinct_times)
-        events_at = self._sums_by_time(event[None])[0].astype(int)
-        self._time_of_event = np.repeat(np.arange(self._times), events_at)
-        # After Efron, the k-th of d tied events, from 0, finds the share k / d of them gone from its risk set.
-        self._share_gone = np.zeros(len(self._time_of_event))
-        if ties == "efron":
-            events_before = events_at.cumsum() - events_at
-            place_in_tie = np.arange(events_at.sum()) - events_before[self._time_of_event]
-            self._share_gone = place_in_tie / events_at[self._time_of_event]
+    z: Array
+    eta: Array
+    of_rows: Array
+    totals: Array
+    means: Array
 
-    def likelihood(self, parameters: Array) -> tuple[float, Array, Array]:
-        """Return the log partial likelihood, its gradient [parameters] and the information [parameters, parameters]."""
-        z, event = self._z, self._event
+
+class RiskSets:
+    """Which of a member's rows are at risk at each of its events. Nothing here is summed over members.
+
+    Args:
+        rows: the member's.
+        strata: for each row, a number from 0 for the rows with which it shares a baseline hazard.
+        offset: [rows].
+        ties: how events at the same time count.
+
+    Attributes:
+        event_rows: the row of each event, by stratum and time. Arrays [events] have this order.
+    """
+
+    def __init__(self, rows: FollowUp, strata: Array, offset: Array, ties: Literal["efron", "breslow"]) -> None:
+        self._offset = offset
+        self._weights = rows.row_weights
+        self._has_event = rows.status == EVENT
+        # A moment is a time of events in one stratum. Strata follow each other, so that one running sum serves all.
+        times = np.unique(rows.time[self._has_event])
+        first_key = strata * (len(times) + 1)
+        end_keys = first_key + times.searchsorted(rows.time, "right")
+        moments = np.unique(end_keys[self._has_event])
+        self._moments = len(moments)
+        # A row is at risk at the moments from `_first` up to, and without, `_end`.
+        self._first = moments.searchsorted(first_key + times.searchsorted(rows.start, "right"), "right")
+        self._end = moments.searchsorted(end_keys, "right")
+        self._has_late_rows = bool(self._first.any())
+
+        event_rows = np.flatnonzero(self._has_event)
+        self.event_rows = event_rows[np.argsort(self._end[event_rows], kind="stable")]
+        self._moment = self._end[self.event_rows] - 1
+        self._tied = np.bincount(self._moment)[self._moment]
+        # Tied events share their weights equally, as in R.
+        self._event_weights = self._sums_in_tie(self._weights[None, self.event_rows])[0] / self._tied
+        # After Efron, the k-th of d tied events, from 0, finds the share k / d of them gone from its risk set.
+        self._share_gone = np.zeros(len(self._moment))
+        if ties == "efron":
+            self._share_gone = (np.arange(len(self._moment)) - self._moment.searchsorted(self._moment)) / self._tied
+
+    def compared_events(self) -> int:
+        """Return the number of events at which some other row is at risk, and has none. Others tell nothing."""
+        return int((self._sums_at_risk(np.ones((1, len(self._end))))[0] > self._tied).sum())
+
+    def blocks(self) -> tuple[Array, Array]:
+        """Return the rows that are ever at risk, block after block, and where each block begins among them.
+
+        No risk set has rows of two blocks. Strata are blocks, and so are periods that no row spans.
+        """
+        rows = np.flatnonzero(self._first < self._end)
+        entering = np.bincount(self._first[rows], minlength=self._moments)
+        leaving = np.bincount(self._end[rows] - 1, minlength=self._moments)
+        is_last = (entering - leaving).cumsum() == 0
+        block = (is_last.cumsum() - is_last)[self._first[rows]]
+        order = np.argsort(block, kind="stable")
+        return rows[order], np.flatnonzero(np.diff(block[order], prepend=-1))
+
+    def risks(self, z: Array, parameters: Array) -> Risks:
+        """Return the risks for the columns z [parameters, rows]."""
         eta = parameters @ z + self._offset
         eta = np.maximum(eta - eta.max(initial=-math.inf), LOWEST_EXPONENT)  # The baseline takes up any constant.
-        risk = np.exp(eta)
-        sums = self._risk_set_sums(np.r_[risk[None], z * risk])
-        total_risk = sums[0]
-        risk_set_means = sums[1:] / total_risk
-        expected = risk * self._cumulative_hazard(total_risk)
+        risk = self._weights * np.exp(eta)
+        values = np.r_[risk[None], z * risk]
+        of_tied = self._sums_in_tie(values[:, self.event_rows])
+        sums = self._sums_at_risk(values)
+        # Taking late rows off a running sum can leave less than the events themselves, by rounding.
+        sums[0] = np.maximum(sums[0], of_tied[0])
+        sums -= self._share_gone * of_tied
+        return Risks(z, eta, risk, sums[0], sums[1:] / sums[0])
 
-        value = event @ eta - np.log(total_risk).sum()
-        gradient = z @ (event - expected)
+    def log_likelihood(self, risks: Risks) -> float:
+        """Return the log partial likelihood."""
+        observed = self._weights[self.event_rows] @ risks.eta[self.event_rows]
+        return float(observed - self._event_weights @ np.log(risks.totals))
+
+    def derivatives(self, risks: Risks, factors: Array | float = 1.0) -> tuple[Array, Array]:
+        """Return the gradient [parameters] and the information, with each event's part times its factor [events]."""
+        expected = self._expected(risks, factors)
+        residuals = -expected
+        residuals[self.event_rows] += factors * self._weights[self.event_rows]
         # Second moments need no matrix for each time: a row enters them with its expected number of events.
-        information = (z * expected) @ z.T - risk_set_means @ risk_set_means.T
-        return value, gradient, information
+        second_moments = (risks.z * expected) @ risks.z.T
+        return risks.z @ residuals, second_moments - (risks.means * (factors * self._event_weights)) @ risks.means.T
 
-    def _sums_by_time(self, values: Array) -> Array:
-        """Return the sums of `values` [k, rows] over the rows of each distinct time, as [k, times]."""
-        return np.array([np.bincount(self._time_of_row, each, self._times) for each in values], float)
+    def residuals(self, risks: Risks) -> Array:
+        """Return each row's observed less expected events. The gradient is their weighted product with the columns."""
+        return np.asarray(self._has_event - self._expected(risks, 1.0) / self._weights)
 
-    def _risk_set_sums(self, values: Array) -> Array:
-        """Return the sums of `values` [k, rows] over the risk set of each event, as [k, events]."""
-        from_then_on = self._sums_by_time(values)[:, ::-1].cumsum(1)[:, ::-1]
-        of_tied_events = self._sums_by_time(values * self._event)
-        sums = from_then_on[:, self._time_of_event]
-        sums -= self._share_gone * of_tied_events[:, self._time_of_event]
-        return np.asarray(sums)
+    def scores(self, risks: Risks) -> Array:
+        """Return each row's influence on the gradient, [parameters, rows]: the score residuals (Lin and Wei 1989)."""
+        scores = risks.z * (self._weights * self.residuals(risks))
+        for at, means in enumerate(risks.means):
+            scores[at] += self._expected(risks, means)
+        mean_in_tie = self._sums_in_tie(risks.means) / self._tied
+        scores[:, self.event_rows] -= self._weights[self.event_rows] * mean_in_tie
+        return np.asarray(scores)
 
-    def _cumulative_hazard(self, total_risk: Array) -> Array:
-        """Return the baseline hazard that each row has met, given the total risk in each event's risk set."""
-        hazard = np.bincount(self._time_of_event, 1 / total_risk, self._times)
-        missed_in_tie = np.bincount(self._time_of_event, self._share_gone / total_risk, self._times)
-        return np.asarray(hazard.cumsum()[self._time_of_row] - self._event * missed_in_tie[self._time_of_row])
+    def _sums_in_tie(self, values: Array) -> Array:
+        """Return the sums of `values` [k, events] over the events of each event's moment, as [k, events]."""
+        return _sums_by(self._moment, values, self._moments)[:, self._moment]
+
+    def _sums_at_risk(self, values: Array) -> Array:
+        """Return the sums of `values` [k, rows] over the rows at risk at each event, as [k, events]."""
+        changes = _sums_by(self._end, values, self._moments + 1)
+        if self._has_late_rows:
+            changes -= _sums_by(self._first, values, self._moments + 1)
+        return np.asarray(changes[:, ::-1].cumsum(1)[:, ::-1][:, self._moment + 1])
+
+    def _expected(self, risks: Risks, factors: Array | float) -> Array:
+        """Return each row's expected number of events, with the hazard at each event times its factor [events]."""
+        hazards = factors * self._event_weights / risks.totals
+        so_far = np.r_[0.0, np.bincount(self._moment, hazards, self._moments).cumsum()]
+        met = so_far[self._end] - so_far[self._first]
+        met[self.event_rows] -= self._sums_in_tie((self._share_gone * hazards)[None])[0]
+        return np.asarray(risks.of_rows * met)
+
+
+def _sums_by(places: Array, values: Array, size: int) -> Array:
+    """Return the sums of `values` [k, n] for each of the `places` [n], as [k, size]."""
+    return np.array([np.bincount(places, each, size) for each in values], float).reshape(len(values), size)

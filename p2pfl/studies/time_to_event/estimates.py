@@ -1,0 +1,118 @@
+"""All that a life table gives for a group: its curves, its median, and its values at given times."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.studies.answer import HIDDEN, Cell, shown
+from p2pfl.studies.disclosure import counts_shown
+from p2pfl.studies.time_to_event.curves import Curve, incidence_curve, survival_curve
+from p2pfl.studies.time_to_event.follow_up import COMPETING, EVENT, FollowUp
+from p2pfl.studies.time_to_event.intervals import interval_ends, times_far_apart
+from p2pfl.studies.time_to_event.life_tables import LifeTable, event_times, exact_table, has_rough_end, interval_table
+from p2pfl.studies.time_to_event.medians import exact_medians, interval_medians
+
+
+class Estimate(NamedTuple):
+    """The estimates of a group.
+
+    Attributes:
+        incidences: of the event and of the competing ones; empty without these.
+        medians: the median time, and the ends of its 95 % interval.
+        is_time_shown: for each given time, whether the curves may be read there.
+        rows_at_risk: at each given time, unweighted; `HIDDEN_COUNT` if they are few.
+    """
+
+    survival: Curve
+    incidences: list[Curve]
+    medians: list[Cell]
+    is_time_shown: Array
+    rows_at_risk: Array
+
+    def cells_at(self, at: int, time: float) -> list[list[Cell]]:
+        """Return for each curve the rows at risk, the share, its error and its interval at a given time."""
+        curves = [self.survival, *self.incidences]
+        if not self.is_time_shown[at]:
+            return [[HIDDEN] * 5 for _ in curves]
+        at_risk = shown(self.rows_at_risk[at])
+        point = self.survival.times.searchsorted(time, "right") - 1
+        if point < 0:
+            return [[at_risk, 1.0, 0.0, 1.0, 1.0], *([at_risk, 0.0, 0.0, 0.0, 0.0] for _ in self.incidences)]
+        if not at_risk and time > self.survival.times[-1] and self.survival.share[-1] > 0:
+            return [[0, None, None, None, None] for _ in curves]  # Nobody was observed for so long.
+        return [[at_risk, each.share[point], each.error[point], each.low[point], each.high[point]] for each in curves]
+
+
+def exact_estimates(
+    member: StudyMember, groups: Sequence[FollowUp], counts: Array, times: Array, *, has_competing: bool
+) -> Sums[dict[int, Estimate]]:
+    """Return each group's estimates by its position, with a point at each time of an event.
+
+    Args:
+        member: this member.
+        groups: its rows.
+        counts: the pooled rows and events of each group, int64 [groups, 2].
+        times: the given times, ascending.
+        has_competing: whether the terms name competing events.
+    """
+    is_shown = np.ones((len(groups), len(times)), bool)
+    at_risk = yield from _rows_at_risk(member, groups, times, is_shown)
+    all_times = yield from event_times(groups, counts[:, 1])
+    estimates = {}
+    for at, group in enumerate(groups):
+        table = yield from exact_table(group, all_times[at])
+        survival, *incidences = yield from _curves(group, table, has_competing=has_competing)
+        estimates[at] = Estimate(survival, incidences, exact_medians(survival), is_shown[at], at_risk[at])
+    return estimates
+
+
+def interval_estimates(
+    member: StudyMember, groups: Sequence[FollowUp], counts: Array, times: Array, *, has_competing: bool
+) -> Sums[dict[int, Estimate]]:
+    """Return what `exact_estimates` does, from intervals with many events each. A group may have no such interval."""
+    is_shown = yield from times_far_apart(member, groups, times, causes=2 if has_competing else 1)
+    at_risk = yield from _rows_at_risk(member, groups, times, is_shown)
+    # A time at which nobody is left would draw the curve out beyond the follow-up.
+    fixed = [times[is_observed] for is_observed in at_risk != 0]
+    all_ends = yield from interval_ends(member, groups, counts, fixed)
+    tables = {}
+    curves = {}
+    for at, group in enumerate(groups):
+        table = yield from interval_table(member, group, all_ends[at])
+        if len(table.times):
+            tables[at] = table
+            curves[at] = yield from _curves(group, table, has_competing=has_competing)
+    if not tables:
+        return {}
+    survivals = [each[0] for each in curves.values()]
+    medians = yield from interval_medians(member, [groups[at] for at in tables], list(tables.values()), survivals)
+    estimates = {}
+    for at, median in zip(tables, medians, strict=True):
+        # Where nobody is at risk, no interval ends. The curve is then known only if it has all events before.
+        is_past_all_events = tables[at].is_complete & (times >= tables[at].times[-1])
+        is_known = is_shown[at] & ((at_risk[at] != 0) | is_past_all_events)
+        survival, *incidences = curves[at]
+        if (yield from has_rough_end(groups[at], tables[at])):
+            is_known &= times < tables[at].times[-1]
+            survival, *incidences = (Curve(*(column[:-1] for column in curve)) for curve in curves[at])
+        estimates[at] = Estimate(survival, incidences, median, is_known, at_risk[at])
+    return estimates
+
+
+def _rows_at_risk(member: StudyMember, groups: Sequence[FollowUp], times: Array, is_shown: Array) -> Sums[Array]:
+    """Return the pooled rows at risk [groups, times], with 0 where a time is not shown."""
+    own = np.array([group._replace(weights=None).at_risk(times) for group in groups], np.int64)
+    if not own.size:
+        return own
+    return (yield from counts_shown(member, np.where(is_shown, own, 0)))
+
+
+def _curves(group: FollowUp, table: LifeTable, *, has_competing: bool) -> Sums[list[Curve]]:
+    """Return the survival, and with competing events both incidences."""
+    curves = [(yield from survival_curve(group, table))]
+    if has_competing:
+        curves.append((yield from incidence_curve(group, table, EVENT)))
+        curves.append((yield from incidence_curve(group, table, COMPETING)))
+    return curves

@@ -1,0 +1,73 @@
+"""A member's rows as spans of time, each of which ends with the event, with a competing one, or censored."""
+
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array
+from p2pfl.studies.rows import Rows, count, verify_rows
+
+CENSORED = 0
+EVENT = 1
+COMPETING = 2
+
+
+class FollowUp(NamedTuple):
+    """A member's rows of one group. A row is at risk after its `start`, up to and including its `time`.
+
+    Attributes:
+        start: float64 [rows]; minus infinity for a row that is at risk from the beginning, also at the time 0.
+        time: float64 [rows].
+        status: how each row ends: `CENSORED`, `EVENT` or `COMPETING`.
+        weights: float64 [rows], or None if each row counts once.
+    """
+
+    start: Array
+    time: Array
+    status: Array
+    weights: Array | None = None
+
+    @property
+    def row_weights(self) -> Array:
+        """What each row counts."""
+        return np.ones(len(self.time)) if self.weights is None else self.weights
+
+    def take(self, is_chosen: Array) -> "FollowUp":
+        """Return the rows where `is_chosen` is true."""
+        weights = None if self.weights is None else self.weights[is_chosen]
+        return FollowUp(self.start[is_chosen], self.time[is_chosen], self.status[is_chosen], weights)
+
+    def event_times(self) -> Array:
+        """Return the times of the rows with an event of either kind."""
+        return np.asarray(self.time[self.status != CENSORED])
+
+    def at_risk(self, times: Array) -> Array:
+        """Return the weight of the rows at risk at each of these ascending times."""
+        weights = self.row_weights
+        return np.asarray(_weight_from(self.time, weights, times) - _weight_from(self.start, weights, times))
+
+    def endings(self, ends: Array) -> Array:
+        """Return the weight of each status [3, ends + 1] up to each of these ascending times, and after the last."""
+        cells = self.status * (len(ends) + 1) + ends.searchsorted(self.time)
+        return np.bincount(cells, self.row_weights, 3 * (len(ends) + 1)).reshape(3, -1)
+
+
+def _weight_from(values: Array, weights: Array, times: Array) -> Array:
+    """Return for each of these ascending times the weight of the values at or above it."""
+    by_times_reached = np.bincount(times.searchsorted(values, "right"), weights, len(times) + 1)
+    return np.asarray(by_times_reached[::-1].cumsum()[::-1][1:], float)
+
+
+def starts_of(rows: Rows, start: str | None) -> Array:
+    """Return each row's start, given its column if there is one."""
+    return rows[start].numbers() if start else np.full(count(rows), -np.inf)
+
+
+def verify_times(rows: Rows, start: str | None, time: str) -> None:
+    """Check that no time is negative, and that each row starts before it ends."""
+    times = rows[time].numbers()
+    verify_rows(times < 0, f"the time {time!r} is negative", "correct them")
+    if start:
+        verify_rows(rows[start].numbers() < 0, f"the time {start!r} is negative", "correct them")
+        advice = "correct them, or take them out of the table"
+        verify_rows(rows[start].numbers() >= times, f"{time!r} is not after {start!r}", advice)

@@ -1,0 +1,104 @@
+"""The test of proportional hazards (Grambsch and Therneau 1994), as in `cox.zph` of R's survival 3.
+
+It is the score test for adding each term's product with a function of time.
+"""
+
+import itertools
+from typing import Literal
+
+import numpy as np
+
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.crypto.small_cells import has_rows
+from p2pfl.studies.algebra import whitening_basis
+from p2pfl.studies.answer import Table
+from p2pfl.studies.disclosure import any_member_has, few_rows_differ
+from p2pfl.studies.distributions import chi_squared_p
+from p2pfl.studies.fitting.design import Design
+from p2pfl.studies.fitting.rules import MAX_LEVERAGE
+from p2pfl.studies.sums import add_up, total_of
+from p2pfl.studies.time_to_event.cox_fit import CoxFit
+from p2pfl.studies.time_to_event.curves import survival_of
+from p2pfl.studies.time_to_event.follow_up import FollowUp
+from p2pfl.studies.time_to_event.intervals import interval_ends
+from p2pfl.studies.time_to_event.life_tables import interval_table
+from p2pfl.studies.time_to_event.partial_likelihood import RiskSets
+
+Transform = Literal["km", "identity", "log"]
+
+
+def event_scale(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit, transform: Transform) -> Sums[Array]:
+    """Return the function of time at this member's event `times`, with pooled mean 0 and variance 1.
+
+    Raises:
+        NoAnswer: few events would decide the test. Its sums would be their columns.
+    """
+    if transform == "km":
+        scale = yield from _share_with_event(member, rows._replace(weights=None), times, fit)
+    else:
+        scale = np.log(times) if transform == "log" else times
+    advice = "leave out --zph" if transform == "km" else "take --zph km, or leave it out"
+    (few_differ,) = yield from few_rows_differ(member, [scale])
+    if few_differ:
+        raise NoAnswer(f"too few events differ from the others in their time; {advice}")
+    total = yield from total_of("mean time", scale.sum())
+    scale = scale - total / fit.events
+    squares = yield from total_of("squares", scale @ scale)
+    if member.min_rows > 1 and (yield from any_member_has(member, scale**2 > MAX_LEVERAGE * squares)):
+        raise NoAnswer(f"the time of a single event decides the test of proportional hazards; {advice}")
+    if squares <= 1e-24 * total**2 / fit.events:  # What is left of equal times is rounding.
+        raise NoAnswer("all events have the same time, so hazards cannot change; leave out --zph")
+    return np.asarray(scale / np.sqrt(squares / fit.events))
+
+
+def _share_with_event(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit) -> Sums[Array]:
+    """Return 1 less the pooled survival just before these times, from a life table with intervals."""
+    (ends,) = yield from interval_ends(member, [rows], np.array([[fit.columns.rows, fit.events]]), [np.zeros(0)])
+    table = yield from interval_table(member, rows, ends)
+    if not len(table.times):
+        raise NoAnswer("too few events for --zph km; take --zph identity")
+    at_ends = survival_of(table)
+    at_begins = np.r_[1, at_ends[:-1]]
+    begins = np.r_[0, table.times[:-1]]
+    # Just before an end, the curve lacks the events of that very time: at least one, and in whole years all.
+    interval = table.times.searchsorted(times)
+    own_earlier = np.bincount(interval[~np.isin(times, table.times)], minlength=len(begins) + 1)[:-1]
+    has_earlier = yield from has_rows(member, own_earlier)
+    before_ends = np.where(has_earlier, at_ends + (at_begins - at_ends) / table.events, at_begins)
+
+    at = np.minimum(interval, len(begins) - 1)
+    passed = (times - begins[at]) / np.where(table.times > begins, table.times - begins, 1)[at]
+    inside = at_begins[at] + passed * (before_ends - at_begins)[at]
+    # After the last end, the curve goes on falling as in the last interval.
+    later = at_begins[-1] * (1 - table.events[-1] / table.at_risk[-1]) ** passed
+    return np.asarray(1 - np.where(interval < len(begins), inside, later))
+
+
+def hazards_test(risk_sets: RiskSets, fit: CoxFit, scale: Array, design: Design, mean_weight: float) -> Sums[Table]:
+    """Return the table "zph", with a test for each term that has an estimate, and one for all.
+
+    Args:
+        risk_sets: this member's.
+        fit: the model.
+        scale: the `event_scale`, in the order of `risk_sets.event_rows`.
+        design: the model's.
+        mean_weight: what the fit has divided the weights by.
+    """
+    risks = risk_sets.risks(fit.columns.z, fit.maximum.parameters)
+    _, own_information = risk_sets.derivatives(risks, scale**2)
+    score, joint, information = yield from add_up("zph", *risk_sets.derivatives(risks, scale), own_information)
+    # A term's columns are its own again, and no longer whitened together with the others.
+    to_columns = np.linalg.inv(fit.columns.basis[fit.columns.is_used]).T
+    score = to_columns @ score
+    variance = to_columns @ (information - joint @ fit.maximum.covariance @ joint) @ to_columns.T
+    is_informed = np.diag(variance) > 1e-9 * np.diag(to_columns @ information @ to_columns.T)
+
+    used = list(itertools.compress(design.columns, fit.columns.is_used))
+    lines = []
+    for term, of_term in [*design.terms.items(), ("GLOBAL", used)]:
+        is_tested = np.isin(used, of_term) & is_informed
+        root, is_independent = whitening_basis(variance[np.ix_(is_tested, is_tested)], tolerance=1e-10)
+        if df := int(is_independent.sum()):
+            statistic = mean_weight * ((score[is_tested] @ root) ** 2).sum()
+            lines.append([term, statistic, df, chi_squared_p(statistic, df)])
+    return Table("zph", "Test of proportional hazards", ["term", "chi-squared", "df", "p"], lines)
