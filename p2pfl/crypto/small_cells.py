@@ -54,12 +54,15 @@ def small_cells(member: StudyMember, counts: Array, min_rows: int | None = None)
     return (yield from _cells_within(member, counts, 1, min_rows))
 
 
-def large_cells(member: StudyMember, counts: Array) -> Sums[Array]:
-    """Return for each cell whether the others have at least `min_rows` rows in it, for each of several members.
+def large_cells(member: StudyMember, counts: Array, min_rows: int | None = None) -> Sums[Array]:
+    """Return for each cell whether each member's others have at least `min_rows` rows in it.
 
-    Unlike `small_cells`, it does not tell an empty cell from a small one.
+    It takes the arguments of `small_cells`, but does not tell an empty cell from a small one.
     """
-    return ~(yield from _cells_within(member, counts, 0, member.min_rows))
+    min_rows = min_rows or member.min_rows
+    if member.members == 1 or not counts.size:
+        return counts >= min_rows
+    return ~(yield from _cells_within(member, counts, 0, min_rows))
 
 
 def _cells_within(member: StudyMember, counts: Array, least: int, min_rows: int) -> Sums[Array]:

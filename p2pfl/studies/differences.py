@@ -31,7 +31,7 @@ def differences_table(summaries: Mapping[str, Mapping[str, Summary]]) -> Table:
         shares = [
             {level: share for level, _, share in each.levels} for each in groups if isinstance(each, CategorySummary)
         ]
-        levels = list(max(shares, key=len))  # A group without such rows lacks the last level, "(other)".
+        levels = list(dict.fromkeys(itertools.chain(*shares)))  # A group may lack the level "(other)".
         by_level = [[each.get(level, 0.0) for level in levels] for each in shares]
         lines.append([name, None, _mean_over_pairs(_of_shares, by_level)])
         for at, level in enumerate(levels):

@@ -50,7 +50,7 @@ def loses_information(counts: Array, groups: Array) -> bool:
     expected = (joined / joined.sum(1, keepdims=True))[groups] * counts.sum(1, keepdims=True)
     is_filled = counts > 0
     statistic = 2 * math.fsum(counts[is_filled] * np.log(counts[is_filled] / expected[is_filled]))
-    return chi_squared_p(statistic, len(counts) - len(joined)) < CHANCE
+    return bool(chi_squared_p(statistic, len(counts) - len(joined)) < CHANCE)
 
 
 def monotone_groups(counts: Array, ordered: int) -> Array:

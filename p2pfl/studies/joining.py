@@ -91,7 +91,7 @@ def _partners(group: int, groups: int, ranges: int) -> Array:
     """Return the groups that one may join. A range joins missing values only if it is the last range."""
     others = np.delete(np.arange(groups), group)
     if group < ranges and ranges > 1:
-        return others[(np.abs(others - group) == 1) & (others < ranges)]
+        return np.array([neighbor for neighbor in (group - 1, group + 1) if 0 <= neighbor < ranges])
     return others
 
 

@@ -12,10 +12,8 @@ import numpy as np
 from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows, small_cells
 from p2pfl.studies.disclosure import counts_shown
-from p2pfl.studies.quantiles import order_statistics, quantile_cuts, values_at
+from p2pfl.studies.quantiles import quantile_cuts, values_at
 from p2pfl.studies.sums import add_up, sums_by, total_of
-
-__all__ = ["Moments", "Ranks", "doubled_midranks", "moments", "order_statistics", "pooled_ranks", "quantile_cuts"]
 
 MAX_RANK_BINS = 1024
 """Bounds the sums of a search. With so many equal bins, a rank is off by less than a thousandth of the rows."""

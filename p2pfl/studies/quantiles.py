@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
-from p2pfl.crypto.small_cells import large_cells
+from p2pfl.crypto.small_cells import has_rows, large_cells
 from p2pfl.studies.boosting.bins import cut_ranks, cuts_from
 from p2pfl.studies.disclosure import filled_cells_of, without_extremes
 from p2pfl.studies.sums import add_up, joined, split_like
@@ -70,21 +70,36 @@ class Searched(NamedTuple):
 def values_at(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Array]) -> Sums[list[Searched]]:
     """Return `order_statistics` from a search in which no total shows an extreme row.
 
-    Each member first clips its own extremes. Small members then lose much of their spread. So if that has changed a
-    value, the sample is searched again, clipped only beyond the limits that `_common_limits` finds.
+    Each member clips its own extremes. Small members then lose much of their spread, and the smallest cannot tell an
+    extreme row. So if a member is that small, or if clipping may have changed a value, the sample is `_widened`.
     """
     member.tell("finds quantiles", 0, 0)
     ordered = [np.sort(sample) for sample in samples]
-    results = yield from _searched(member, ordered, [without_extremes(member, each) for each in ordered], ranks)
-    again = [at for at, searched in enumerate(results) if not searched.is_exact.all()]
-    if again:
-        ordered = [ordered[at] for at in again]
-        limits = yield from _common_limits(member, ordered)
-        clipped = [_clipped(member, sample, *pair) for sample, pair in zip(ordered, limits, strict=True)]
-        refined = yield from _searched(member, ordered, clipped, [ranks[at] for at in again])
-        for at, searched in zip(again, refined, strict=True):
-            results[at] = searched
-    return results
+    if member.members == 1 or member.min_rows == 1:  # Nothing is clipped.
+        return (yield from _searched(member, ordered, ordered, ranks))
+    sizes = np.array([len(sample) for sample in samples], np.int64)
+    both_ends = 2 * member.min_rows - 1
+    # Among fewer rows, the limit at one end would be an extreme of the other.
+    has_limits = yield from large_cells(member, sizes, both_ends)
+    has_small_member = yield from has_rows(member, np.where(has_limits & (sizes < both_ends), sizes, 0))
+
+    first = np.flatnonzero(~has_small_member).tolist()
+    clipped = [without_extremes(member, ordered[at]) for at in first]
+    searched = yield from _searched(member, [ordered[at] for at in first], clipped, [ranks[at] for at in first])
+    results = dict(zip(first, searched, strict=True))
+
+    second = [at for at in np.flatnonzero(has_limits).tolist() if at not in results or not results[at].is_exact.all()]
+    if second:
+        clipped = yield from _widened(member, [ordered[at] for at in second])
+        searched = yield from _searched(member, [ordered[at] for at in second], clipped, [ranks[at] for at in second])
+        results.update(zip(second, searched, strict=True))
+    return [results[at] for at in range(len(samples))]
+
+
+def _widened(member: StudyMember, samples: Sequence[Array]) -> Sums[list[Array]]:
+    """Return sorted samples, clipped only where a row is extreme both for this member and among all members."""
+    limits = yield from _common_limits(member, samples)
+    return [_clipped(member, sample, low, high) for sample, (low, high) in zip(samples, limits, strict=True)]
 
 
 def _searched(
@@ -115,7 +130,7 @@ def _positions(ordered: Array, values: Array) -> Array:
 def _common_limits(member: StudyMember, samples: Sequence[Array]) -> Sums[Array]:
     """Return the outermost values at or beyond which each member's others have `min_rows` rows; [samples, 2].
 
-    They are NaN if some member's others have fewer rows. No count is summed, and an empty tail looks like a small one.
+    No count is summed, and an empty tail looks like a small one.
     """
     # The lower limit is the upper limit of the negated values.
     own_keys = [np.sort(_sortable_keys(sign * sample, 64)) for sample in samples for sign in (-1, 1)]
@@ -128,14 +143,12 @@ def _common_limits(member: StudyMember, samples: Sequence[Array]) -> Sums[Array]
         own_beyond = [len(own) - own.searchsorted(its_keys) for own, its_keys in zip(own_keys, tried, strict=True)]
         is_large = yield from large_cells(member, np.array(own_beyond))
         keys |= is_large.sum(1).astype(np.uint64) << bit
-    with np.errstate(invalid="ignore"):  # The key 0 is a NaN.
-        return np.asarray(_floats_of(keys, 64).reshape(-1, 2) * [-1, 1])
+    return np.asarray(_floats_of(keys, 64).reshape(-1, 2) * [-1, 1])
 
 
 def _clipped(member: StudyMember, ordered: Array, low: float, high: float) -> Array:
     """Return sorted values, clipped at the common limits, or at this member's own if these are farther out."""
-    has_limits = low <= high  # They cross, or are NaN, if some member's others have few rows.
-    if not has_limits:
+    if low > high:  # That can happen if the members' values hardly overlap.
         return without_extremes(member, ordered)
     if len(ordered) >= member.min_rows:
         low = min(low, ordered[member.min_rows - 1])

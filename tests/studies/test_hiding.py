@@ -112,6 +112,18 @@ def test_the_quartiles_of_small_members_are_exact_and_their_search_shows_no_extr
     assert first == second
 
 
+@pytest.mark.parametrize(("sizes", "far_row"), [((30, 30, 1), 60), ((60, 3, 3), 65)])
+def test_no_search_shows_the_extreme_row_of_a_tiny_member(sizes, far_row):
+    ages = np.arange(sum(sizes)) * 37 % 61 + 20.0
+    seen = []
+    for far in (500, 1e9):
+        ages[far_row] = far
+        parts = [pd.DataFrame({"age": each, "ward": 1}) for each in np.split(ages, np.cumsum(sizes[:-1]))]
+        totals = totals_of(studies.Describe(columns=["age"], where="ward == 1", open_sums=True), parts)
+        seen.append([(label, label == "ranks" and total.tolist()) for label, total in totals])
+    assert seen[0] == seen[1]
+
+
 def test_a_large_cell_has_min_rows_of_others_for_each_member():
     counts = np.array([[0, 9, 9, 2, 3], [0, 0, 5, 2, 3], [0, 0, 0, 2, 2]])
     verdicts = run_together([*map(large_cells, rehearsal_members("abc", 5), counts)])

@@ -57,6 +57,12 @@ def test_a_study_with_corrected_sums_says_so_and_is_refused_from_release_0_2(ban
                 check(old)
 
 
+def test_a_member_without_rows_in_the_subgroup_can_approve(banks):
+    job, checked = proposed(banks, studies.InformationValue(target="default", columns=["debt"], where="age > 200"))
+    assert (checked.notes[-1], checked.warnings) == ("0 rows take part", ())
+    KIND.verify_rows(job)
+
+
 def test_a_proposal_names_no_rare_value_and_an_approver_is_warned_of_what_it_adds(banks):
     path = banks.folders["bank-a"] / "loans.csv"
     pd.read_csv(path).assign(region=["east"] * 4 + ["north"] * 196).to_csv(path, index=False)

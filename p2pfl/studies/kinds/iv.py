@@ -8,7 +8,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import StudyMember, Sums
-from p2pfl.studies.answer import HIDDEN, Answer, Table
+from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table
 from p2pfl.studies.binning import Binning, binnings_of
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.evidence import DIGITS
@@ -81,8 +81,8 @@ class InformationValue(Study):
     def answer_of(self, member: StudyMember, rows: Rows, binnings: Mapping[str, Binning]) -> Answer:
         """Return the tables and the plot of the bins."""
         values = []
-        lines = []
-        stability = []
+        lines: list[list[Cell]] = []
+        stability: list[list[Cell]] = []
         series = []
         for name, binning in binnings.items():
             bins = binning.filled_bins()

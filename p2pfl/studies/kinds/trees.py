@@ -1,6 +1,7 @@
 """The study "trees": gradient boosting from summed histograms (Chen and Guestrin 2016). See also `boosting/`."""
 
 import math
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
 import numpy as np
@@ -8,6 +9,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer, StudyMember, SumRequest, Sums
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.boosting.bins import MAX_BINS, Binned, cut_ranks, cuts_from
 from p2pfl.studies.boosting.forest import Forest, Node, outputs
@@ -16,7 +18,7 @@ from p2pfl.studies.boosting.objective import Objective, Predictions, pooled_obje
 from p2pfl.studies.boosting.splits import UNIT, Rules
 from p2pfl.studies.fitted import Fitted, Part, about
 from p2pfl.studies.plots import Plot, Series
-from p2pfl.studies.pooled import order_statistics
+from p2pfl.studies.quantiles import order_statistics
 from p2pfl.studies.rows import EVENTS, Column, Rows, count, held_out, verify_rows
 from p2pfl.studies.study import MaybeName, Name, Names, Needs, Study
 from p2pfl.studies.sums import add_up, total_of
@@ -73,6 +75,10 @@ class Trees(Study):
     def subject(self) -> str:
         """Return the name of the target."""
         return f"Boosted trees for {self.target}"
+
+    def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
+        """Return whether all inputs are categories. The cuts of numbers have been corrected."""
+        return all(columns[name].values for name in self.columns)
 
     def detail(self) -> str:
         """Return what the histograms show of single rows."""
