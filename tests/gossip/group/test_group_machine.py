@@ -205,7 +205,7 @@ def test_in_a_group_of_four_two_that_die_after_uploading_leave_too_few_votes() -
 
 @pytest.mark.long_except("masked-Ready")
 @pytest.mark.parametrize("kind", [Ready, Commitments, Acknowledged, Vote, Result])
-def test_in_a_group_of_eight_two_deaths_at_any_stage_cost_the_others_no_round(kind: type) -> None:
+def test_in_a_group_of_eight_only_two_deaths_after_the_votes_cost_the_others_the_round(kind: type) -> None:
     pump = GroupPump(8, rounds=1, group_size=8, colluders=3)
     die_at(pump, 1, kind)
     die_at(pump, 4, kind)
@@ -214,8 +214,12 @@ def test_in_a_group_of_eight_two_deaths_at_any_stage_cost_the_others_no_round(ki
     living = [node for node in pump.nodes.values() if node.alive]
     assert len(living) == 6
     first = {node.rounds[0].outcome for node in living}
-    # After the votes nobody can be left out any more; then each held the only copy of the other's chunk.
-    assert first == {Outcome.PARTIAL if kind in (Vote, Result) else Outcome.FULL}
+    if kind not in (Vote, Result):
+        assert first == {Outcome.FULL}
+    elif pump.masked:  # Nobody can be left out any more, and no sum can be checked without two of its uploads.
+        assert first == {Outcome.VOID}
+    else:  # Each held the only copy of the other's chunk.
+        assert first == {Outcome.PARTIAL}
 
 
 def test_a_slow_member_takes_over_the_average_and_contributes_later() -> None:

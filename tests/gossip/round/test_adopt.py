@@ -99,7 +99,9 @@ def test_a_chunk_that_is_lost_for_all_costs_no_longer_wait(protection: int | Non
         die_at(pump, place, Result)
     pump.start()
     pump.run(until=lambda: all(node.rounds for node in pump.honest()), limit=1000)
-    assert {node.rounds[0].outcome for node in pump.honest()} == {Outcome.PARTIAL}
+    # With protection, the other chunks do not count either: beside two deaths nobody can check them.
+    expected = Outcome.PARTIAL if protection is None else Outcome.VOID
+    assert {node.rounds[0].outcome for node in pump.honest()} == {expected}
     assert pump.now < 30.0
 
 
