@@ -64,15 +64,15 @@ class KnownText:
 
     def search(self, streams: Iterable[bytes]) -> Match:
         """Search for all windows at every offset of the streams."""
-        found: set[bytes] = set()
+        seen: set[bytes] = set()
         first: int | None = None
         for stream in streams:
             for offset in self._candidates(stream):
                 window = stream[offset : offset + WINDOW]
                 if window in self.windows:
-                    found.add(window)
+                    seen.add(window)
                     first = offset if first is None else first
-        return Match(len(self.windows), len(found), first)
+        return Match(len(self.windows), len(seen), first)
 
     def _candidates(self, stream: bytes) -> Iterable[int]:
         values = np.frombuffer(stream, np.uint8)

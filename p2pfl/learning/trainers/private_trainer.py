@@ -47,8 +47,10 @@ NO_MEAN = (
 NO_EXAMPLES = "this member has no usable training examples, so it sends only noise; check its data set"
 NOT_EVALUATED = "the model is not evaluated on this member's held-out data: {reason}"
 COUNTS_AS_ZERO = "some training examples add nothing to the model: {reason}"
-_COMPARISONS, _COMPARED = 2, 64
-"""In how many rounds after a start the loss is tested for `NO_MEAN`, and on how many examples. Guesses."""
+_COMPARISONS = 2
+"""In how many rounds after a start the loss is tested for `NO_MEAN`. A guess."""
+_COMPARED = 64
+"""On how many examples it is tested. A guess."""
 
 
 @dataclass(frozen=True)
@@ -153,7 +155,8 @@ class PrivateTrainer(Trainer):
         optimized = {parameter for group in self._ordinary.optimizer.param_groups for parameter in group["params"]}
         self._parameters = [each for each in self._model.parameters() if each.requires_grad and each in optimized]
         self._gradients: TableGradients | ExampleGradients
-        clip, expected = example_noise.terms.clip, math.ceil(self._divisor)
+        clip = example_noise.terms.clip
+        expected = math.ceil(self._divisor)
         if type(task) is Tabular3:  # A subclass may have another model or loss.
             self._gradients = TableGradients(self._model, data.train, clip)
             self._comparisons = 0
@@ -204,7 +207,8 @@ class PrivateTrainer(Trainer):
 
     def _is_a_mean(self) -> bool:
         """Return whether the loss of some examples is the mean of their single losses, as far as it is finite."""
-        task, examples = self._task, self._data.train
+        task = self._task
+        examples = self._data.train
         chosen = torch.randperm(len(examples), generator=torch.Generator().manual_seed(self._comparisons))[:_COMPARED]
         if examples.is_plain and (classes := classes_in(examples)) is not None:  # rare classes have the large weights
             firsts = torch.from_numpy(np.unique(classes.numpy(), return_index=True)[1][:_COMPARED])
