@@ -14,7 +14,7 @@ from p2pfl.models.table_model import Array, Inputs, LabelledRows, NoOwnRows
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.studies.files import rows_of
 from p2pfl.studies.filters import matches, parse_filter
-from p2pfl.studies.fitted import Additive, Fitted, load_fitted
+from p2pfl.studies.fitted import Additive, ClassModel, Fitted, load_fitted
 from p2pfl.studies.rows import held_out
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, options_of
 from p2pfl.tables.table import Table, read_table
@@ -78,7 +78,7 @@ class StudyModel:
         """Encode each column as float64 [rows]. A row's first problem counts, and those of reading come first."""
         inputs = Inputs(len(table), self.fitted.inputs(rows_of(table)))
         problems = dict(table.problems)
-        if isinstance(self.fitted.body, Additive):  # Trees have an answer for every value.
+        if isinstance(self.fitted.body, Additive | ClassModel):  # Trees have an answer for every value.
             for reason, is_affected in self.fitted.body.problems(inputs.columns).items():
                 _add_problem(problems, is_affected, reason)
         return inputs, problems

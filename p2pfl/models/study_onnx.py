@@ -10,9 +10,10 @@ from typing import Any
 import numpy as np
 from onnx import TensorProto
 
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.onnx_graph import ML_DOMAIN, Graph, add_cells, add_class_outputs, add_number_output
 from p2pfl.studies.boosting.forest import Forest, Node
-from p2pfl.studies.fitted import Additive, Fitted, Part, Spline
+from p2pfl.studies.fitted import Additive, ClassModel, Fitted, Part, Spline
 from p2pfl.tables.read_options import ReadOptions
 
 Columns = Mapping[str, str]
@@ -22,6 +23,8 @@ Columns = Mapping[str, str]
 def study_onnx(fitted: Fitted, options: ReadOptions) -> bytes:
     """Return the content of the file. `options` say which further codes for missing values the member's files have."""
     about, body = fitted.about, fitted.body
+    if isinstance(body, ClassModel):
+        raise InvalidConfig("a multinomial or ordinal model cannot be written as ONNX; write it as .json")
     graph = Graph(list(about.columns))
     columns, is_refused = add_cells(graph, about.columns, options)
     for name, terms in about.columns.items():

@@ -15,6 +15,8 @@ from p2pfl.studies.kinds.crosstab import Crosstab
 from p2pfl.studies.kinds.describe import Describe
 from p2pfl.studies.kinds.evaluate import Evaluate
 from p2pfl.studies.kinds.iv import InformationValue
+from p2pfl.studies.kinds.meta import MetaAnalysis
+from p2pfl.studies.kinds.mixed import Mixed
 from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.kinds.scorecard import Scorecard
 from p2pfl.studies.kinds.survival import Survival
@@ -23,5 +25,5 @@ from p2pfl.studies.rehearsal import rehearse
 
 __all__ = [
     "HIDDEN", "Answer", "Compare", "Correlation", "Cox", "Crosstab", "Describe", "Evaluate", "InformationValue",
-    "NoAnswer", "Regression", "Scorecard", "Survival", "Trees", "load_fitted", "rehearse",
+    "MetaAnalysis", "Mixed", "NoAnswer", "Regression", "Scorecard", "Survival", "Trees", "load_fitted", "rehearse",
 ]  # fmt: skip

@@ -1,7 +1,8 @@
 """The model that a study has fitted, and its file.
 
-A regression or a scorecard is `Additive`: a sum of coefficients times products of simple parts. Trees are a `Forest`,
-stored in XGBoost's format with `About` among its attributes.
+A regression or a scorecard is `Additive`: a sum of coefficients times products of simple parts. Multinomial and ordinal
+regressions are a `ClassModel` of such sums. Trees are a `Forest`, stored in XGBoost's format with
+`About` among its attributes.
 """
 
 import json
@@ -147,6 +148,56 @@ class Additive(Settings):
         return effects
 
 
+class ClassModel(Settings):
+    """A regression for three or more classes. It has a margin for each, whose softmax is their probabilities.
+
+    Attributes:
+        scores: in a multinomial model, the log-odds of each further class against the first; in an ordinal one, one.
+        thresholds: of an ordinal model, ascending: logit P(class <= k) = thresholds[k] - score.
+    """
+
+    scores: Annotated[tuple[Additive, ...], Field(strict=False, min_length=1, max_length=256)]
+    thresholds: Annotated[tuple[Finite, ...], Field(strict=False, min_length=2, max_length=256)] | None = None
+
+    @model_validator(mode="after")
+    def _check_thresholds(self) -> Self:
+        if self.thresholds and (len(self.scores) > 1 or (np.diff(self.thresholds) <= 0).any()):
+            raise ValueError("an ordinal model needs one score, and ascending thresholds")
+        if self.classes < 3:
+            raise ValueError("a multinomial model needs at least two scores")
+        return self
+
+    @property
+    def classes(self) -> int:
+        """The number of classes."""
+        return 1 + len(self.thresholds or self.scores)
+
+    def problems(self, x: Mapping[str, Array]) -> dict[str, Array]:
+        """Return `Additive.problems`. All scores have the same parts."""
+        return self.scores[0].problems(x)
+
+    def margins(self, x: Mapping[str, Array], rows: int) -> Array:
+        """Return [rows, classes]; NaN for rows with `problems`."""
+        return self._margins_of(np.stack([score.margins(x, rows) for score in self.scores], -1))
+
+    def effects(self, x: Mapping[str, Array], rows: int) -> Array:
+        """Return by how much each column moves each margin from its mean, as [rows, columns, classes]."""
+        scores = np.stack([score.margins(x, rows) for score in self.scores], -1)[:, None]
+        on_scores = np.array([[*score.effects(x, rows).values()] for score in self.scores])
+        on_scores = on_scores.reshape(len(self.scores), len(x), rows).T
+        return np.asarray(self._margins_of(scores) - self._margins_of(scores - on_scores))
+
+    def _margins_of(self, scores: Array) -> Array:
+        """Return [..., classes] for [..., scores]."""
+        if self.thresholds is None:
+            return np.concatenate([scores[..., :1] * 0, scores], -1)  # NaN stays.
+        lower = np.array([-math.inf, *self.thresholds])
+        upper = np.array([*self.thresholds, math.inf])
+        with np.errstate(all="ignore"):
+            inside = -np.logaddexp(0, scores - upper) - np.logaddexp(0, lower - scores)
+            return np.asarray(inside + np.log(-np.expm1(lower - upper)))
+
+
 MAX_BYTES = 1 << 28
 
 
@@ -181,7 +232,7 @@ class Fitted:
     """A model of a study. Its methods take `x`: each of its columns as float64 [rows], NaN where missing."""
 
     about: About
-    body: Additive | Forest
+    body: Additive | ClassModel | Forest
 
     def inputs(self, rows: Rows) -> dict[str, Array]:
         """Return `x` for rows whose categories may list their levels in another order."""
@@ -200,6 +251,8 @@ class Fitted:
         """Return [rows, 1], or [rows, classes] for more than two classes; NaN for rows without a prediction."""
         if isinstance(self.body, Additive):
             return self.body.margins(x, rows)[:, None]
+        if isinstance(self.body, ClassModel):
+            return self.body.margins(x, rows)
         return self.body.margins(np.array([x[name] for name in self.body.names]).T)
 
     def from_margins(self, margins: Array) -> Array:
@@ -220,6 +273,8 @@ class Fitted:
         """Return by how much each column moves each margin from its mean, as [rows, columns, margins]."""
         if isinstance(self.body, Additive):
             return np.array([*self.body.effects(x, rows).values()]).reshape(len(x), rows).T[..., None]
+        if isinstance(self.body, ClassModel):
+            return self.body.effects(x, rows)
         return self.body.effects(np.array([x[name] for name in self.body.names]).T)
 
     def to_json(self) -> dict[str, Any]:
@@ -263,11 +318,19 @@ def _read_trees(values: Any, where: str) -> Fitted | None:
 
 def _read_additive(values: Any, where: str) -> Fitted | None:
     """Return a regression or a scorecard; None if its terms do not fit its description."""
-    body = validate(Additive, values["model"], where)
+    body: Additive | ClassModel
+    if "scores" in values["model"]:
+        body = validate(ClassModel, values["model"], where)
+        scores = body.scores
+        classes = body.classes
+    else:
+        body = validate(Additive, values["model"], where)
+        scores = (body,)
+        classes = 2 if body.link == "logit" else 0
     described = validate(About, {key: value for key, value in values.items() if key != "model"}, where)
-    parts = [*body.unknown, *(part for term in body.terms for part in term.parts)]
+    parts = [part for score in scores for part in score.unknown]
+    parts += [part for score in scores for term in score.terms for part in term.parts]
     has_columns = all(part.column in described.columns for part in parts)
-    classes = 2 if body.link == "logit" else 0
     return Fitted(described, body) if has_columns and len(described.classes) == classes else None
 
 

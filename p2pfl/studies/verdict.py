@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 
 from p2pfl.core.verdict import Judgment, Verdict, Weakness
+from p2pfl.studies.kinds.meta import MetaAnalysis
+from p2pfl.studies.kinds.mixed import Mixed
 from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.study import Study
 
@@ -30,6 +32,13 @@ def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
         yield Weakness("study.min_rows", f"a cell with only {study.min_rows} of the others' rows is shown")
     if members < study.colluders + 2:
         yield Weakness("study.open_sums", f"with {members} members, the others can work out your own sums")
+    if isinstance(study, MetaAnalysis):
+        if study.show_members:
+            yield Weakness("study.show_members", "all members see your own estimates, with your name")
+        elif members < study.safe_members():
+            yield Weakness("min_members", f"with {members} members, the others can work out your own estimates")
+    if isinstance(study, Mixed) and study.member_clusters:
+        yield Weakness("study.member_clusters", "the others can work out your number of rows and your own means")
     # Sums within members, beside the pooled ones, are a second equation for the two members that are not colluders.
     if isinstance(study, Regression) and study.member_intercepts and members == study.colluders + 2:
         consequence = f"with {members} members, one that knows your number of rows can work out your means"

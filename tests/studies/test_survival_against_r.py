@@ -1,11 +1,8 @@
 """Curves and Cox models against R's package survival, on its own tables. These tests need `Rscript`."""
 
-import re
-import shlex
 import shutil
 import subprocess
 from io import StringIO
-from pathlib import Path
 
 import numpy as np
 import pandas as pd

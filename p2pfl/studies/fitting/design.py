@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from functools import reduce
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -14,7 +14,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.disclosure import filled_cells_of, small_cells_of
-from p2pfl.studies.fitted import ENDLESS, Part
+from p2pfl.studies.fitted import ENDLESS, Additive, Part, Term
 from p2pfl.studies.fitting.splines import Basis, basis_of
 from p2pfl.studies.formula import Factor, Formula, term_name
 from p2pfl.studies.rows import Rows, count, verify_rows
@@ -51,6 +51,14 @@ class Design(NamedTuple):
     def references(self) -> list[str]:
         """The names of the references."""
         return [names[0] for names in self.levels.values()]
+
+    def additive(self, link: Literal["identity", "logit", "log"], estimates: Array, means: Array) -> Additive:
+        """Return the model with these estimates, of which the first is the intercept. `means` are the columns'."""
+        terms = tuple(
+            Term(name=name, coefficient=float(estimate), mean=float(mean), parts=parts)
+            for (name, parts), estimate, mean in zip(self.columns.items(), estimates[1:], means, strict=True)
+        )
+        return Additive(link=link, intercept=float(estimates[0]), terms=terms, unknown=self.unknown)
 
 
 def part_of(factor: Factor) -> Part:
@@ -238,7 +246,7 @@ def _verify_interactions(
 ) -> Sums[None]:
     """Refuse an interaction with a small cell, whose coefficient would be about its few rows."""
     cells: Products = {}
-    term_of_cell = {}
+    term_of_cell: dict[str, str] = {}
     for term in formula.terms:
         if len(term) > 1:
             # The cells of the references may have no column, but their sums follow from those of the other cells.

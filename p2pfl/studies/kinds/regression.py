@@ -21,19 +21,21 @@ from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.terms import WeightedStudy
 from p2pfl.studies.fitting.whitening import Outcome
 from p2pfl.studies.formula import reads_as_in_0_2
+from p2pfl.studies.kinds.further_families import FURTHER_FAMILIES, WITH_CLASSES, further_answer, verify_classes
 from p2pfl.studies.rows import Rows, verify_rows, verify_size
 from p2pfl.studies.study import Needs
 from p2pfl.studies.sums import total_of
 
 
 class Regression(WeightedStudy):
-    """Fit a linear, logistic, Poisson or gamma regression."""
+    """Fit a linear, logistic, Poisson, gamma, negative binomial, multinomial or ordinal regression."""
 
     kind = "regression"
     reveals = "the model, the means and covariances of its columns, and their weighted sums in each step of the fit"
 
     family: Annotated[
-        Literal["linear", "logistic", "poisson", "gamma"], Field(description="Poisson and gamma have the log link.")
+        Literal["linear", "logistic", "poisson", "gamma", "negative-binomial", "multinomial", "ordinal"],
+        Field(description="Poisson, gamma and negative binomial have the log link."),
     ] = "linear"
     robust: Annotated[bool, Field(description="Give sandwich errors (HC0).")] = False
     member_intercepts: Annotated[
@@ -41,16 +43,24 @@ class Regression(WeightedStudy):
     ] = None
 
     def needs(self) -> Needs:
-        """Return the formula's columns. The outcome of a logistic regression is a category."""
+        """Return the formula's columns. An outcome with classes is a category."""
         outcome = self.parsed().outcome
-        is_binary = self.family == "logistic"
-        if len(outcome) > 1 or (is_binary and outcome[0].function):
+        has_classes = self.family in ("logistic", *WITH_CLASSES)
+        if len(outcome) > 1 or (has_classes and outcome[0].function):
             raise InvalidConfig("the formula needs one column before '~'; `time + event ~ ...` is for the study cox")
-        if is_binary:
-            return self.needs_with(outcome[0].column)
-        if self.positive:
+        if self.positive and self.family != "logistic":
             raise InvalidConfig("--positive is for --family logistic; add that, or remove it")
-        return self.needs_with()
+        if self.family in FURTHER_FAMILIES:
+            self._verify_plain()
+        return self.needs_with(outcome[0].column) if has_classes else self.needs_with()
+
+    def _verify_plain(self) -> None:
+        """Check that there is no option that only generalized linear models have."""
+        for option in ("robust", "weights", "cluster", "member_intercepts"):
+            if getattr(self, option):
+                raise InvalidConfig(f"--family {self.family} has no --{option.replace('_', '-')}; remove it")
+        if self.family in WITH_CLASSES and self.parsed().offset:
+            raise InvalidConfig(f"--family {self.family} has no offset; make it a term")
 
     def subject(self) -> str:
         """Return the family and the formula."""
@@ -59,15 +69,18 @@ class Regression(WeightedStudy):
     def check(self, rows: Rows) -> None:
         """Check the formula, and that the outcome and the offset fit the family."""
         super().check(rows)
+        if self.family in WITH_CLASSES:
+            verify_classes(self, self.family, rows[self.parsed().outcome[0].column])
+            return
         name, y = self._outcome(rows)
         verify_size(name, y)
-        if self.family == "poisson":
+        if self.family in ("poisson", "negative-binomial"):
             verify_rows(y < 0, f"the outcome {name} is negative", "choose another --family")
         if self.family == "gamma":
             verify_rows(y <= 0, f"the outcome {name} is 0 or negative", "choose another --family")
         if self.family != "linear":
             self.check_exponent(rows)
-        if self.parsed().offset:
+        if self.parsed().offset and self.family in FAMILIES:
             verify_size(f"{name} without its offset", FAMILIES[self.family].net_outcome(y, self.offset_of(rows)))
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
@@ -82,6 +95,8 @@ class Regression(WeightedStudy):
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the coefficients with their tests, the figures of the fit, and the model."""
+        if self.family in FURTHER_FAMILIES:
+            return (yield from further_answer(self, self.family, member, rows))
         formula = self.parsed()
         family = FAMILIES[self.family]
         outcome = self._outcome(rows)

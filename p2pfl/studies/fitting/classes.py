@@ -1,0 +1,162 @@
+"""Regressions for an outcome with three or more classes: as `multinom` of R's nnet, and as `polr` of MASS.
+
+`labels` is each own row's class, int [rows]; `counts` are the pooled rows of each class, none of them 0. Both searches
+start at the model without columns.
+"""
+
+import itertools
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.studies.algebra import times
+from p2pfl.studies.distributions import chi_squared_p
+from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
+from p2pfl.studies.fitting.glm import to_coefficients_of
+from p2pfl.studies.fitting.newton import Maximum, maximum_of
+from p2pfl.studies.fitting.whitening import Whitened
+from p2pfl.studies.sums import add_up
+
+IMPOSSIBLE = -1e30
+"""The log likelihood of thresholds that are out of order. A step that leads there is halved."""
+
+
+class ClassFit(NamedTuple):
+    """The coefficients of a model, and the cells of its table "fit"."""
+
+    coefficients: Coefficients
+    figures: dict[str, float]
+
+
+def name_in_class(label: str, name: str) -> str:
+    """Return the name of a multinomial model's coefficient."""
+    return f"{label}: {name}"
+
+
+def fit_multinomial(
+    member: StudyMember, names: Sequence[str], columns: Whitened, classes: Sequence[str], labels: Array, counts: Array
+) -> Sums[ClassFit]:
+    """Return the coefficients of each class against the first: its intercept, and then those of `names`."""
+    others = len(classes) - 1
+    all_names = [name_in_class(label, name) for label in classes[1:] for name in (INTERCEPT, *names)]
+    is_slope = np.tile(np.arange(1 + len(names)) > 0, others)
+    to_coefficients = np.kron(np.eye(others), to_coefficients_of(columns))
+    start = np.log(counts[1:] / counts[0])
+    likelihood = partial(_multinomial, np.vstack([np.ones(len(labels)), columns.z]), labels, start)
+    slope_names = list(itertools.compress(all_names, is_slope))
+    maximum = yield from maximum_of(member, likelihood, slope_names, to_coefficients[is_slope])
+
+    estimates = times(to_coefficients, maximum.parameters)
+    estimates[~is_slope] += start
+    is_estimated = np.tile(np.r_[True, columns.is_used], others)
+    covariance = covariance_of(to_coefficients, maximum.covariance)
+    coefficients = Coefficients(all_names, is_estimated, estimates, covariance, ratio="odds ratio")
+    return ClassFit(coefficients, _figures(maximum, columns.rows, others))
+
+
+def _multinomial(z: Array, labels: Array, start: Array, parameters: Array) -> Sums[list[Array]]:
+    others, width = len(start), len(z)
+    logits = np.r_[np.zeros((1, len(labels))), parameters.reshape(others, width) @ z + start[:, None]]
+    logits -= logits.max(0)
+    odds = np.exp(logits)
+    totals = odds.sum(0)
+    value = logits[labels, np.arange(len(labels))].sum() - np.log(totals).sum()
+    chances = odds[1:] / totals
+    is_in_class = labels == np.arange(1, others + 1)[:, None]
+    gradient = (is_in_class - chances) @ z.T
+
+    information = np.empty((others, width, others, width))
+    for one, other in itertools.combinations_with_replacement(range(others), 2):
+        weights = chances[one] * (1 - chances[one]) if one == other else -chances[one] * chances[other]
+        block = (z * weights) @ z.T
+        information[one, :, other] = block
+        information[other, :, one] = block.T
+    return add_up("newton", value, gradient.ravel(), information.reshape(gradient.size, gradient.size))
+
+
+def fit_ordinal(
+    member: StudyMember, names: Sequence[str], columns: Whitened, classes: Sequence[str], labels: Array, counts: Array
+) -> Sums[tuple[ClassFit, Coefficients]]:
+    """Return the model of proportional odds (McCullagh 1980), and its thresholds.
+
+    logit P(class <= k) is threshold k less the sum of the coefficients times the columns.
+    """
+    cuts = len(classes) - 1
+    below = counts.cumsum()[:-1]
+    start = np.log(below / (counts.sum() - below))
+    to_slopes = np.c_[np.zeros((len(names), cuts)), columns.basis]
+    # The columns were centered, so each threshold moves by the score of their means.
+    to_thresholds = np.eye(cuts, to_slopes.shape[1]) + times(columns.means, to_slopes)
+    by_class = [columns.z[:, labels == label] for label in range(len(classes))]
+    maximum = yield from maximum_of(member, partial(_ordinal, by_class, start), names, to_slopes)
+
+    slopes = times(to_slopes, maximum.parameters)
+    covariance = covariance_of(to_slopes, maximum.covariance)
+    coefficients = Coefficients(names, columns.is_used, slopes, covariance, ratio="odds ratio")
+    thresholds = Coefficients(
+        names=[f"{lower}|{upper}" for lower, upper in itertools.pairwise(classes)],
+        is_estimated=np.ones(cuts, bool),
+        estimates=times(to_thresholds, maximum.parameters) + start,
+        covariance=covariance_of(to_thresholds, maximum.covariance),
+    )
+    return ClassFit(coefficients, _figures(maximum, columns.rows, cuts)), thresholds
+
+
+def _ordinal(by_class: Sequence[Array], start: Array, parameters: Array) -> Sums[list[Array]]:
+    """Return the pooled likelihood, given the columns of each class's rows. The thresholds are the first parameters.
+
+    A row between the thresholds a < b, with the score s, has the chance
+    logistic(b - s) logistic(s - a) (1 - exp(a - b)).
+    In this form no two chances are subtracted, so rows far out lose no digits.
+    """
+    cuts = len(start)
+    thresholds = start + parameters[:cuts]
+    slopes = slice(cuts, None)
+    gradient = np.zeros(len(parameters))
+    information = np.zeros((len(parameters), len(parameters)))
+    gaps = np.diff(thresholds)
+    if (gaps <= 1e-12).any():
+        return add_up("newton", IMPOSSIBLE, gradient, information)
+
+    value = 0.0
+    for cut in range(cuts):
+        for z, side in ((by_class[cut], 1), (by_class[cut + 1], -1)):
+            margin = side * (thresholds[cut] - parameters[slopes] @ z)
+            log_chance = -np.logaddexp(0, -margin)
+            missed = np.exp(log_chance - margin)
+            weights = missed * np.exp(log_chance)
+            value += log_chance.sum()
+            gradient[cut] += side * missed.sum()
+            gradient[slopes] -= side * (z @ missed)
+            information[cut, cut] += weights.sum()
+            information[cut, slopes] -= z @ weights
+            information[slopes, slopes] += (z * weights) @ z.T
+    information[slopes, :cuts] = information[:cuts, slopes].T
+
+    rows_between = np.array([z.shape[1] for z in by_class[1:-1]])
+    to_gaps = np.diff(np.eye(cuts), axis=0)
+    shares = -np.expm1(-gaps)
+    value += rows_between @ np.log(shares)
+    gradient[:cuts] += (rows_between * np.exp(-gaps) / shares) @ to_gaps
+    information[:cuts, :cuts] += (to_gaps.T * (rows_between * np.exp(-gaps) / shares**2)) @ to_gaps
+    return add_up("newton", value, gradient, information)
+
+
+def _figures(maximum: Maximum, rows: int, intercepts: int) -> dict[str, float]:
+    parameters = len(maximum.parameters)
+    statistic = max(2 * (maximum.value - maximum.null_value), 0)
+    df = parameters - intercepts
+    return {
+        "rows": rows,
+        "residual df": rows - parameters,
+        "deviance": -2 * maximum.value,
+        "null deviance": -2 * maximum.null_value,
+        "log likelihood": maximum.value,
+        "AIC": 2 * (parameters - maximum.value),
+        "likelihood ratio": statistic,
+        "df": df,
+        "p": chi_squared_p(statistic, df),
+    }

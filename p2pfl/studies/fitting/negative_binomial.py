@@ -1,0 +1,155 @@
+"""Negative binomial regression with the log link, as `glm.nb` of R's MASS: the variance is mean + mean² / theta."""
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.algebra import times, whitening_basis
+from p2pfl.studies.disclosure import any_member_has
+from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
+from p2pfl.studies.fitting.families import LARGEST_EXPONENT, POISSON
+from p2pfl.studies.fitting.glm import to_coefficients_of
+from p2pfl.studies.fitting.newton import Maximum, maximum_of
+from p2pfl.studies.fitting.whitening import Whitened
+from p2pfl.studies.sums import add_up
+
+NO_OVERDISPERSION = "the counts vary no more than Poisson's, so theta has no finite estimate; use --family poisson"
+
+
+class NegativeBinomialFit(NamedTuple):
+    """The coefficients, with the intercept first, and the cells of the table "fit"."""
+
+    coefficients: Coefficients
+    figures: dict[str, float]
+
+
+class _Counts:
+    """A member's rows: `z` [parameters, rows] with the intercept first, and the outcome `y` [rows]."""
+
+    def __init__(self, z: Array, y: Array) -> None:
+        self.z = z
+        self.y = y
+        # The gamma functions are dear, and counts have few values.
+        self._values, self._repeats = np.unique(y, return_counts=True)
+
+    def gamma_terms(self, theta: float) -> tuple[float, float, float]:
+        """Return the part of the log likelihood that has gamma functions, and its first two derivatives by theta."""
+        from scipy.special import digamma, gammaln, polygamma  # noqa: PLC0415 - a standing peer reads terms
+
+        shifted = self._values + theta
+        value = gammaln(shifted) - gammaln(theta) - gammaln(self._values + 1)
+        first = digamma(shifted) - digamma(theta)
+        second = polygamma(1, shifted) - polygamma(1, theta)
+        return self._repeats @ value, self._repeats @ first, self._repeats @ second
+
+    def likelihood(self, eta: Array, theta: float) -> tuple[float, Array, Array]:
+        """Return the log likelihood, its gradient and the observed information. The last parameter is log theta."""
+        z, y = self.z, self.y
+        eta = np.minimum(eta, LARGEST_EXPONENT)
+        mean = np.exp(eta)
+        total = theta + mean
+        log_share = -np.log1p(mean / theta)  # of theta in the total
+        residual = (y - mean) / total
+        value, first, second = self.gamma_terms(theta)
+        value += (theta + y) @ log_share + y @ (eta - math.log(theta))
+        first += (log_share - residual).sum()
+        second += ((mean / theta + residual) / total).sum()
+
+        information = np.empty((len(z) + 1, len(z) + 1))
+        information[:-1, :-1] = (z * (theta * mean * (theta + y) / total**2)) @ z.T
+        information[:-1, -1] = z @ (-theta * mean * residual / total)
+        information[-1, :-1] = information[:-1, -1]
+        information[-1, -1] = -theta * (theta * second + first)
+        return value, theta * np.r_[z @ residual, first], information
+
+
+def fit_negative_binomial(
+    member: StudyMember, names: Sequence[str], columns: Whitened, y: Array, offset: Array
+) -> Sums[NegativeBinomialFit]:
+    """Return the coefficients and the theta of greatest likelihood. The search starts at Poisson's model.
+
+    Raises:
+        NoAnswer: a coefficient or theta has no finite estimate.
+    """
+    counts = _Counts(np.vstack([np.ones(len(y)), columns.z]), y)
+    to_coefficients = to_coefficients_of(columns)
+    all_names = [INTERCEPT, *names]
+    total, exposure = yield from add_up("shift", y.sum(), np.exp(offset).sum())
+    if not (yield from any_member_has(member, y > 0)):
+        raise NoAnswer("the outcome is 0 in all rows; choose other rows")
+    shift = math.log(total / exposure)
+    poisson = yield from maximum_of(member, partial(_poisson, counts, offset + shift), all_names, to_coefficients)
+    start = poisson.parameters @ counts.z + offset + shift
+
+    # The excess is twice the derivative of the log likelihood by 1 / theta, at Poisson's model.
+    mean = np.exp(start)
+    excess, squares = yield from add_up("overdispersion", ((y - mean) ** 2 - y).sum(), mean @ mean)
+    if excess <= 0:
+        raise NoAnswer(NO_OVERDISPERSION)
+    first_theta = float(squares / excess)
+    maximum = yield from _joint_maximum(member, counts, start, first_theta)
+    theta = first_theta * math.exp(maximum.parameters[-1])
+
+    mean = np.exp(maximum.parameters[:-1] @ counts.z + start)
+    covariance, deviance = yield from _covariance_and_deviance(counts, mean, theta)
+    estimates = times(to_coefficients, poisson.parameters + maximum.parameters[:-1])
+    estimates[0] += shift
+    is_estimated = np.r_[True, columns.is_used]
+    covariance = covariance_of(to_coefficients, covariance)
+    coefficients = Coefficients(all_names, is_estimated, estimates, covariance, ratio=POISSON.ratio)
+    wald, df, p = coefficients.joint_test(names)
+    figures = {
+        "rows": columns.rows,
+        "residual df": columns.rows - len(counts.z),
+        "deviance": deviance,
+        "theta": theta,
+        # As in `glm.nb`, the error of theta takes the coefficients as known.
+        "error of theta": theta / math.sqrt(np.linalg.inv(maximum.covariance)[-1, -1]),
+        "log likelihood": maximum.value,
+        "AIC": 2 * (len(maximum.parameters) - maximum.value),
+        "Wald": wald,
+        "df": df,
+        "p": p,
+    }
+    return NegativeBinomialFit(coefficients, figures)
+
+
+def _poisson(counts: _Counts, offset: Array, parameters: Array) -> Sums[list[Array]]:
+    z = counts.z
+    by_row = POISSON.likelihoods(parameters @ z + offset, counts.y)
+    return add_up("newton", by_row.value.sum(), z @ by_row.score, (z * by_row.weight) @ z.T)
+
+
+def _joint_maximum(member: StudyMember, counts: _Counts, start: Array, first_theta: float) -> Sums[Maximum]:
+    """Return the maximum over the changes of the parameters from `start` [rows], and of log theta."""
+
+    def likelihood(parameters: Array) -> Sums[list[Array]]:
+        theta = first_theta * math.exp(np.clip(parameters[-1], -LARGEST_EXPONENT, LARGEST_EXPONENT))
+        own = counts.likelihood(parameters[:-1] @ counts.z + start, theta)
+        value, gradient, information = yield from add_up("newton", *own)
+        # Far from its maximum, the likelihood is not concave in log theta. A step of about 1 then goes uphill.
+        information[-1, -1] = max(information[-1, -1], abs(gradient[-1]))
+        if not whitening_basis(information)[1].all():
+            information[-1, :-1] = 0
+            information[:-1, -1] = 0
+        return [value, gradient, information]
+
+    parameters = len(counts.z) + 1
+    try:
+        return (yield from maximum_of(member, likelihood, [""] * parameters, np.eye(parameters)))
+    except NoAnswer as error:  # The coefficients are finite, as Poisson's are. So theta is at fault.
+        raise NoAnswer(NO_OVERDISPERSION) from error
+
+
+def _covariance_and_deviance(counts: _Counts, mean: Array, theta: float) -> Sums[tuple[Array, float]]:
+    """Return the inverse of the expected information at a given theta, and the deviance."""
+    z, y = counts.z, counts.y
+    log_ratios = np.log(np.where(y > 0, y, mean) / mean)  # y log y is 0 at 0.
+    own_deviance = 2 * (y @ log_ratios - (y + theta) @ np.log1p((y - mean) / (mean + theta)))
+    information, deviance = yield from add_up("expected", (z * (mean * theta / (mean + theta))) @ z.T, own_deviance)
+    root, _ = whitening_basis(information)
+    return times(root, root.T), float(deviance)

@@ -1,0 +1,130 @@
+"""The linear mixed model y = x'b + u + e, with an intercept u for each cluster, as `lmer` of R's lme4 fits it.
+
+Given the ratio of the variances of u and e, the coefficients and the residual variance follow from one matrix of sums
+of products. So only that ratio is searched, as the root of the derivative of the profiled deviance.
+"""
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.algebra import times, whitening_basis
+from p2pfl.studies.sums import add_up
+
+MAX_STEPS = 60
+LARGEST_RATIO = 1e8
+TOLERANCE = 1e-9
+"""The search ends once a step changes the variance of a cluster's mean by less than this share."""
+NO_RESIDUALS = "the model leaves no variance within the clusters; choose an outcome that varies within them"
+
+
+class Clusters:
+    """A member's rows, reduced to what the likelihood needs.
+
+    Args:
+        columns: the intercept, the whitened columns, and last the centered outcome; [parameters + 1, rows].
+        cluster_of_row: [rows], numbered from 0 without gaps.
+    """
+
+    def __init__(self, columns: Array, cluster_of_row: Array) -> None:
+        self.sizes = np.bincount(cluster_of_row)
+        self._means = np.array([np.bincount(cluster_of_row, column) for column in columns]) / self.sizes
+        deviations = columns - self._means[:, cluster_of_row]
+        self._within = deviations @ deviations.T
+
+    def sums(self, ratio: float) -> tuple[Array, Array, float, float]:
+        """Return the products weighted by the inverse covariance, and its log determinant; each with its derivative."""
+        weights = self.sizes / (1 + self.sizes * ratio)
+        weighted = self._means * weights
+        products = self._within + weighted @ self._means.T
+        return products, -weighted @ weighted.T, np.log1p(self.sizes * ratio).sum(), weights.sum()
+
+
+class Profile(NamedTuple):
+    """The best fit for one `ratio` of the clusters' variance to the residual `variance`.
+
+    Attributes:
+        covariance: of the `parameters`.
+        deviance: -2 times the log likelihood; for REML, the restricted one of the whitened columns.
+        slope: the derivative of the deviance by the ratio.
+    """
+
+    ratio: float
+    parameters: Array
+    covariance: Array
+    variance: float
+    deviance: float
+    slope: float
+
+
+def fit_random_intercept(
+    member: StudyMember, clusters: Clusters, rows: int, mean_size: float, *, is_restricted: bool
+) -> Sums[Profile]:
+    """Return the fit of greatest likelihood, or of greatest restricted likelihood. `rows` is the pooled number.
+
+    Raises:
+        NoAnswer: the residual variance is 0.
+    """
+
+    def profile(ratio: float) -> Sums[Profile]:
+        member.tell("searches the variance of the clusters", 0, 0)
+        return _profile(clusters, ratio, rows, is_restricted=is_restricted)
+
+    low = yield from profile(0.0)
+    high = yield from profile(1.0)
+    while high.slope < 0:
+        if high.ratio > LARGEST_RATIO:
+            raise NoAnswer(NO_RESIDUALS)
+        low = high
+        high = yield from profile(8 * high.ratio)
+    if low.slope >= 0:
+        return low
+    return (yield from _root(profile, low, high, mean_size))
+
+
+def _root(profile: Callable[[float], Sums[Profile]], one: Profile, other: Profile, mean_size: float) -> Sums[Profile]:
+    """Return the profile with the slope 0 between two with opposite slopes, by the Illinois method."""
+
+    def height(point: Profile) -> float:
+        # For clusters of one size this is nearly linear in the ratio, so few sums are needed.
+        inflation = 1 + mean_size * point.ratio
+        return point.slope * inflation * inflation
+
+    kept_height = height(one)
+    for _ in range(MAX_STEPS):
+        step = height(other) * (one.ratio - other.ratio) / (height(other) - kept_height)
+        if abs(step) <= TOLERANCE * (other.ratio + 1 / mean_size):
+            return other
+        new = yield from profile(other.ratio + step)
+        if (new.slope < 0) == (other.slope < 0):
+            kept_height /= 2
+        else:
+            one = other
+            kept_height = height(other)
+        other = new
+    raise NoAnswer(f"the variance of the clusters does not converge in {MAX_STEPS} steps; use fewer columns")
+
+
+def _profile(clusters: Clusters, ratio: float, rows: int, *, is_restricted: bool) -> Sums[Profile]:
+    products, product_slopes, log_determinant, slope = yield from add_up("ratio", *clusters.sums(ratio))
+    # The outcome is the last column. If the others explain it but for rounding, Cholesky's method leaves it out.
+    basis, is_used = whitening_basis(products, tolerance=1e-12)
+    if not is_used.all():
+        raise NoAnswer(NO_RESIDUALS)
+    root = basis[:-1, :-1]
+    to_residual = basis[:, -1]  # The residuals, divided by the root of their sum of squares.
+    squares = 1 / (to_residual[-1] * to_residual[-1])
+    inverse = times(root, root.T)
+
+    df = rows - len(root) if is_restricted else rows
+    deviance = log_determinant + df * (1 + math.log(2 * math.pi * squares / df))
+    slope = slope + df * math.fsum(to_residual * times(product_slopes, to_residual))
+    if is_restricted:
+        deviance -= 2 * np.log(np.diag(root)).sum()
+        slope += math.fsum((inverse * product_slopes[:-1, :-1]).ravel())
+    variance = squares / df
+    parameters = -to_residual[:-1] / to_residual[-1]
+    return Profile(ratio, parameters, inverse * variance, variance, float(deviance), float(slope))

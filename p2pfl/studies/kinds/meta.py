@@ -1,0 +1,265 @@
+"""The study "meta": each member fits its own model, and the estimates are pooled with random effects."""
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any, Literal, NamedTuple
+
+import numpy as np
+from pydantic import Field
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.alone import run_alone
+from p2pfl.studies.answer import HIDDEN, Answer, Table, table_of_columns
+from p2pfl.studies.distributions import chi_squared_p, critical_value, two_sided_p
+from p2pfl.studies.fitted import Part
+from p2pfl.studies.fitting.own_fit import own_fit
+from p2pfl.studies.fitting.terms import FormulaStudy
+from p2pfl.studies.kinds.cox import Cox
+from p2pfl.studies.kinds.regression import Regression
+from p2pfl.studies.plots import Plot, Series
+from p2pfl.studies.random_effects import SAFE_OTHERS, Heterogeneity, heterogeneity, reml_tau_squared, weighted_mean
+from p2pfl.studies.rows import Rows
+from p2pfl.studies.study import Names, Needs, Positive, Study
+from p2pfl.studies.sums import add_up, total_of
+
+NAME_BYTES = 64
+RATIOS = {
+    "logistic": "odds ratio",
+    "poisson": "rate ratio",
+    "negative-binomial": "rate ratio",
+    "gamma": "ratio of means",
+    "cox": "hazard ratio",
+}
+
+
+class _Fits(NamedTuple):
+    """The fits that a member knows: its own, or with `show_members` all. See `random_effects.py` for the arrays."""
+
+    members: list[str]
+    estimates: Array
+    variances: Array
+
+    def of(self, is_chosen: Array) -> "_Fits":
+        """Return the fits of some coefficients."""
+        return _Fits(self.members, self.estimates[:, is_chosen], self.variances[:, is_chosen])
+
+
+class _Pooled(NamedTuple):
+    """The pooled coefficients. Each array is [coefficients]; `fits` counts the members with an estimate."""
+
+    names: list[str]
+    fits: Array
+    estimates: Array
+    variances: Array
+    spread: Heterogeneity
+
+    def prediction(self) -> tuple[Array, Array]:
+        """Return the ends of the interval that holds the true coefficient of 95 % of members like these."""
+        return _interval(self.estimates, self.variances + self.spread.tau_squared)
+
+
+class MetaAnalysis(Study):
+    """Let each member fit its own regression or Cox model, and pool the estimates with random effects."""
+
+    kind = "meta"
+    reveals = (
+        "for each coefficient, how many members have an estimate, and six sums of these estimates and their weights"
+    )
+
+    formula: Annotated[str, Field(description="The outcome, ~, and the terms: y ~ smoker + age.")]
+    family: Annotated[
+        Literal["linear", "logistic", "poisson", "gamma", "negative-binomial", "cox"],
+        Field(description="The model of each member."),
+    ] = "linear"
+    positive: Positive = ""
+    pool: Annotated[Names, Field(description="Pool only the coefficients of these columns. Default: all.")] = ()
+    method: Annotated[
+        Literal["DL", "REML"], Field(description="For tau squared: DerSimonian-Laird, or REML with --show-members.")
+    ] = "DL"
+    show_members: Annotated[bool, Field(description="Show each member's own estimates to all, by name.")] = False
+
+    def own_model(self) -> FormulaStudy:
+        """Return the study that each member runs on its own rows."""
+        if self.family == "cox":
+            return Cox(self.formula, positive=self.positive)
+        return Regression(self.formula, positive=self.positive, family=self.family)
+
+    def needs(self) -> Needs:
+        """Return the columns of the model."""
+        if self.method == "REML" and not self.show_members:
+            raise InvalidConfig("REML needs every member's own estimate; add --show-members, or use --method DL")
+        model = self.own_model()
+        inputs = {factor.column for factor in model.parsed().inputs()}
+        splines = [factor.spline for factor in model.parsed().inputs() if factor.spline]
+        if any(not spline.boundary or len(spline.knots) < spline.inner_knots for spline in splines):
+            raise InvalidConfig("each member would choose other knots; give a spline its knots= and Boundary.knots=")
+        if absent := [name for name in self.pool if name not in inputs]:
+            raise InvalidConfig(f"--pool: the formula has no term with {absent[0]!r}; add it, or correct the name")
+        return model.needs()
+
+    def subject(self) -> str:
+        """Return the family and the formula."""
+        return f"Meta-analysis ({self.family}) {self.formula}"
+
+    def expressions(self) -> tuple[str, ...]:
+        """Return the expressions of any study, and those of the formula."""
+        return (*super().expressions(), *self.own_model().expressions())
+
+    def check(self, rows: Rows) -> None:
+        """Check the rows as the model does. Whether it can be fitted shows only in the run."""
+        self.own_model().check(rows)
+
+    def safe_members(self) -> int:
+        """Return the fewest members among whom nobody's own estimates follow from the sums."""
+        return self.colluders + SAFE_OTHERS
+
+    def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
+        """Return the pooled coefficients, their heterogeneity, and the estimates of the members that may be shown."""
+        fit = yield from own_fit(member, self.own_model(), rows)
+        is_chosen = np.array([self._is_pooled(parts) for parts in fit.columns.values()], bool)
+        names = list(itertools.compress(fit.columns, is_chosen))
+        if not names:
+            raise NoAnswer("the model has no coefficient to pool; add a term that varies")
+        own = _Fits([member.name], fit.estimates[None], fit.variances[None]).of(is_chosen)
+        counts = yield from total_of("fits", np.isfinite(own.variances[0]), np.int64)
+
+        is_open = counts >= self._fewest_fits(member)
+        open_names = list(itertools.compress(names, is_open))
+        known = own
+        if self.show_members:
+            known = yield from _fits_of_all(member, own)
+            pooled = run_alone(self._pooled(open_names, counts[is_open], known.of(is_open)))
+        else:
+            pooled = yield from self._pooled(open_names, counts[is_open], own.of(is_open))
+
+        # An estimate that too few members have is hidden. With `show_members`, there is only nothing to pool.
+        closed = {}
+        for name, fits in zip(names, counts, strict=True):
+            closed[name] = HIDDEN if fits and not self.show_members else None
+        tables = [_with_all_terms(table, closed) for table in (self._coefficients(pooled), _heterogeneity(pooled))]
+        tables.append(table_of_columns("fits", "Members with an estimate", {"term": names, "members": counts}))
+        if self.show_members:
+            tables.append(_members_table(names, known, pooled))
+        reasons = list(itertools.compress(fit.reasons, is_chosen))
+        tables.append(_own_table(names, own, reasons))
+        notes = [*self._notes(member, names, counts), *fit.notes]
+        return Answer(tables, notes, [self._forest(pooled, known.of(is_open))])
+
+    def _is_pooled(self, parts: Sequence[Part]) -> bool:
+        return not self.pool or any(part.column in self.pool for part in parts)
+
+    def _fewest_fits(self, member: StudyMember) -> int:
+        """Return how many estimates a pooled one needs.
+
+        Members that have approved as one of many were not told that their estimates follow from the sums. That must
+        hold even if the fits of others fail, or a filter leaves others without rows.
+        """
+        return 2 if self.show_members or member.members < self.safe_members() else self.safe_members()
+
+    def _pooled(self, names: list[str], counts: Array, fits: _Fits) -> Sums[_Pooled]:
+        spread = yield from heterogeneity(fits.estimates, fits.variances, counts)
+        if self.method == "REML":
+            tau_squared = [*map(reml_tau_squared, fits.estimates.T, fits.variances.T)]
+            spread = spread._replace(tau_squared=np.array(tau_squared))
+        estimates, variances = yield from weighted_mean(fits.estimates, fits.variances, spread.tau_squared)
+        return _Pooled(names, counts, estimates, variances, spread)
+
+    def _coefficients(self, pooled: _Pooled) -> Table:
+        errors = np.sqrt(pooled.variances)
+        z = pooled.estimates / errors
+        low, high = _interval(pooled.estimates, pooled.variances)
+        columns = {"term": pooled.names, "estimate": pooled.estimates, "error": errors, "z": z, "p": two_sided_p(z)}
+        columns |= {"2.5 %": low, "97.5 %": high}
+        if ratio := RATIOS.get(self.family):
+            with np.errstate(over="ignore"):
+                columns |= {ratio: np.exp(pooled.estimates), "ratio 2.5 %": np.exp(low), "ratio 97.5 %": np.exp(high)}
+        return table_of_columns("coefficients", "Pooled coefficients", columns)
+
+    def _forest(self, pooled: _Pooled, known: _Fits) -> Plot:
+        """Return the forest plot. It is the same at all members, and so has their estimates only if all see them."""
+        own_low, own_high = _interval(known.estimates, known.variances)
+        pooled_low, pooled_high = _interval(pooled.estimates, pooled.variances)
+        predicted_low, predicted_high = pooled.prediction()
+        series = []
+        for at, name in enumerate(pooled.names):
+            shown = np.flatnonzero(np.isfinite(known.variances[:, at]) & self.show_members)
+            x = [*known.estimates[shown, at], pooled.estimates[at], pooled.estimates[at]]
+            low = [*own_low[shown, at], pooled_low[at], predicted_low[at]]
+            high = [*own_high[shown, at], pooled_high[at], predicted_high[at]]
+            labels = [*(known.members[place] for place in shown), "(pooled)", "(prediction)"]
+            series.append(Series(name, x, low=low, high=high, names=labels))
+        label = f"log of the {RATIOS[self.family]}" if self.family in RATIOS else "estimate"
+        return Plot("forest", "Estimates with 95 % intervals", "forest", label, "", series)
+
+    def _notes(self, member: StudyMember, names: list[str], counts: Array) -> Iterator[str]:
+        yield f"Each member has fitted its own model. Tau squared is estimated by {self.method}."
+        if (counts < member.members).any():
+            yield "Not every member has every estimate. Each finds its own reason in the table own, and nobody else."
+        fewest = self._fewest_fits(member)
+        if closed := ", ".join(itertools.compress(names, counts < fewest)):
+            advice = "use fewer terms" if self.show_members else "use fewer terms, or add --show-members"
+            yield f"Fewer than {fewest} members have an estimate of {closed}, so it is not pooled; {advice}."
+
+
+def _interval(estimates: Array, variances: Array) -> tuple[Array, Array]:
+    half_widths = critical_value() * np.sqrt(variances)
+    return estimates - half_widths, estimates + half_widths
+
+
+def _fits_of_all(member: StudyMember, own: _Fits) -> Sums[_Fits]:
+    """Return the fits of all members. Each fills its own row of a sum, and leaves 0 in the others."""
+    is_own = np.arange(member.members)[:, None] == member.place
+    has_estimate = is_own & np.isfinite(own.variances)
+    # The end of a long name is kept: in a rehearsal, it is the name of a file.
+    name = np.frombuffer(member.name.encode(errors="replace")[-NAME_BYTES:].ljust(NAME_BYTES), np.uint8)
+    letters, has_estimates = yield from add_up("members", np.where(is_own, name, 0), has_estimate, kind=np.int64)
+    own_rows = np.where(has_estimate, own.estimates, 0), np.where(has_estimate, own.variances, 0)
+    estimates, variances = yield from add_up("estimates", *own_rows)
+    names = [row.astype(np.uint8).tobytes().decode(errors="ignore").rstrip() for row in letters]
+    return _Fits(names, np.where(has_estimates, estimates, 0), np.where(has_estimates, variances, np.inf))
+
+
+def _heterogeneity(pooled: _Pooled) -> Table:
+    low, high = pooled.prediction()
+    columns = {
+        "term": pooled.names,
+        "tau squared": pooled.spread.tau_squared,
+        "I squared %": pooled.spread.i_squared(),
+        "Q": pooled.spread.q,
+        "df": pooled.fits - 1,
+        "p": chi_squared_p(pooled.spread.q, pooled.fits - 1),
+        "prediction 2.5 %": low,
+        "prediction 97.5 %": high,
+    }
+    return table_of_columns("heterogeneity", "Heterogeneity", columns)
+
+
+def _with_all_terms(table: Table, closed: dict[str, Any]) -> Table:
+    """Return the table with a row for each key of `closed`, whose value fills the rows that the table lacks."""
+    pooled = {row[0]: row for row in table.rows}
+    width = len(table.columns) - 1
+    rows = [pooled.get(name, [name, *[cell] * width]) for name, cell in closed.items()]
+    return Table(table.name, table.title, table.columns, rows)
+
+
+def _members_table(names: list[str], fits: _Fits, pooled: _Pooled) -> Table:
+    tau_squared = dict(zip(pooled.names, pooled.spread.tau_squared, strict=True))
+    rows = []
+    for name, estimates, variances in zip(names, fits.estimates.T, fits.variances.T, strict=True):
+        weights = 1 / (variances + tau_squared.get(name, 0))
+        low, high = _interval(estimates, variances)
+        for at in np.flatnonzero(weights):
+            share = 100 * weights[at] / weights.sum()
+            rows.append([name, fits.members[at], estimates[at], np.sqrt(variances[at]), low[at], high[at], share])
+    columns = ["term", "member", "estimate", "error", "2.5 %", "97.5 %", "weight %"]
+    return Table("members", "The members' estimates", columns, rows)
+
+
+def _own_table(names: list[str], own: _Fits, reasons: list[str]) -> Table:
+    rows = [
+        [own.members[0], name, None if reason else estimate, np.sqrt(variance), reason]
+        for name, estimate, variance, reason in zip(names, own.estimates[0], own.variances[0], reasons, strict=True)
+    ]
+    columns = ["member", "term", "estimate", "error", "why none"]
+    return Table("own", "Own estimates; this table is not sent", columns, rows, is_own=True)
