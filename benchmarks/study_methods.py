@@ -17,6 +17,8 @@ import pandas as pd
 import statsmodels.api as sm
 import statsmodels.formula.api as smf
 from calibration import report
+from lifelines import CoxPHFitter
+from statsmodels.duration.survfunc import CumIncidenceRight
 from threadpoolctl import threadpool_limits
 
 from p2pfl import studies
@@ -77,7 +79,32 @@ def splines(table: pd.DataFrame) -> tuple[Work, Work]:
     )
 
 
-METHODS = {method.__name__: method for method in (member_intercepts, weights_and_clusters, splines)}
+def with_times(table: pd.DataFrame) -> pd.DataFrame:
+    """Return the table with a time in days, a start before it, and a cause: 0 for censored, or else 1 or 2."""
+    days = np.ceil(np.random.default_rng(1).exponential(400 * np.exp(table.x0 / 4)))
+    return table.assign(time=days, start=days * (table.id % 3) // 4, cause=table.y * (1 + (table.x1 > 0.5)))
+
+
+def cox(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a Cox model with start and stop, and test its hazards. The pooled library only fits, without starts."""
+    table = with_times(table)
+    study = studies.Cox(f"Surv(start, time, y) ~ {INPUTS}", zph="log")
+
+    def pooled() -> Any:
+        columns = table[["time", "y", "member", *INPUTS.split(" + ")]]
+        return CoxPHFitter().fit(columns, "time", "y", strata=["member"])
+
+    return rehearsal(study, table), pooled
+
+
+def incidence(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Estimate cumulative incidence with its errors, the median, and the values at three times."""
+    table = with_times(table)
+    study = studies.Survival(time="time", event="cause", positive="1", competing=["2"], times=[100, 365, 730])
+    return rehearsal(study, table), lambda: CumIncidenceRight(table.time, table.cause)
+
+
+METHODS = {method.__name__: method for method in (member_intercepts, weights_and_clusters, splines, cox, incidence)}
 """Each returns the study and the pooled library's fit, given `made_up` rows."""
 
 

@@ -116,6 +116,11 @@ def test_a_weighted_curve_does_not_show_the_weight_of_one_censored_row():
     assert curve(table, weights="w")["curves"]["time"][0] > 3
 
 
+def test_very_light_rows_are_no_cover_in_a_weighted_curve():
+    table = patients().assign(cens=1, w=lambda each: np.where(each.index % 10 == 0, 1, 1e-9))
+    assert all(events > 4.9 or events < 0.1 for events in curve(table, weights="w")["curves"]["events"])
+
+
 def test_too_few_events_get_advice_that_works():
     table = patients().assign(cens=lambda each: 1 * (each.index % 76 == 0))
     with pytest.raises(NoAnswer, match="--every-event"):

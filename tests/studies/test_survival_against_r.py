@@ -1,22 +1,29 @@
 """Curves and Cox models against R's package survival, on its own tables. These tests need `Rscript`."""
 
+import json
+import re
+import shlex
 import shutil
 import subprocess
+import sys
 from io import StringIO
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
 
 from p2pfl import studies
-from p2pfl.studies import HIDDEN
+from p2pfl.studies import HIDDEN, Answer
 from tests.studies.tables import answer_of
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("Rscript"), reason="needs R")]
+RSCRIPT = shutil.which("Rscript")
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not RSCRIPT, reason="needs R")]
 close = np.testing.assert_allclose
 
 TABLES = {
     "lung": "transform(na.omit(lung[c('time','status','sex','age','ph.ecog')]), died=status-1, g=sex)",
+    "example": "transform(subset(lung, !is.na(inst)), died=status-1, g=-sex)",
     "months": "transform(subset(colon, etype==2), time=ceiling(time/30.4), died=status, g=rx)",
     "years": "transform(rotterdam, time=ceiling(dtime/365), died=death, g=size)",
     "rare": "transform(nwtco, time=edrel, died=rel, g=histol)",
@@ -37,7 +44,7 @@ def r(table, *expressions):
         show <- function(x) {{ write.csv(x, row.names=FALSE); cat('=====\n') }}
     """
     script += "\n".join(f"show({{{each}}})" for each in ("d", *expressions))
-    done = subprocess.run(["Rscript", "-"], input=script, capture_output=True, text=True, check=False)
+    done = subprocess.run([RSCRIPT, "-"], input=script, capture_output=True, text=True, check=False)
     assert not done.returncode, done.stderr
     rows, *frames = (pd.read_csv(StringIO(text)) for text in done.stdout.split("=====\n")[:-1])
     return [part for _, part in rows.groupby("member")], *frames
@@ -153,3 +160,31 @@ def test_cox_models_are_those_of_coxph(table, formula, terms):
         close(np.sqrt(answer["zph"]["chi-squared"]), np.sqrt(zph.chisq), atol=0.1)
     elif "zph" in terms:
         close(answer.to_pandas("zph").iloc[:, 1:], zph, rtol=1e-5)
+
+
+def test_the_worked_example_runs_as_typed_and_equals_r(tmp_path):
+    page = (Path(__file__).parents[2] / "docs" / "studies-survival.md").read_text()
+    commands, shown = re.search(r"```sh\n(.*?)```.*?```text\n(.*?)```", page, re.DOTALL).groups()
+    script = f'set -e; p2pfl() {{ {shlex.quote(sys.executable)} -m p2pfl "$@"; }}\n{commands}'
+    printed = subprocess.run(["/bin/sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+    assert set(shown.splitlines()) - {"…"} <= set(printed.splitlines())
+
+    table1, curve, cox = (
+        Answer.from_json(json.loads((tmp_path / name / "answer.json").read_text()))
+        for name in ("table1", "curves", "cox")
+    )
+    _, ages, points, medians, log_rank, estimates, zph = r(
+        "example",
+        "data.frame(tapply(d$age, d$g, mean), tapply(d$age, d$g, sd))",
+        f"f <- {survfit('example')}; s <- summary(f, times=c(180, 365)); {POINTS}",
+        "summary(f)$table[, c('median', '0.95LCL', '0.95UCL')]",
+        "survdiff(Surv(time, died) ~ g + strata(cut(inst, c(0, 5, 12, 33))), d)$chisq",
+        "f <- coxph(Surv(time, died) ~ age + g + ph.ecog + strata(inst), d, eps=1e-11); coef(summary(f))[, c(1, 3)]",
+        "cox.zph(f, 'log')$table",
+    )
+    close(table1.to_pandas("numbers").query("column == 'age'").iloc[:2, 4:6], ages, rtol=1e-9)
+    close(curve.to_pandas("times").iloc[:, 1:], points.iloc[:, 1:], rtol=1e-9)
+    close(curve.to_pandas("groups").iloc[:, 3:], medians)
+    close(curve["test"]["statistic"], log_rank.x, rtol=1e-9)
+    close(cox.to_pandas()[["estimate", "error"]], estimates, rtol=1e-6)
+    close(cox.to_pandas("zph").iloc[:, 1:], zph, rtol=1e-5)

@@ -16,7 +16,7 @@ from p2pfl.studies.rows import Column, Rows, first_few
 from p2pfl.studies.study import Levels, Name, Needs, Positive, Study
 from p2pfl.studies.time_to_event.curves import Curve
 from p2pfl.studies.time_to_event.estimates import Estimate, exact_estimates, interval_estimates
-from p2pfl.studies.time_to_event.follow_up import COMPETING, EVENT, FollowUp, starts_of, verify_times
+from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp, starts_of, verify_times
 from p2pfl.studies.time_to_event.log_rank import log_rank_test
 
 MAX_EVENTS = 1_000_000
@@ -121,7 +121,7 @@ class Survival(Study):
 
     def _statuses(self, column: Column) -> Array:
         """Return how each row ends."""
-        statuses = np.where(column.labels(self.positive) > 0, EVENT, 0)
+        statuses = np.where(column.labels(self.positive) > 0, EVENT, CENSORED)
         for level in self.competing or ():
             if level not in column.levels[:-1] or level == column.event(self.positive):
                 others = [each for each in column.levels[:-1] if each != column.event(self.positive)]
@@ -130,13 +130,11 @@ class Survival(Study):
         return statuses
 
     def _follow_up(self, member: StudyMember, rows: Rows) -> Sums[FollowUp]:
-        weights = None
-        if self.weights:
-            scaled = yield from pooled_weights(member, rows[self.weights])
-            weights = scaled.values * scaled.mean
-        return FollowUp(
-            starts_of(rows, self.start), rows[self.time].numbers(), self._statuses(rows[self.event]), weights
-        )
+        follow_up = FollowUp(starts_of(rows, self.start), rows[self.time].numbers(), self._statuses(rows[self.event]))
+        if not self.weights:
+            return follow_up
+        weights = yield from pooled_weights(member, rows[self.weights])
+        return follow_up._replace(weights=rows[self.weights].numbers(), mean_weight=weights.mean)
 
     def _follow_ups(self, member: StudyMember, rows: Rows) -> Sums[tuple[dict[str, FollowUp], list[str]]]:
         """Return this member's rows of each group, and a note if groups are left out."""

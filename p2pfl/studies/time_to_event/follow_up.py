@@ -20,12 +20,14 @@ class FollowUp(NamedTuple):
         time: float64 [rows].
         status: how each row ends: `CENSORED`, `EVENT` or `COMPETING`.
         weights: float64 [rows], or None if each row counts once.
+        mean_weight: over all members.
     """
 
     start: Array
     time: Array
     status: Array
     weights: Array | None = None
+    mean_weight: float = 1.0
 
     @property
     def row_weights(self) -> Array:
@@ -35,7 +37,7 @@ class FollowUp(NamedTuple):
     def take(self, is_chosen: Array) -> "FollowUp":
         """Return the rows where `is_chosen` is true."""
         weights = None if self.weights is None else self.weights[is_chosen]
-        return FollowUp(self.start[is_chosen], self.time[is_chosen], self.status[is_chosen], weights)
+        return FollowUp(self.start[is_chosen], self.time[is_chosen], self.status[is_chosen], weights, self.mean_weight)
 
     def event_times(self) -> Array:
         """Return the times of the rows with an event of either kind."""

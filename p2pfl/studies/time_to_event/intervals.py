@@ -7,6 +7,7 @@ import numpy as np
 from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.disclosure import merged_groups
+from p2pfl.studies.fitting.rules import LEAST_WEIGHT
 from p2pfl.studies.quantiles import values_at
 from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp
 
@@ -55,13 +56,19 @@ def _candidates(member: StudyMember, groups: Sequence[FollowUp], counts: Array) 
 
 def _cells(group: FollowUp, ends: Array) -> Array:
     """Return the counts that must not be small, int64 [ends + 1, classes]. The first two are the kinds of events."""
+    if group.weights is None:
+        return _rows_by_class(group, ends)[:, :2]
+    # From one interval to the next, the weight at risk changes by that of the rows that leave or enter. Very light rows
+    # are no cover for others.
+    heavy = group.take(group.weights >= LEAST_WEIGHT * group.mean_weight)
+    return np.asarray(np.c_[_rows_by_class(group, ends), _rows_by_class(heavy, ends)])
+
+
+def _rows_by_class(group: FollowUp, ends: Array) -> Array:
+    """Return the rows with the event, with a competing one, that are censored, and that enter; int64 [ends + 1, 4]."""
     endings = group._replace(weights=None).endings(ends)
-    classes = [endings[EVENT], endings[COMPETING]]
-    if group.weights is not None:
-        # From one interval to the next, the weight at risk changes by that of the rows that leave or enter.
-        late_starts = group.start[group.start > 0]
-        classes += [endings[CENSORED], np.bincount(ends.searchsorted(late_starts, "right"), minlength=len(ends) + 1)]
-    return np.array(classes, np.int64).T
+    entering = np.bincount(ends.searchsorted(group.start[group.start > 0], "right"), minlength=len(ends) + 1)
+    return np.array([endings[EVENT], endings[COMPETING], endings[CENSORED], entering], np.int64).T
 
 
 def times_far_apart(member: StudyMember, groups: Sequence[FollowUp], times: Array, causes: int) -> Sums[Array]:
