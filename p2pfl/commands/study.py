@@ -21,6 +21,7 @@ from p2pfl.core.text import printable, quoted
 if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
 
+    from p2pfl.core.verdict import Judgment
     from p2pfl.studies.answer import Answer
     from p2pfl.studies.study import Study
     from p2pfl.tables.read_options import ReadOptions
@@ -171,6 +172,7 @@ def _run(
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Only propose it; p2pfl jobs shows the answer.")] = False,
 ) -> None:
     from p2pfl.node.jobs.study import ANSWER_FOLDER, save_answer
+    from p2pfl.studies.verdict import judge_study
     from p2pfl.tables.read_options import with_derived
 
     proposing = {
@@ -193,6 +195,7 @@ def _run(
     if rehearse:
         answer = _rehearsed(study, places, with_derived(answers_of(config, read), derive or ()))
         folder = output or _new_folder(kind.kind)
+        judgment = judge_study(study, len(places))
     else:
         from p2pfl.node.consortium.client import Consortium
 
@@ -211,17 +214,18 @@ def _run(
             return
         answer = job.wait(tell=_aside).result()
         folder = output or job.finished().folder / ANSWER_FOLDER
+        judgment = job.judgment()
     if rehearse or output:
         save_answer(answer, folder)
-    _show(answer, folder, as_json=as_json)
+    _show(answer, folder, judgment, as_json=as_json)
 
 
-def _show(answer: "Answer", folder: Path, *, as_json: bool) -> None:
+def _show(answer: "Answer", folder: Path, judgment: "Judgment", *, as_json: bool) -> None:
     lines = [f"the answer's files are in {folder}"]
     if "model.json" in answer.models:
         lines.append(f"next: p2pfl predict {quoted(folder)} FILE, or p2pfl evaluate, importance or export")
     if as_json:
-        emit(answer.to_json() | {"folder": str(folder)})
+        emit(answer.to_json() | {"folder": str(folder), "judgment": judgment.to_json()})
     else:
         say_all([*answer.lines(), "", *lines])
 

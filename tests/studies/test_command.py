@@ -9,6 +9,7 @@ import pandas as pd
 import pytest
 
 from p2pfl import studies
+from p2pfl.core.verdict import Verdict
 from p2pfl.studies import Answer
 from p2pfl.studies.catalog import STUDIES
 from tests.studies.tables import answer_of, shares
@@ -33,6 +34,7 @@ def test_a_rehearsal_reads_any_table_and_prints_all_digits(p2pfl):  # noqa: F811
     assert numbers["rows"][0][4] == pytest.approx(people().age.mean(), rel=1e-14)
     assert pd.read_csv("out/numbers.csv", dtype=str)["mean"].map(float)[0] == numbers["rows"][0][4]
     assert json.loads(Path("out/answer.json").read_text())["tables"] == printed["tables"]
+    assert (printed["judgment"]["verdict"], printed["judgment"]["weaker"]) == (Verdict.TOTALS, [])
     assert "is not empty" in p2pfl.fault("study", "describe", *FILES, "-o", "out")
 
 
