@@ -19,6 +19,7 @@ import statsmodels.formula.api as smf
 from calibration import report
 from lifelines import CoxPHFitter
 from statsmodels.duration.survfunc import CumIncidenceRight
+from statsmodels.miscmodels.ordinal_model import OrderedModel
 from threadpoolctl import threadpool_limits
 
 from p2pfl import studies
@@ -104,7 +105,63 @@ def incidence(table: pd.DataFrame) -> tuple[Work, Work]:
     return rehearsal(study, table), lambda: CumIncidenceRight(table.time, table.cause)
 
 
-METHODS = {method.__name__: method for method in (member_intercepts, weights_and_clusters, splines, cox, incidence)}
+def meta_analysis(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Pool the members' logistic regressions. The library only fits them."""
+    study = studies.MetaAnalysis(f"y ~ {INPUTS}", family="logistic")
+    parts = [part for _, part in table.groupby("member")]
+    return rehearsal(study, table), lambda: [smf.logit(study.formula, part).fit(disp=0) for part in parts]
+
+
+def negative_binomial(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a negative binomial regression with its theta."""
+    table = table.assign(y=np.random.default_rng(0).negative_binomial(2, 2 / (2 + np.exp(1 + table.x0 / 2))))
+    study = studies.Regression(f"y ~ {INPUTS}", family="negative-binomial")
+    return rehearsal(study, table), lambda: smf.negativebinomial(study.formula, table).fit(disp=0)
+
+
+def with_grades(table: pd.DataFrame) -> pd.DataFrame:
+    """Return the table with four ordered classes as its outcome."""
+    return table.assign(y=np.digitize(table.x0 + np.random.default_rng(0).logistic(size=len(table)), [-1, 0, 1]))
+
+
+def multinomial(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a multinomial regression with four classes."""
+    table = with_grades(table)
+    study = studies.Regression(f"y ~ {INPUTS}", family="multinomial")
+    return rehearsal(study, table), lambda: smf.mnlogit(study.formula, table).fit(disp=0)
+
+
+def ordinal(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a model of proportional odds with four classes."""
+    table = with_grades(table)
+    study = studies.Regression(f"y ~ {INPUTS}", family="ordinal")
+    inputs = table[INPUTS.split(" + ")]
+    return rehearsal(study, table), lambda: OrderedModel(table.y, inputs, distr="logit").fit(method="bfgs", disp=0)
+
+
+def mixed(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Fit a linear mixed model with clusters of 250 rows."""
+    wards = table.id // 50
+    table = table.assign(ward=wards, y=table.w + table.x0 + np.sin(wards))
+    study = studies.Mixed(f"y ~ {INPUTS} + (1 | ward)")
+    return rehearsal(study, table), lambda: smf.mixedlm(f"y ~ {INPUTS}", table, groups="ward").fit()
+
+
+METHODS = {
+    method.__name__: method
+    for method in (
+        member_intercepts,
+        weights_and_clusters,
+        splines,
+        cox,
+        incidence,
+        meta_analysis,
+        negative_binomial,
+        multinomial,
+        ordinal,
+        mixed,
+    )
+}
 """Each returns the study and the pooled library's fit, given `made_up` rows."""
 
 

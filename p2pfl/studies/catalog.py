@@ -15,6 +15,8 @@ from p2pfl.studies.kinds.crosstab import Crosstab
 from p2pfl.studies.kinds.describe import Describe
 from p2pfl.studies.kinds.evaluate import Evaluate
 from p2pfl.studies.kinds.iv import InformationValue
+from p2pfl.studies.kinds.meta import MetaAnalysis
+from p2pfl.studies.kinds.mixed import Mixed
 from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.kinds.scorecard import Scorecard
 from p2pfl.studies.kinds.survival import Survival
@@ -22,7 +24,10 @@ from p2pfl.studies.kinds.trees import Trees
 from p2pfl.studies.rows import NUMBER, OTHER, category
 from p2pfl.studies.study import MAX_LEVELS, Name, Names, Study
 
-_ALL = Describe, Crosstab, Compare, Correlation, Regression, Survival, Cox, InformationValue, Scorecard, Evaluate, Trees
+_ALL = (
+    Describe, Crosstab, Compare, Correlation, Regression, Mixed, MetaAnalysis, Survival, Cox, InformationValue,
+    Scorecard, Evaluate, Trees,
+)  # fmt: skip
 STUDIES: dict[str, type[Study]] = {each.kind: each for each in _ALL}
 
 

@@ -56,6 +56,11 @@ STUDY = (
 IDS = Field("options.id", "Column that identifies a person", "columns", "Usually one.", is_required=True)
 OWN_COLUMNS = Field("options.columns", "Your columns that the model may use", "columns", ALL)
 FAMILIES = {"logistic": "yes or no", "linear": "a number", "poisson": "a count", "gamma": "a positive amount"}
+FURTHER_FAMILIES = {
+    "negative-binomial": "a count that varies widely", "multinomial": "one of several classes",
+    "ordinal": "a grade, such as 1 to 5",
+}  # fmt: skip
+SHOW_MEMBERS = Field("show_members", "Show each member's own estimates to all", "flag")
 ACTIONS = {
     "count": "count the common people",
     "match": "find the common people",
@@ -100,7 +105,25 @@ FORMS = {
     "regression": Form(
         "Regression",
         "What explains an outcome, with confidence intervals.",
-        (TARGET, Field("family", "This column holds", "choice", choices=FAMILIES), INPUTS, POSITIVE, *STUDY),
+        (
+            TARGET,
+            Field("family", "This column holds", "choice", choices=FAMILIES | FURTHER_FAMILIES),
+            INPUTS,
+            POSITIVE,
+            *STUDY,
+        ),
+    ),
+    "meta": Form(
+        "Meta-analysis",
+        "Each member fits its own regression, and the estimates are pooled.",
+        (
+            TARGET,
+            Field("family", "This column holds", "choice", choices=FAMILIES),
+            INPUTS,
+            SHOW_MEMBERS,
+            POSITIVE,
+            *STUDY,
+        ),
     ),
     "survival": Form("Survival curve", "How long it takes until an event.", (TIME, EVENT, BY, POSITIVE, *STUDY)),
     "cox": Form("Cox regression", "What makes an event come sooner.", (TIME, EVENT, INPUTS, POSITIVE, *STUDY)),

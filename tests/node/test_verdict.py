@@ -91,10 +91,14 @@ BOUNDED_IN_STUDIES = {
     "min_rows": ({"kind": "describe", "min_rows": 4}, 3),
     "open_sums": ({"kind": "describe", "open_sums": True}, 2),
     "colluders": ({"kind": "describe", "open_sums": True, "colluders": 2}, 3),
+    "meta.show_members": ({"kind": "meta", "formula": "y ~ x", "show_members": True}, 9),
+    "meta.formula": ({"kind": "meta", "formula": "y ~ x"}, 4),
+    "mixed.member_clusters": ({"kind": "mixed", "formula": "y ~ x", "member_clusters": True}, 9),
     "regression.member_intercepts": ({"kind": "regression", "formula": "y ~ x", "member_intercepts": True}, 3),
 }
 """For a setting of all studies: terms just outside its range, and the number of members."""
 SHOWING_PEOPLE = {
+    "mixed.formula": {"kind": "mixed", "formula": "y ~ x + (1 | ward)"},
     "survival.every_event": {"kind": "survival", "time": "days", "event": "died", "every_event": True},
     "evaluate.model": {"kind": "evaluate", "model": "model.json", "target": "default"},
 }
@@ -109,6 +113,8 @@ HARMLESS_IN_STUDIES = {
     "regression": "formula positive merge_rare contrasts family robust weights cluster",
     "survival": "time event positive times start competing weights",
     "cox": "formula positive merge_rare contrasts ties robust weights cluster zph",
+    "meta": "family positive pool method",
+    "mixed": "positive merge_rare contrasts method",
     "iv": "target positive columns bins cuts not_monotone",
     "scorecard": "target positive columns bins cuts not_monotone min_iv points odds pdo",
     "evaluate": "score target positive higher_is_safer all_rows columns",

@@ -70,6 +70,25 @@ def test_four_peers_get_the_rehearsals_regression(living, files):  # noqa: F811
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("study", "warning"),
+    [
+        (studies.MetaAnalysis("time + cens ~ horTh + age", family="cox"), "your own estimates"),
+        (studies.MetaAnalysis("cens ~ horTh + age", family="logistic", show_members=True), "with your name"),
+        (studies.Mixed("log(time) ~ age + horTh", member_clusters=True), "your own means"),
+    ],
+)
+def test_four_peers_are_told_that_their_own_figures_show(living, files, study, warning):  # noqa: F811
+    job = living.finish(started(living, study, files))
+    assert warning in job.judgment().weaker[0].consequence
+    rehearsed = studies.rehearse(study, files)["coefficients"]["estimate"]
+    for name in BANKS:
+        answer = living.job(name, job).result()
+        assert answer["coefficients"]["estimate"] == pytest.approx(rehearsed)
+        assert all(set(table["member"]) == {name} for table in answer.tables if table.is_own)
+
+
+@pytest.mark.long
 def test_four_peers_keep_their_own_intercepts_and_cluster_ids(living, files):  # noqa: F811
     terms = {"family": "logistic", "member_intercepts": True, "cluster": "tsize", "weights": "pnodes"}
     study = studies.Regression("cens ~ ns(age, df = 3) + tgrade", **terms)

@@ -236,6 +236,7 @@ def test_a_form_shows_what_it_would_propose_and_proposes_once(page):
         ("correlation", {}),
         ("survival", {"time": "age", "event": "default"}),
         ("cox", {"time": "age", "event": "default", "inputs": ["debt"]}),
+        ("meta", {"target": "default", "family": "logistic", "inputs": ["debt"]}),
         ("iv", {"target": "default"}),
         ("scorecard", {"target": "default"}),
         ("evaluate", {"target": "default", "score": "debt"}),
