@@ -17,7 +17,7 @@ from p2pfl.studies.disclosure import filled_cells_of, small_cells_of
 from p2pfl.studies.fitted import ENDLESS, Additive, Part, Term
 from p2pfl.studies.fitting.splines import Basis, basis_of
 from p2pfl.studies.formula import Factor, Formula, term_name
-from p2pfl.studies.rows import Rows, count, verify_rows
+from p2pfl.studies.rows import Rows, count, first_few, verify_rows
 from p2pfl.studies.tokens import column_text
 
 RARE_BELOW = 2
@@ -257,7 +257,7 @@ def _verify_interactions(
     is_small = yield from small_cells(member, counts)
     if rare := list(itertools.compress(cells, is_small)):
         terms = ", ".join(dict.fromkeys(term_of_cell[name] for name in rare))
-        raise NoAnswer(f"too few rows have {', '.join(rare)}; write + in the place of the interaction {terms}")
+        raise NoAnswer(f"too few rows have {first_few(rare, 5)}; write + in the place of the interaction {terms}")
 
 
 def _choices(

@@ -47,7 +47,7 @@ class FormulaStudy(Study):
     positive: Positive = ""
     merge_rare: Annotated[bool, Field(description="Join values with too few rows with the reference.")] = False
     contrasts: Annotated[
-        Contrasts | None, Field(description="Sums of coefficients to estimate: 'job[nurse] - job[clerk]', '10 * age'.")
+        Contrasts | None, Field(description="Sums of coefficients to estimate, such as '10 * age - debt'.")
     ] = None
 
     def parsed(self) -> Formula:
