@@ -28,6 +28,7 @@ from p2pfl.tables.faults import UnclearReading, rows_text
 from p2pfl.tables.formats import MAX_BYTES, opened, read_typed, verify_width
 from p2pfl.tables.header import name_of
 from p2pfl.tables.labels import Labels, category_labels, is_category, number_labels
+from p2pfl.tables.limits import doubt_about_limits, limit_factors, without_signs
 from p2pfl.tables.matching import same_texts
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.no_rows import empty_rows_and_headers, scalar_text, units_and_totals
@@ -162,6 +163,12 @@ class Columns:
         codes = own.missing if terms is None else terms.missing_codes or ()
         answers = {"notation": notation, "missing": codes, "dates": own.dates or self.options.dates}
         column = self._numbers(name, span, own.model_copy(update=answers))
+        if own.limits:
+            column = replace(column, values=column.values * limit_factors(self.cells(name), own.limits))
+        elif span is not None and column.doubt is None:  # A draft may still find that the column is a category.
+            column = replace(
+                column, doubt=doubt_about_limits(name, self.cells(name), np.isnan(column.values) & ~column.empty)
+            )
         if codes and (coded := is_coded(column.values, codes)).any():
             note = Note("missing", f"a code is read as missing in {self.where(coded)}")
             values = np.where(coded, np.nan, column.values)
@@ -192,7 +199,7 @@ class Columns:
         import pyarrow as pa  # noqa: PLC0415
         import pyarrow.compute as pc  # noqa: PLC0415
 
-        cells = self._cells_for_numbers(name, span, options)
+        cells = without_signs(self._cells_for_numbers(name, span, options), options.limits)
         if is_numeric(cells):
             values = floats(cells)
             return NumberColumn(values, np.isnan(values))

@@ -34,6 +34,7 @@ class ColumnOptions(Settings):
         notation: what its numbers mean, in place of the charter's.
         decimal: as for the whole file, but it holds whatever other cells of the column have.
         dates: as for the whole file.
+        limits: what a cell such as <0.2 counts as: half the limit, or the limit. One such as >90 counts as the limit.
         missing: cells that stand for a missing value, beside the usual marks and the charter's `missing_codes`.
         values: texts that a draft lists as values as they are written, also if they are rare or look like a mark.
     """
@@ -42,6 +43,7 @@ class ColumnOptions(Settings):
     notation: Notation | None = None
     decimal: Decimal | None = None
     dates: DateOrder | None = None
+    limits: Literal["half", "limit"] | None = None
     missing: Codes = ()
     values: Codes = ()
 

@@ -22,6 +22,7 @@ from p2pfl.tables.columns import Columns, NoText, NumberColumn, TextColumn, read
 from p2pfl.tables.faults import UnclearReading, listed
 from p2pfl.tables.header import looks_like_data
 from p2pfl.tables.identifiers import are_persons, is_key, names_codes
+from p2pfl.tables.limits import advice_on_limits, are_limits
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.notes import Note, NoteKind
@@ -176,7 +177,7 @@ def _declared_kind(own: ColumnOptions) -> str | None:
     """Return the kind that the member has named, or that follows from its other answers."""
     if own.kind is not None:
         return own.kind
-    if own.notation is not None:
+    if own.notation is not None or own.limits is not None:
         return "number"
     return "category" if own.values else None
 
@@ -219,10 +220,15 @@ def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -
     if foreign.any():
         text = columns.text(name)
         has_classes = is_target and len(text.values) <= MAX_CLASSES
-        if kind is None and (has_classes or not _is_mostly_numbers(text, number, foreign)):
+        has_limits = are_limits(columns.cells(name))[foreign].all()
+        is_measured = has_limits and _are_measurements(number.values[~number.empty & ~foreign])
+        if kind is None and not is_measured and (has_classes or not _is_mostly_numbers(text, number, foreign)):
             return category()
-        problem = f"not a number in {columns.where(foreign)}; correct it, or leave the cell empty"
-        notes.insert(0, Note("unreadable", problem))
+        problem = f"not a number in {columns.where(foreign)}"
+        if has_limits:
+            notes.insert(0, Note("unreadable", f"{problem}; {advice_on_limits(name)}", setting="limits"))
+        else:
+            notes.insert(0, Note("unreadable", f"{problem}; correct it, or leave the cell empty"))
         number = replace(number, empty=number.empty | foreign)
     present = number.values[~number.empty]
     if kind is None and number.notation != "date":
@@ -240,6 +246,11 @@ def _are_codes(name: str, present: NDArray[np.float64], padded: float) -> bool:
         return False
     are_amounts = padded > 0.5 and not names_codes(name) and len(np.unique(present)) > MAX_CLASSES
     return not are_amounts and bool((present == np.floor(present)).all())
+
+
+def _are_measurements(values: NDArray[np.float64]) -> bool:
+    """Return whether numbers are more than a few whole ones. Beside these, a limit is a class: ">3" children."""
+    return bool((values % 1).any()) or len(np.unique(values)) > MANY_VALUES
 
 
 def _is_mostly_numbers(text: TextColumn, number: NumberColumn, foreign: NDArray[np.bool_]) -> bool:

@@ -14,6 +14,7 @@ from p2pfl.tables.columns import Columns
 from p2pfl.tables.dates import as_years, is_of_years, may_hold_years, read_dates
 from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts
 from p2pfl.tables.labels import number_labels
+from p2pfl.tables.limits import limit_factors, without_signs
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note, NoteKind
 from p2pfl.tables.number_column import (
@@ -89,7 +90,9 @@ def translate_numbers(
         places = np.arange(len(column))
     else:
         texts, places = cell_texts(column)
-        cells = _read_texts(name, replaced(texts, labels), terms, answers)
+        rule = columns.options.of(name).limits
+        cells = _read_texts(name, without_signs(replaced(texts, labels), rule), terms, answers)
+        cells.values *= limit_factors(texts, rule)
 
     coded = is_coded(cells.values, terms.missing_codes or ())
     cells.leave_out(_Misfit(coded, "missing", "a code", ""))
