@@ -155,7 +155,9 @@ def test_cox_models_are_those_of_coxph(table, formula, terms):
     close(
         (answer.to_pandas("covariance").iloc[:, 1:].values - covariance.values) / np.outer(errors, errors), 0, atol=1e-6
     )
-    close(answer["fit"].rows[0][2:5], figures.iloc[0], rtol=1e-6)
+    close(
+        [*answer["fit"]["log likelihood"], *answer["fit"]["AIC"], answer["fit"].rows[0][3]], figures.iloc[0], rtol=1e-6
+    )
     if terms.get("zph") == "km":
         close(np.sqrt(answer["zph"]["chi-squared"]), np.sqrt(zph.chisq), atol=0.1)
     elif "zph" in terms:

@@ -121,6 +121,7 @@ class Cox(WeightedStudy):
 
         figures = yield from _likelihood_figures(fit, labels, weights)
         figures |= _null_test(fit, coefficients, mean_weight, is_robust=is_robust)
+        figures["AIC"] = 2 * (len(fit.maximum.parameters) - figures["log likelihood"])
         if self.cluster:
             figures["clusters"] = clusters
         tables = [answer.tables[0], table_of_figures("fit", "Fit", figures), *answer.tables[1:]]
@@ -195,8 +196,7 @@ def _likelihood_figures(fit: CoxFit, labels: Array, weights: Weights | None) -> 
     if weights:  # The fit has divided the weights by their mean.
         weight_of_events = yield from total_of("weight of events", labels @ weights.values)
         value = weights.mean * (value - float(weight_of_events) * math.log(weights.mean))
-    aic = 2 * (len(fit.maximum.parameters) - value)
-    return {"rows": fit.columns.rows, "events": fit.events, "log likelihood": value, "AIC": aic}
+    return {"rows": fit.columns.rows, "events": fit.events, "log likelihood": value}
 
 
 def _null_test(fit: CoxFit, coefficients: Coefficients, mean_weight: float, *, is_robust: bool) -> dict[str, Any]:

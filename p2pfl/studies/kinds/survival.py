@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Annotated
 
 import numpy as np
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
@@ -29,8 +29,18 @@ MAX_POINTS_SHOWN = 30
 """A longer table of curves is only in its file."""
 ESTIMATE_HEAD = ("error", "2.5 %", "97.5 %")
 
+
+def _items(given: object) -> object:
+    """Return a text from a form, such as "180, 365", as a list."""
+    return (
+        [item.strip() for item in given.replace("\N{FULLWIDTH COMMA}", ",").split(",")]
+        if isinstance(given, str)
+        else given
+    )
+
+
 Time = Annotated[float, Field(ge=0, allow_inf_nan=False, strict=False)]
-Times = Annotated[tuple[Time, ...], Field(min_length=1, max_length=MAX_TIMES, strict=False)]
+Times = Annotated[tuple[Time, ...], Field(min_length=1, max_length=MAX_TIMES, strict=False), BeforeValidator(_items)]
 
 
 class Survival(Study):
@@ -131,10 +141,10 @@ class Survival(Study):
 
     def _follow_up(self, member: StudyMember, rows: Rows) -> Sums[FollowUp]:
         follow_up = FollowUp(starts_of(rows, self.start), rows[self.time].numbers(), self._statuses(rows[self.event]))
-        if not self.weights:
-            return follow_up
-        weights = yield from pooled_weights(member, rows[self.weights])
-        return follow_up._replace(weights=rows[self.weights].numbers(), mean_weight=weights.mean)
+        if self.weights:
+            weights = yield from pooled_weights(member, rows[self.weights])
+            follow_up = follow_up._replace(weights=rows[self.weights].numbers(), mean_weight=weights.mean)
+        return follow_up
 
     def _follow_ups(self, member: StudyMember, rows: Rows) -> Sums[tuple[dict[str, FollowUp], list[str]]]:
         """Return this member's rows of each group, and a note if groups are left out."""
@@ -231,14 +241,12 @@ class Survival(Study):
 
     def _tables_at_times(self, column: Column, levels: list[str], estimates: Mapping[str, Estimate]) -> list[Table]:
         """Return the survival at the given times, and with competing events the incidence."""
+        hidden: list[list[Cell]] = [[HIDDEN] * 5] * 3
         survival = []
         incidence = []
         for level in levels:
             for at, time in enumerate(self._given_times()):
-                if level in estimates:
-                    of_survival, *of_causes = estimates[level].cells_at(at, time)
-                else:
-                    of_survival, *of_causes = [[HIDDEN] * 5] * 3
+                of_survival, *of_causes = estimates[level].cells_at(at, time) if level in estimates else hidden
                 survival.append([level, time, *of_survival])
                 for cause, cells in zip(self._causes(column), of_causes, strict=False):
                     incidence.append([level, cause, time, *cells])

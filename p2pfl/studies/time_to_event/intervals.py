@@ -32,10 +32,12 @@ def interval_ends(
         np.split(_cells(group, ends), ends.searchsorted(times) + 1)
         for group, ends, times in zip(groups, all_ends, fixed, strict=True)
     ]
-    merged = iter((yield from merged_groups(member, [period for of_group in periods for period in of_group])))
+    # They join from the end backward, so that as few events as possible are left behind the last point.
+    backward = yield from merged_groups(member, [period[::-1] for of_group in periods for period in of_group])
+    merged = (each[::-1] for each in backward)
     kept = []
     for ends, of_group in zip(all_ends, periods, strict=True):
-        is_last = np.concatenate([np.r_[np.diff(next(merged)) > 0, True] for _ in of_group])
+        is_last = np.concatenate([np.r_[np.diff(next(merged)) != 0, True] for _ in of_group])
         kept.append(ends[is_last[:-1]])  # The very last cell has no end.
     return kept
 

@@ -50,16 +50,16 @@ def interval_table(member: StudyMember, group: FollowUp, ends: Array) -> Sums[Li
 
 
 def has_rough_end(group: FollowUp, table: LifeTable) -> Sums[bool]:
-    """Return whether most rows are censored within the last of several intervals.
+    """Return whether more rows are censored within the last of several intervals than are left at its end.
 
     The exact curve then depends on just when its few last events came, which an interval does not show.
     """
     if len(table.times) < 2:
         return False
     begin, end = table.times[-2:]
-    is_there = group.time > begin
-    is_lost = is_there & (group.time < end) & (group.status == CENSORED)
-    return bool((yield from total_of("lost", 2 * is_lost.sum() - is_there.sum(), np.int64)) > 0)
+    lost = ((group.time > begin) & (group.time < end) & (group.status == CENSORED)).sum()
+    left = (group.time >= end).sum()
+    return bool((yield from total_of("lost", lost - left, np.int64)) > 0)
 
 
 def _pooled_table(group: FollowUp, times: Array, own_at_risk: Array, *, is_complete: bool) -> Sums[LifeTable]:
