@@ -45,6 +45,8 @@ BY = Field("by", "Separately for each value of", "column")
 TIME = Field("time", "Time until the event", "column", is_required=True)
 EVENT = Field("event", "Whether the event happened", "column", is_required=True)
 POSITIVE = Field("positive", "The value that counts as the event", "text", "If it is not 1 or yes.", is_rare=True)
+WEIGHTS = Field("weights", "Column with the weights", "column", is_rare=True)
+NOT_MONOTONE = Field("not_monotone", "Numbers with which the risk may rise and fall", "columns", is_rare=True)
 FEWEST = Field("min_members", "Fewest members", "whole", "Leave it empty if all must take part.", is_rare=True)
 MIN_ROWS = "Fewest rows behind a number"
 STUDY = (
@@ -90,7 +92,9 @@ CONSENTS = {
 }
 
 FORMS = {
-    "describe": Form("Description", "Counts, means and quartiles over all members' rows.", (COLUMNS, BY, *STUDY)),
+    "describe": Form(
+        "Description", "Counts, means and quartiles over all members' rows.", (COLUMNS, BY, WEIGHTS, *STUDY)
+    ),
     "crosstab": Form(
         "Cross table",
         "How often the values of two columns occur together.",
@@ -111,7 +115,7 @@ FORMS = {
             INPUTS,
             Field("member_intercepts", "Give each member its own intercept", "flag", "Recommended if members differ."),
             POSITIVE,
-            Field("weights", "Column with the weights", "column", is_rare=True),
+            WEIGHTS,
             Field("robust", "Robust errors", "flag", is_rare=True),
             Field("cluster", "Column that says which rows belong together", "column", is_rare=True),
             *STUDY,
@@ -131,14 +135,24 @@ FORMS = {
     ),
     "survival": Form("Survival curve", "How long it takes until an event.", (TIME, EVENT, BY, POSITIVE, *STUDY)),
     "cox": Form("Cox regression", "What makes an event come sooner.", (TIME, EVENT, INPUTS, POSITIVE, *STUDY)),
-    "iv": Form("Information value", "How much each column says about an outcome.", (TARGET, COLUMNS, POSITIVE, *STUDY)),
+    "iv": Form(
+        "Information value",
+        "How much each column says about an outcome.",
+        (TARGET, COLUMNS, POSITIVE, NOT_MONOTONE, *STUDY),
+    ),
     "scorecard": Form(
-        "Scorecard", "Points for each column, as in credit scoring.", (TARGET, COLUMNS, POSITIVE, *STUDY)
+        "Scorecard", "Points for each column, as in credit scoring.", (TARGET, COLUMNS, POSITIVE, NOT_MONOTONE, *STUDY)
     ),
     "evaluate": Form(
         "Evaluation",
         "How well a score in your tables predicts an outcome.",
-        (Field("score", "Column with the score", "column", is_required=True), TARGET, POSITIVE, *STUDY),
+        (
+            Field("score", "Column with the score", "column", is_required=True),
+            Field("higher_is_safer", "A higher score is safer", "flag"),
+            TARGET,
+            POSITIVE,
+            *STUDY,
+        ),
     ),
     "trees": Form(
         "Boosted trees",
