@@ -171,7 +171,8 @@ def _run(
     ] = None,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Only propose it; p2pfl jobs shows the answer.")] = False,
 ) -> None:
-    from p2pfl.node.jobs.study import ANSWER_FOLDER, save_answer
+    from p2pfl.node.jobs.study import save_answer
+    from p2pfl.node.jobs.study_columns import ANSWER_FOLDER
     from p2pfl.studies.verdict import judge_study
     from p2pfl.tables.read_options import with_derived
 

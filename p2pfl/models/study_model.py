@@ -13,7 +13,7 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.models.table_model import Array, Inputs, LabelledRows, NoOwnRows
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.studies.files import rows_of
-from p2pfl.studies.filters import matches, parse_filter
+from p2pfl.studies.filters import columns_in, matches, parse_filter
 from p2pfl.studies.fitted import Additive, ClassModel, Fitted, load_fitted
 from p2pfl.studies.rows import held_out
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, options_of
@@ -50,7 +50,7 @@ class StudyModel:
     @classmethod
     def of_job(cls, job: "OwnJob[Any]") -> "StudyModel":
         """Read the model of a study that is done."""
-        from p2pfl.node.jobs.study import ANSWER_FOLDER  # noqa: PLC0415 - a model from a file needs no jobs
+        from p2pfl.node.jobs.study_columns import ANSWER_FOLDER  # noqa: PLC0415 - a model from a file needs no jobs
 
         return cls(load_fitted(job.folder / ANSWER_FOLDER), job.member, options_of(job.dataset.data), job)
 
@@ -125,12 +125,19 @@ class StudyModel:
             raise NoOwnRows("a study's folder has no rows; name a table with the target, or use --job")
         from p2pfl.node.jobs.study import table_path  # noqa: PLC0415 - a model from a file needs no jobs
 
-        keys = self.job.charter.study.all_needs().keys
-        columns = {name: terms for name, terms in self.job.charter.columns.items() if name not in keys}
+        study = self.job.charter.study
+        if set(study.made_columns()) & {
+            *columns_in(parse_filter(study.where)),
+            *self.fitted.about.columns,
+            self.target,
+        }:
+            raise NoOwnRows("the study used propensity scores, which the data set lacks; name a table with the target")
+        unread = (*study.all_needs().keys, *study.made_columns())
+        columns = {name: terms for name, terms in self.job.charter.columns.items() if name not in unread}
         table = read_table(table_path(self.job.dataset), columns, self.options, every_row=True)
         share = self.fitted.about.held_out
         source = "held-out rows" if share else "rows that it was trained on"
-        return self._usable_rows(table, source, self.job.charter.study.where, share)
+        return self._usable_rows(table, source, study.where, share)
 
     def _usable_rows(self, table: Table, source: str, where: str = "", held_out_share: float = 0.0) -> LabelledRows:
         """Return the rows that pass the filter `where` and have no problem; with a share, only the held-out ones."""
@@ -139,9 +146,7 @@ class StudyModel:
         targets = self.fitted.truth(rows[self.target])
         _add_problem(problems, ~np.isfinite(targets), "the target is missing or unknown")
 
-        is_used = np.ones(len(table), bool)
-        for condition in parse_filter(where):
-            is_used &= matches(condition, rows)
+        is_used = matches(parse_filter(where), rows)
         left_out = Counter(reason for row, reason in problems.items() if is_used[row])
         is_used[list(problems)] = False
         used = np.flatnonzero(is_used)

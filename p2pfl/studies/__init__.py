@@ -8,6 +8,7 @@ answer = p2pfl.Consortium("bank-a").propose(study).wait().result()       # among
 from p2pfl.core.study import NoAnswer
 from p2pfl.studies.answer import HIDDEN, Answer
 from p2pfl.studies.fitted import load_fitted
+from p2pfl.studies.kinds.balance import Balance
 from p2pfl.studies.kinds.compare import Compare
 from p2pfl.studies.kinds.correlation import Correlation
 from p2pfl.studies.kinds.cox import Cox
@@ -24,6 +25,7 @@ from p2pfl.studies.kinds.trees import Trees
 from p2pfl.studies.rehearsal import rehearse
 
 __all__ = [
-    "HIDDEN", "Answer", "Compare", "Correlation", "Cox", "Crosstab", "Describe", "Evaluate", "InformationValue",
-    "MetaAnalysis", "Mixed", "NoAnswer", "Regression", "Scorecard", "Survival", "Trees", "load_fitted", "rehearse",
+    "HIDDEN", "Answer", "Balance", "Compare", "Correlation", "Cox", "Crosstab", "Describe", "Evaluate",
+    "InformationValue", "MetaAnalysis", "Mixed", "NoAnswer", "Regression", "Scorecard", "Survival", "Trees",
+    "load_fitted", "rehearse",
 ]  # fmt: skip

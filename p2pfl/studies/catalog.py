@@ -8,6 +8,7 @@ from pydantic import Field, field_serializer, field_validator, model_validator
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.studies.kinds.balance import Balance
 from p2pfl.studies.kinds.compare import Compare
 from p2pfl.studies.kinds.correlation import Correlation
 from p2pfl.studies.kinds.cox import Cox
@@ -23,9 +24,10 @@ from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.kinds.trees import Trees
 from p2pfl.studies.rows import NUMBER, OTHER, category
 from p2pfl.studies.study import MAX_LEVELS, Name, Names, Study
+from p2pfl.tables.expressions import MAX_DERIVED, declarations_for
 
 _ALL = (
-    Describe, Crosstab, Compare, Correlation, Regression, Mixed, MetaAnalysis, Survival, Cox, InformationValue,
+    Describe, Crosstab, Compare, Balance, Correlation, Regression, Mixed, MetaAnalysis, Survival, Cox, InformationValue,
     Scorecard, Evaluate, Trees,
 )  # fmt: skip
 STUDIES: dict[str, type[Study]] = {each.kind: each for each in _ALL}
@@ -44,7 +46,8 @@ def study_of(values: Any) -> Study:
 
 def fits_release_0_2(study: Study, columns: Mapping[str, ColumnTerms]) -> bool:
     """Return whether members with release 0.2 may take part. With a filter, they lack the sums that count members."""
-    return not study.where and study.has_sums_of_0_2(columns)
+    has_new_terms = study.complete or study.propensity
+    return not study.where and not has_new_terms and study.has_sums_of_0_2(columns)
 
 
 class StudyCharter(BaseCharter):
@@ -54,6 +57,8 @@ class StudyCharter(BaseCharter):
         columns: what each column holds at every member.
         exposed: the members that agree that their own sums follow from this study and earlier ones. None
             before the start, when nobody knows yet.
+        derived: the expressions of the proposer's derived columns. Others only compare them with their own.
+        propensity_columns: those that the study's propensity model reads, beside `columns`.
         needs_p2pfl_0_3: set if release 0.2 would compute other sums. That release refuses a key that it does not know,
             and prints its name.
     """
@@ -61,6 +66,8 @@ class StudyCharter(BaseCharter):
     study: Study
     columns: Annotated[dict[Name, ColumnTerms], Field(min_length=1)]
     exposed: Names | None = None
+    derived: Annotated[dict[Name, str], Field(max_length=MAX_DERIVED)] | None = None
+    propensity_columns: Names | None = None
     needs_p2pfl_0_3: Literal[True] | None = None
 
     def is_outdated(self) -> bool:
@@ -82,6 +89,11 @@ class StudyCharter(BaseCharter):
         # The summary names the study's columns, so the job must read no others.
         if set(needs.names()) != set(self.columns):
             raise ValueError("columns must be those that the study names")
+        if (self.propensity_columns is None) != (self.study.propensity is None):
+            raise ValueError("propensity_columns must be those of the study's propensity model")
+        if any(self.columns[name] != NUMBER for name in self.study.made_columns()):
+            raise ValueError("columns: those of a propensity model must be plain numbers")
+        declarations_for(self.derived or (), self.derived or {})
         for name, terms in self.columns.items():
             # Stops a hidden filter: missing codes would leave rows out, and a refusal by a range would show an extreme.
             values = self.study.levels.get(name, terms.values)

@@ -14,7 +14,9 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms
+from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.levels import Schema, listing, united
+from p2pfl.studies.propensity import propensity_columns, used_columns
 from p2pfl.studies.rows import NUMBER, OTHER, Column, Rows, numeral
 from p2pfl.studies.study import MAX_LEVELS, Study
 from p2pfl.tables.columns import Columns, read_columns
@@ -27,8 +29,12 @@ from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN, ColumnSummary, descri
 from p2pfl.tables.table import Table, read_column, read_table
 
 
-def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[Study, Schema, list[str]]:
+def draft(
+    study: Study, paths: Sequence[Path], options: ReadOptions, propensity: Fitted | None = None
+) -> tuple[Study, Schema, list[str]]:
     """Return the study with all its columns named, what these hold in the files, and notes for their owner.
+
+    A study that names no columns gets those of its `propensity` model, if it has one.
 
     Raises:
         InvalidConfig: a file cannot be read, or lacks a column.
@@ -36,6 +42,8 @@ def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[St
     notes: list[str] = []
 
     def usable() -> Schema:
+        if propensity:
+            return propensity.about.columns
         terms, review = draft_terms(paths, None, options)
         notes.extend(note for note in review if note.kind == "column_left_out")
         return terms
@@ -44,9 +52,10 @@ def draft(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[St
     needs = study.all_needs()
     if unused := sorted(set(study.levels) - set(needs.names())):
         raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
-    files = [_opened(path, needs.names(), options) for path in paths]
-    names = [name for name in needs.names() if name not in needs.keys]
-    described = [describe_table(path, None, options, names) for path in paths]
+    in_tables = [name for name in needs.names() if name not in study.made_columns()]
+    files = [_opened(path, in_tables, options) for path in paths]
+    names = [name for name in in_tables if name not in needs.keys]
+    described = [describe_table(path, None, options, names) for path in paths if names]
     # Of the notes, only those matter here that say how to have a column read otherwise.
     advice = (note for each in described for note in each.notes if note.setting and note.column)
     notes += dict.fromkeys(note for note in advice if note.kind != "maybe_no_key")  # a study may name a key
@@ -161,6 +170,25 @@ def read_rows(
     table = read_table(path, {name: terms for name, terms in schema.items() if name not in keys}, options, texts=keys)
     key_columns = {name: _key_column(name, table.texts[name], options) for name in keys}
     return {**rows_of(table), **key_columns}, table.notes
+
+
+def read_study_rows(
+    study: Study, path: Path, schema: Schema, options: ReadOptions, propensity: Fitted | None
+) -> tuple[Rows, tuple[Note, ...]]:
+    """Return what `read_rows` does, with the columns that the study takes from its `propensity` model."""
+    made = study.made_columns()
+    in_table = {name: terms for name, terms in schema.items() if name not in made}
+    if propensity is None:
+        return read_rows(path, in_table, options, study.all_needs().keys)
+    # The model reads its columns as it did in its fit. The study may list other values, or take codes as numbers.
+    about = propensity.about
+    inputs, notes = read_rows(path, {**about.columns, about.target.column: about.target_terms}, options)
+    rows = used_columns(propensity_columns(propensity, inputs), made)
+    if in_table:
+        own_rows, own_notes = read_rows(path, in_table, options, study.all_needs().keys)
+        rows = {**own_rows, **rows}
+        notes = tuple(dict.fromkeys([*own_notes, *notes]))
+    return rows, notes
 
 
 def _key_column(name: str, texts: Sequence[str], options: ReadOptions) -> Column:

@@ -1,19 +1,22 @@
 """The filter of `--where` as data. It comes from another member, so a small parser reads it, and nothing is evaluated.
 
-year >= 2020 and region != 'north'
+year >= 2020 and (region in ('north', 'east') or age > 65)
 """
 
 import math
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array
-from p2pfl.studies.rows import Rows, numeral
+from p2pfl.studies.rows import Rows, count, numeral
 from p2pfl.studies.tokens import NAME_PATTERN, NUMBER_PATTERN, Tokens
+
+MAX_DEPTH = 10
+"""The most brackets within each other."""
 
 _OPERATORS: dict[str, Callable[[Any, Any], Array]] = {
     "==": operator.eq,
@@ -28,44 +31,132 @@ _CONSTANT_PATTERN = f"{NUMBER_PATTERN}|{NAME_PATTERN}|'.*'|\".*\""
 
 
 class Comparison(NamedTuple):
-    """A part of a filter. The constant is without its quotes."""
+    """The smallest part of a filter. The constant is without its quotes."""
 
     column: str
     sign: str
     constant: str
 
 
-def parse_filter(text: str) -> tuple[Comparison, ...]:
-    """Return the comparisons of a column and a constant that a text joins by `and`; none for an empty text.
+class AllOf(NamedTuple):
+    """Conditions that are joined by `and`. Every row meets an empty one."""
+
+    parts: tuple["Condition", ...]
+
+
+class AnyOf(NamedTuple):
+    """Alternatives: conditions that are joined by `or`, or the values after `in`."""
+
+    parts: tuple["Condition", ...]
+
+
+Condition = Comparison | AllOf | AnyOf
+
+
+def parse_filter(text: str) -> Condition:
+    """Return the condition that a text states.
 
     Raises:
         InvalidConfig: the text is no filter.
     """
     if not text:
-        return ()
+        return AllOf(())
     tokens = Tokens(text, "the filter")
-    comparisons = [_read_comparison(tokens)]
-    while tokens.take("and"):
-        comparisons.append(_read_comparison(tokens))
-    tokens.expect_end("'and'")
-    return tuple(comparisons)
+    condition = _read_alternatives(tokens, 0)
+    tokens.expect_end("'and' or 'or'")
+    return condition
 
 
-def _read_comparison(tokens: Tokens) -> Comparison:
+def _read_alternatives(tokens: Tokens, depth: int) -> Condition:
+    parts = [_read_conjunction(tokens, depth)]
+    while tokens.take("or") or tokens.take("|"):
+        parts.append(_read_conjunction(tokens, depth))
+    return AnyOf(tuple(parts)) if len(parts) > 1 else parts[0]
+
+
+def _read_conjunction(tokens: Tokens, depth: int) -> Condition:
+    parts = [_read_condition(tokens, depth)]
+    while tokens.take("and") or tokens.take("&"):
+        parts.append(_read_condition(tokens, depth))
+    return AllOf(tuple(parts))
+
+
+def _read_condition(tokens: Tokens, depth: int) -> Condition:
+    if tokens.take("("):
+        if depth == MAX_DEPTH:
+            raise InvalidConfig(f"the filter has more than {MAX_DEPTH} brackets within each other; remove some")
+        condition = _read_alternatives(tokens, depth + 1)
+        tokens.expect(r"\)", "')'")
+        return condition
     column = tokens.column()
-    sign = tokens.expect("|".join(_OPERATORS), "one of == != < <= > >=")
+    if tokens.take("in") or tokens.take("%", "in", "%"):
+        return AnyOf(tuple(Comparison(column, "==", constant) for constant in _read_list(tokens)))
+    if tokens.take("not", "in"):
+        return AllOf(tuple(Comparison(column, "!=", constant) for constant in _read_list(tokens)))
+    sign = tokens.expect("|".join(_OPERATORS), "one of == != < <= > >=, 'in' or 'not in'")
+    return Comparison(column, sign, _read_constant(tokens))
+
+
+def _read_list(tokens: Tokens) -> list[str]:
+    tokens.take("c")
+    tokens.expect(r"\(", "a list such as ('a', 'b')")
+    constants = [_read_constant(tokens)]
+    while tokens.take(","):
+        constants.append(_read_constant(tokens))
+    tokens.expect(r"\)", "',' or ')'")
+    return constants
+
+
+def _read_constant(tokens: Tokens) -> str:
     constant = tokens.expect(_CONSTANT_PATTERN, "a number, or a value in quotes")
-    if constant[0] in "'\"`":
-        constant = constant[1:-1]
-    return Comparison(column, sign, constant)
+    return constant[1:-1] if constant[0] in "'\"`" else constant
 
 
-def matches(comparison: Comparison, rows: Rows) -> Array:
-    """Return which rows meet a comparison, bool [rows]. Rows without a value never do.
+def columns_in(condition: Condition) -> Iterator[str]:
+    """Yield the column of each comparison."""
+    if isinstance(condition, Comparison):
+        yield condition.column
+        return
+    for part in condition.parts:
+        yield from columns_in(part)
+
+
+def matches(condition: Condition, rows: Rows) -> Array:
+    """Return which rows meet a condition, bool [rows]. A row without a value meets no comparison of that column.
 
     Raises:
-        InvalidConfig: the constant does not fit the column.
+        InvalidConfig: a constant does not fit its column.
     """
+    if isinstance(condition, Comparison):
+        return _compared(condition, rows)
+    join = np.logical_and if isinstance(condition, AllOf) else np.logical_or
+    is_met = np.full(count(rows), isinstance(condition, AllOf))
+    for part in condition.parts:
+        is_met = join(is_met, matches(part, rows))
+    return is_met
+
+
+def rows_by_alternative(condition: Condition, rows: Rows, is_open: Array | bool = True) -> list[int]:
+    """Return for each alternative in a filter how many rows it adds to the alternatives before it.
+
+    Args:
+        condition: the filter, or a part of it.
+        rows: rows that meet the filter.
+        is_open: which of them meet this part, and no earlier alternative to it.
+    """
+    if isinstance(condition, Comparison):
+        return []
+    if isinstance(condition, AllOf):
+        return [added for part in condition.parts for added in rows_by_alternative(part, rows, is_open)]
+    counts = []
+    for part in condition.parts:
+        is_added = is_open & matches(part, rows)
+        counts += [int(is_added.sum()), *rows_by_alternative(part, rows, is_added)]
+        is_open = is_open & ~is_added
+    return counts
+
+
+def _compared(comparison: Comparison, rows: Rows) -> Array:
     name, sign, constant = comparison
     column = rows[name]
     compare = _OPERATORS[sign]

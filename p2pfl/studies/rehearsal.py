@@ -12,6 +12,8 @@ from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
 from p2pfl.studies.answer import Answer
+from p2pfl.studies.fitted import Fitted
+from p2pfl.studies.propensity import load_propensity_model
 from p2pfl.studies.rows import OTHER, Rows, first_few
 from p2pfl.studies.study import Study
 
@@ -93,7 +95,7 @@ def rehearse(
     Raises:
         InvalidConfig: a table does not fit, or the study has no answer.
     """
-    from p2pfl.studies.files import draft, read_rows, unlisted  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.studies.files import draft, read_study_rows, unlisted  # noqa: PLC0415 - a standing peer reads no tables
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     if not isinstance(tables, list | tuple) or not tables:
@@ -106,9 +108,11 @@ def rehearse(
             raise InvalidConfig("a file is named twice, so its rows would count twice; remove one")
         names = [path.stem if path.parent == Path(folder) else str(path) for path in paths]
         try:
-            study, schema, notes = draft(study, paths, options)
-            keys = study.all_needs().keys
-            read = {name: read_rows(path, schema, options, keys) for name, path in zip(names, paths, strict=True)}
+            study, schema, notes = draft(study, paths, options, _propensity_model(study))
+            read = {
+                name: read_study_rows(study, path, schema, options, _propensity_model(study, name))
+                for name, path in zip(names, paths, strict=True)
+            }
             rare_notes = {}
             for name, terms in schema.items():
                 if (
@@ -144,6 +148,10 @@ def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
             if len(outcome.values) and (lacking := [level for level, count in listed if not count]):
                 notes.append(f"{table} has no row with {name} = {lacking[0]}; check that all tables code it alike.")
     return notes
+
+
+def _propensity_model(study: Study, member: str | None = None) -> Fitted | None:
+    return load_propensity_model(Path(study.propensity), member) if study.propensity else None
 
 
 def _rare_note(name: str, values: Sequence[str], min_rows: int) -> str:

@@ -13,10 +13,12 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.study import MAX_MEMBERS, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
+from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, any_member_has, counts_shown, is_small_count
-from p2pfl.studies.filters import matches, parse_filter
+from p2pfl.studies.filters import columns_in, matches, parse_filter, rows_by_alternative
 from p2pfl.studies.groups import large_groups, side_by_side, without_rare_levels, without_rare_numbers
+from p2pfl.studies.propensity import PROPENSITY_COLUMNS, with_stabilized_weights
 from p2pfl.studies.rows import Rows, count, take, verify_size
 
 MAX_COLUMNS = 2000
@@ -101,12 +103,22 @@ class Study(Settings):
     reveals: ClassVar[str]
     compares_groups: ClassVar[bool] = False
 
-    where: Annotated[str, Field(description="Only rows that meet this, e.g. \"year >= 2020 and job != 'none'\".")] = ""
+    where: Annotated[str, Field(description="Only rows that meet this: \"age >= 18 and job in ('a', 'b')\".")] = ""
     by: Annotated[MaybeName, Field(description="The column that divides the rows into groups.")] = ""
     levels: Annotated[
         dict[Name, Levels],
         Field(max_length=MAX_COLUMNS, description="All values of a category, the reference first: COLUMN=A,B,C."),
     ] = Field(default_factory=dict)
+    complete: Annotated[
+        Names | None, Field(description="Only rows that also have these columns, so that models get the same rows.")
+    ] = None
+    propensity: Annotated[
+        Annotated[str, Field(min_length=1, max_length=4096)] | None,
+        Field(
+            description="The job of a logistic regression of the treatment; in a rehearsal, its answer's folder. "
+            f"Adds the columns {', '.join(PROPENSITY_COLUMNS)}."
+        ),
+    ] = None
     min_rows: Annotated[
         int, Field(ge=1, le=MAX_MIN_ROWS, description="The fewest rows of other members behind any number.")
     ] = 5
@@ -140,6 +152,12 @@ class Study(Settings):
         if self.by in self.needs().names():
             raise ValueError(f"{self.by!r} divides the rows, and so cannot be studied too; remove it from one of them")
         parse_filter(self.where)
+        needs = self.all_needs()
+        made = set(self.made_columns())
+        if self.propensity and not made:
+            raise ValueError(f"--propensity adds {', '.join(PROPENSITY_COLUMNS)}; use one of them, as in --weights ATE")
+        if misused := made & {*needs.categories, *needs.keys}:
+            raise ValueError(f"{min(misused)!r} is a number; for strata, write cut({min(misused)}, ...) in a formula")
         return self
 
     @abstractmethod
@@ -176,7 +194,13 @@ class Study(Settings):
     def expressions(self) -> tuple[str, ...]:
         """Return what selects rows, word for word. A policy must list all of it."""
         levels = (f"{name}={','.join(values)}" for name, values in self.levels.items())
-        return tuple(each for each in (self.where, self.by, *levels) if each)
+        # A policy cannot know a job's id. The member has approved that job, so the policy only allows such use.
+        propensity = "--propensity" if self.propensity else ""
+        return tuple(each for each in (self.where, self.by, *levels, propensity) if each)
+
+    def made_columns(self) -> tuple[str, ...]:
+        """Return the study's columns that come from its propensity model, and not from a table."""
+        return tuple(name for name in self.all_needs().names() if self.propensity and name in PROPENSITY_COLUMNS)
 
     def completed(self, usable: Usable) -> Self:
         """Return the terms with `columns` filled in, if the study has that key and it is empty."""
@@ -202,13 +226,13 @@ class Study(Settings):
         return {"kind": self.kind, **self.model_dump(mode="json", exclude_unset=True)}
 
     def all_needs(self) -> Needs:
-        """Return `needs` with the columns of `where` and `by`, and the categories of `levels`."""
+        """Return `needs` with the columns of `where`, `by` and `complete`, and the categories of `levels`."""
         own = self.needs()
         by = (self.by,) if self.by else ()
-        filtered = [comparison.column for comparison in parse_filter(self.where)]
+        filtered = list(columns_in(parse_filter(self.where)))
         return own._replace(
             columns=(*own.columns, *filtered),
-            complete=(*own.complete, *by),
+            complete=(*own.complete, *by, *(self.complete or ())),
             categories=(*own.categories, *own.outcomes, *by, *self.levels),
             keys=tuple(name for name in own.keys if name not in (*filtered, *self.levels)),
         )
@@ -220,6 +244,8 @@ class Study(Settings):
             title += f", by {self.by}"
         if self.where:
             title += f", where {self.where}"
+        if self.complete:
+            title += f", of rows with {', '.join(self.complete)}"
         return title
 
     def verify_members(self, members: int) -> None:
@@ -240,8 +266,7 @@ class Study(Settings):
         Raises:
             InvalidConfig: the rows are too few, or do not fit. The message is for their owner only.
         """
-        for comparison in parse_filter(self.where):
-            rows = take(rows, matches(comparison, rows))
+        rows = take(rows, matches(parse_filter(self.where), rows))
         complete = self._complete_rows(rows)
         if self.by and len(complete[self.by].levels) - 1 > MAX_GROUPS:
             raise InvalidConfig(f"column {self.by!r} has more than {MAX_GROUPS} values; divide the rows by another")
@@ -277,6 +302,13 @@ class Study(Settings):
             raise NoAnswer("no row meets the filter and has all values; widen --where")
         if (yield from is_small_count(member, count(rows))):
             raise NoAnswer(f"too few rows meet the filter and have all values; widen --where, or {LOWER_MIN_ROWS}")
+        # An alternative that adds few rows would carry them into a large group, whose sums may be known.
+        added = np.array(rows_by_alternative(parse_filter(self.where), rows), np.int64)
+        if added.size and (yield from small_cells(member, added)).any():
+            raise NoAnswer(
+                "an alternative of the filter adds too few rows to those before it; "
+                f"remove rare ones from --where, write a range in their place, or {LOWER_MIN_ROWS}"
+            )
         if member.members == 1 or (self.open_sums and not self.detail()):
             return
         # Each member counts as one row here. So nobody learns how many have rows, if they are enough.
@@ -301,10 +333,11 @@ class Study(Settings):
         if self.where:
             yield from self._verify_filtered_rows(member, prepared.rows)
         (dropped,) = yield from counts_shown(member, np.array([prepared.dropped]))
+        rows = yield from with_stabilized_weights(member, prepared.rows)
         if self.by and not self.compares_groups:
-            answer = yield from self._answer_by_group(member, prepared.rows)
+            answer = yield from self._answer_by_group(member, rows)
         else:
-            answer = yield from self.compute(member, prepared.rows)
+            answer = yield from self.compute(member, rows)
         notes = list(answer.notes)
         if dropped:
             how_many = "their number is hidden" if dropped == HIDDEN_COUNT else f"{dropped:,}"

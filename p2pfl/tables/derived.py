@@ -7,7 +7,7 @@ import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import reduce
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,9 +17,8 @@ from p2pfl.tables.expressions import COMPARISONS, Call, Constant, Expression, Re
 from p2pfl.tables.matching import folded
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
-
-if TYPE_CHECKING:
-    from p2pfl.tables.columns import Columns
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.units import Doubt
 
 Numbers = NDArray[np.float64]
 
@@ -57,6 +56,33 @@ _COMPARE = dict(
 )
 
 
+class File(Protocol):
+    """What an expression reads of a file's `Columns`."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all its columns."""
+
+    @property
+    def options(self) -> ReadOptions:
+        """The member's answers, with the declarations."""
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+
+    def text(self, name: str) -> Any:
+        """Return a `TextColumn`."""
+
+    def numbers(self, name: str) -> Any:
+        """Return a `NumberColumn`."""
+
+    def where(self, rows: NDArray[np.bool_]) -> str:
+        """Return marked rows for a message."""
+
+    def problem_of(self, doubt: Doubt) -> str:
+        """Return what is doubtful in a column."""
+
+
 class Texts(NamedTuple):
     """Row i holds `values[codes[i]]`, or nothing if its code is -1."""
 
@@ -64,7 +90,7 @@ class Texts(NamedTuple):
     codes: NDArray[np.int64]
 
 
-def derived_cells(file: "Columns", names: Collection[str]) -> tuple[dict[str, Any], list[Note]]:
+def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], list[Note]]:
     """Return the derived columns among `names` as Arrow arrays, and notes on how their sources were read.
 
     Raises:
@@ -83,7 +109,7 @@ def derived_cells(file: "Columns", names: Collection[str]) -> tuple[dict[str, An
 class _Evaluation:
     """Evaluates expressions on all rows of a file."""
 
-    def __init__(self, file: "Columns") -> None:
+    def __init__(self, file: File) -> None:
         self._file = file
         self._numbers_read: dict[str, Numbers] = {}
         self.derived: dict[str, Numbers | Texts] = {}
@@ -122,7 +148,7 @@ class _Evaluation:
     def _source(self, name: str) -> str:
         if name not in self._file.names:
             raise InvalidConfig(f"needs a column {name!r}, which the table lacks; correct it, or put a text in quotes")
-        if name in self._file.twice:
+        if self._file.names.count(name) > 1:
             raise InvalidConfig(f"needs the column {name!r}, which occurs twice; rename one")
         return name
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.errors import InvalidConfig
 
+MAX_DERIVED = 200
 MAX_LENGTH = 4000
 MAX_DEPTH = 50
 """Parser and evaluation are recursive. Each level also holds a column in memory."""

@@ -18,12 +18,11 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, validate
 from p2pfl.core.table_terms import Codes, Notation
 from p2pfl.tables.answers import DateOrder, Decimal, FileAnswers
-from p2pfl.tables.expressions import declarations_for
+from p2pfl.tables.expressions import MAX_DERIVED, declarations_for
 from p2pfl.tables.matching import same_texts
 from p2pfl.tables.notes import Note
 
 KEY, KEPT = "reading", "kept"
-MAX_DERIVED = 200
 
 
 class ColumnOptions(Settings):

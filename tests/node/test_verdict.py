@@ -103,10 +103,11 @@ SHOWING_PEOPLE = {
     "evaluate.model": {"kind": "evaluate", "model": "model.json", "target": "default"},
 }
 HARMLESS_IN_STUDIES = {
-    # They select rows, so a policy must list them word for word.
-    "": "where by levels",
+    # They select rows, so a policy must list them word for word; those of complete, among its columns.
+    "": "where by levels propensity complete",
     # The rules for small cells hold for any value.
     "describe": "columns quantiles weights",
+    "balance": "columns weights",
     "crosstab": "columns",
     "compare": "columns",
     "correlation": "columns",

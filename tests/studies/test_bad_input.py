@@ -45,7 +45,7 @@ def test_a_formula_is_data(formula, words):
 @pytest.mark.parametrize(
     ("terms", "words"),
     [
-        ({"where": "age > 3 or age < 2"}, "needs 'and' where it has 'or'"),
+        ({"where": "age > 3 xor age < 2"}, "needs 'and' or 'or' where it has 'xor'"),
         ({"famly": "gamma"}, "famly: unknown key"),
         ({"min_rows": 0}, "min_rows: input should be greater"),
         ({"by": "age"}, "'age' divides the rows"),

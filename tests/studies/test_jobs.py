@@ -10,6 +10,7 @@ import pytest
 from p2pfl import studies
 from p2pfl.core.errors import P2pflError
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.jobs.study import save_answer
 from tests.living import BANKS, living  # noqa: F401
 from tests.studies.tables import cancer, shares
 from tests.test_cli import p2pfl  # noqa: F401
@@ -162,3 +163,17 @@ def test_the_demo_shows_that_together_is_better(tmp_path):
         *alone, together = map(float, line.split()[1:])
         assert together > sum(alone) / len(alone)
     assert sum("each bank has the same answer" in line for line in lines) == 3
+
+
+def test_peers_weigh_by_their_own_copies_of_a_propensity_model(living, files, tmp_path):  # noqa: F811
+    reading = {"derive": {"nodes": "cut(pnodes, c(0, 3, Inf))"}}
+    for name, path in zip(BANKS, files, strict=True):
+        living.add_dataset(name, tmp_path.name, path, reading=reading)
+    treatment = studies.Regression("horTh ~ age + nodes", family="logistic", member_intercepts=True)
+    first = living.finish(started(living, treatment, files))
+    study = studies.Cox("Surv(time, cens) ~ horTh", propensity=first.id[:8], weights="ATE.stabilized")
+    answer = living.finish(started(living, study, files)).result()
+
+    save_answer(studies.rehearse(treatment, files, reading=reading), tmp_path / "treatment", plots=False)
+    rehearsed = studies.rehearse(study.changed(propensity=str(tmp_path / "treatment")), files, reading=reading)
+    assert answer["coefficients"].rows[0] == pytest.approx(rehearsed["coefficients"].rows[0], rel=1e-7)

@@ -393,7 +393,7 @@ KINDS = {
     "training": "training.job",
     "vertical": "vertical.job",
     **dict.fromkeys(("describe", "crosstab", "compare", "correlation", "regression", "survival", "cox"), "study"),
-    **dict.fromkeys(("mixed", "meta", "iv", "scorecard", "evaluate", "trees"), "study"),
+    **dict.fromkeys(("mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees"), "study"),
 }
 """The names in proposals and policies, each with the file in this folder whose `KIND` implements it.
 That file is imported only when a job needs it."""

@@ -21,6 +21,15 @@ from p2pfl.node.disk.home import Dataset
 from p2pfl.node.disk.store import read_bytes, write_atomic
 from p2pfl.node.jobs import kind
 from p2pfl.node.jobs.kind import Checked, Job, JobFailed, OwnJob, Result, Values
+from p2pfl.node.jobs.study_columns import (
+    ANSWER_FOLDER,
+    answer_folder,
+    declarations,
+    notes_and_warnings,
+    propensity_model,
+    table_columns,
+    verify_declared,
+)
 from p2pfl.node.jobs.study_history import (
     OwnRows,
     exposed_members,
@@ -34,11 +43,12 @@ from p2pfl.studies.catalog import StudyCharter, fits_release_0_2, study_of
 from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.levels import Schema, extended
 from p2pfl.studies.overlap import as_listed, digest_of, sketch_of
+from p2pfl.studies.propensity import load_propensity_model, model_columns
 from p2pfl.studies.rows import count
 from p2pfl.studies.study import MAX_MIN_ROWS, Levels, Name, Names, Prepared, Study
 from p2pfl.studies.verdict import judge_study
 
-ANSWER_FOLDER, ENDINGS_FOLDER, CHAIN_FILE = "answer", "endings", "chain.txt"
+ENDINGS_FOLDER, CHAIN_FILE = "endings", "chain.txt"
 MAX_CONDITION_BYTES = 4000
 ONLY_IF_HONEST = (
     "The rules for small cells hold only while all members run this program on their real rows. "
@@ -95,15 +105,24 @@ class StudyKind(kind.Kind[StudyCharter]):
         if model := getattr(study, "model", ""):
             content = json.dumps(load_fitted(request.beside / model).to_json()).encode()
             write_atomic(request.files / MODEL_FILE, content)
+        propensity = None
+        if study.propensity:
+            folder = answer_folder(request.home, study.propensity)
+            propensity = load_propensity_model(folder)
+            study = study.changed(propensity=folder.parent.name)
         study, columns, notes = draft(
-            _at(study, request.files), [table_path(request.dataset)], options_of(request.dataset.data)
+            _at(study, request.files), [table_path(request.dataset)], options_of(request.dataset.data), propensity
         )
         for note in notes:
             request.tell(note)
         terms = {name: each.model_dump(mode="json", exclude_none=True) for name, each in columns.items()}
         title = " ".join(study.title().split())
         values: dict[str, Any] = {"study": _at(study, Path()).to_json(), "columns": terms}
-        if not fits_release_0_2(study, columns):
+        if propensity:
+            values["propensity_columns"] = list(model_columns(propensity))
+        if derived := declarations(request.dataset, [*columns, *values.get("propensity_columns", ())]):
+            values["derived"] = derived
+        if derived or not fits_release_0_2(study, columns):
             values["needs_p2pfl_0_3"] = True
         return title if len(title) <= 100 else f"{title[:97]}...", values
 
@@ -149,7 +168,7 @@ class StudyKind(kind.Kind[StudyCharter]):
         shown = _further_terms(job.charter)
         further = [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in shown.items()]
         return kind.Summary(
-            reads=f"The columns {', '.join(job.charter.columns)}, for: {'; '.join([study.title(), *further])}.",
+            reads=f"The columns {', '.join(table_columns(job.charter))}, for: {'; '.join([study.title(), *further])}.",
             sends=f"Masked sums. {opened}"
             "Your approval tells all members which categories you have beyond the proposal's: "
             "frequent ones, and every value of an outcome.",
@@ -163,21 +182,27 @@ class StudyKind(kind.Kind[StudyCharter]):
         """See `Kind`."""
         study = job.charter.study
         return kind.Scope(
-            tuple(job.charter.columns), expressions=study.expressions(), needs_person=study.needs_person()
+            table_columns(job.charter), expressions=study.expressions(), needs_person=study.needs_person()
         )
 
     def check_terms(self, job: OwnJob[StudyCharter]) -> Checked:
         """See `Kind`. The approval adds no levels: they would show that this member's rows have them."""
         study = _with_own_floor(job)
         _verify_terms(job, study)
-        others, warnings = {*job.charter.names()} - {job.member}, missing_records(job)
+        propensity_model(job)
+        notes, unlike_columns = notes_and_warnings(job)
+        warnings = [*missing_records(job), *unlike_columns]
+        others = {*job.charter.names()} - {job.member}
         if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
             warnings.append(_exposure(exposed, "they approve"))
-        return Checked((), tuple(warnings), _conditions(job, {}))
+        return Checked(tuple(notes), tuple(warnings), _conditions(job, {}))
 
     def check(self, job: OwnJob[StudyCharter]) -> Checked:
         """See `Kind`."""
-        of_terms, study, more = self.check_terms(job), _with_own_floor(job), _unlisted_levels(job)
+        of_terms = self.check_terms(job)
+        verify_declared(job)
+        study = _with_own_floor(job)
+        more = _unlisted_levels(job)
         prepared, notes = _prepared(job, study, extended(job.charter.columns, more, study.needs().outcome_names()))
         conditions = _conditions(job, more)
         warnings = [
@@ -188,7 +213,7 @@ class StudyKind(kind.Kind[StudyCharter]):
         told = f"{count(prepared.rows):,} rows take part"
         if prepared.dropped:
             told += f"; {prepared.dropped:,} more lack a value"
-        return Checked((*notes, told), tuple(warnings), conditions)
+        return Checked((*of_terms.notes, *notes, told), tuple(warnings), conditions)
 
     def verify_rows(self, job: OwnJob[StudyCharter]) -> None:
         """See `Kind`."""
@@ -308,7 +333,8 @@ def _row_warnings(job: OwnJob[StudyCharter], study: Study, prepared: Prepared) -
 
 def _nearness(near: Mapping[str, int]) -> list[str]:
     return [
-        f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows"
+        f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows. "
+        "If missing values are the cause, give both studies the same --complete COLUMNS, or derive a filled column"
         for other, rows in near.items()
     ]
 
@@ -316,7 +342,7 @@ def _nearness(near: Mapping[str, int]) -> list[str]:
 def _further_terms(charter: StudyCharter) -> dict[str, Any]:
     """Return what the proposer has chosen beyond the defaults, unless the summary says it elsewhere."""
     study = charter.study
-    said_elsewhere = {"formula", "columns", "where", "by", "min_rows", "model"}
+    said_elsewhere = {"formula", "columns", "where", "by", "complete", "min_rows", "model"}
     defaults = {name: field.get_default(call_default_factory=True) for name, field in type(study).model_fields.items()}
     further = {key: value for key, value in study if key not in said_elsewhere and value != defaults[key]}
     columns = {name: terms for name, terms in charter.columns.items() if name not in study.levels}
@@ -325,6 +351,8 @@ def _further_terms(charter: StudyCharter) -> dict[str, Any]:
         further["values"] = values
     if notations := {name: terms.notation for name, terms in columns.items() if terms.notation}:
         further["notation"] = notations
+    if charter.derived:
+        further["derived by the proposer"] = charter.derived
     return further
 
 
@@ -350,10 +378,11 @@ def _exposure(names: Sequence[str], who: str) -> str:
 
 
 def _prepared(job: OwnJob[StudyCharter], study: Study, columns: Schema) -> tuple[Prepared, Iterable[str]]:
-    from p2pfl.studies.files import read_rows  # noqa: PLC0415
+    from p2pfl.studies.files import read_study_rows  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
-    rows, notes = read_rows(table_path(job.dataset), columns, options_of(job.dataset.data), study.all_needs().keys)
+    options = options_of(job.dataset.data)
+    rows, notes = read_study_rows(study, table_path(job.dataset), columns, options, propensity_model(job))
     try:
         return _at(study, job.files).prepare(rows), notes
     except InvalidConfig as error:

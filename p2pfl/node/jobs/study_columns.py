@@ -1,0 +1,106 @@
+"""The columns of a study that no table has: derived ones, and those of a propensity model.
+
+No member computes a proposer's function of a row. It derives a column by its own declaration, and takes a propensity
+model from its own copy of an earlier answer.
+"""
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.disk.home import Dataset, Home
+from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.study_history import JOBS_FOLDER
+from p2pfl.studies.catalog import StudyCharter
+from p2pfl.studies.fitted import Fitted
+from p2pfl.studies.propensity import PROPENSITY_COLUMNS, load_propensity_model, model_columns
+from p2pfl.tables.expressions import declarations_for, parse_expression
+
+ANSWER_FOLDER = "answer"
+
+
+def table_columns(charter: StudyCharter) -> tuple[str, ...]:
+    """Return the columns that a study reads of a member's data set."""
+    made = PROPENSITY_COLUMNS if charter.study.propensity else ()
+    names = (name for name in charter.columns if name not in made)
+    return tuple(dict.fromkeys([*names, *(charter.propensity_columns or ())]))
+
+
+def declarations(dataset: Dataset, names: Iterable[str]) -> dict[str, str]:
+    """Return a data set's expressions for the derived columns among `names`, and for those that they are made from."""
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - a standing peer reads no tables
+
+    derive = options_of(dataset.data).derive
+    return {name: derive[name] for name in sorted(declarations_for(names, derive))}
+
+
+def notes_and_warnings(job: OwnJob[StudyCharter]) -> tuple[list[str], list[str]]:
+    """Return a line for each derived column. It is a warning if the proposer derives the column in another way.
+
+    Members may need different expressions for one meaning, as for pounds and kilograms. Only a person can tell.
+    """
+    own = declarations(job.dataset, table_columns(job.charter))
+    proposed = job.charter.derived or {}
+    notes = []
+    warnings = []
+    for name, expression in own.items():
+        if name in proposed and parse_expression(proposed[name]) != parse_expression(expression):
+            warnings.append(
+                f"{name} is derived as {expression} here, and as {proposed[name]} by {job.proposer}; "
+                "approve only if both mean the same"
+            )
+        else:
+            notes.append(f"{name} is derived as {expression}")
+    return notes, warnings
+
+
+def verify_declared(job: OwnJob[StudyCharter]) -> None:
+    """Check that this member has or derives each column that the proposer derives."""
+    from p2pfl.tables.read_options import key_of, options_of  # noqa: PLC0415
+    from p2pfl.tables.translate import absent_columns  # noqa: PLC0415
+
+    proposed = job.charter.derived or {}
+    options = options_of(job.dataset.data)
+    undeclared = [name for name in table_columns(job.charter) if name in proposed and name not in options.derive]
+    if undeclared and (absent := absent_columns(job.dataset.table_path(), undeclared, options)):
+        needed = declarations_for(absent, proposed)
+        lines = (f"reading.derive.{key_of(name)} = {json.dumps(proposed[name], ensure_ascii=False)}" for name in needed)
+        raise InvalidConfig(
+            f"the data set {job.dataset.name} has no column {absent[0]!r}; "
+            f"to derive it as {job.proposer} does, add beside its path in peer.toml: {'; '.join(lines)}"
+        )
+
+
+def answer_folder(home: Home, job: str) -> Path:
+    """Return the folder with this member's answer of a job, given the start of its id.
+
+    Raises:
+        InvalidConfig: there is no such answer, or several.
+    """
+    answers = home.path.glob(f"{JOBS_FOLDER}/*/{ANSWER_FOLDER}")
+    folders = [folder for folder in answers if folder.parent.name.startswith(job)]
+    if len(folders) != 1:
+        raise InvalidConfig("--propensity needs the id of one finished regression; p2pfl jobs lists the ids")
+    return folders[0]
+
+
+def propensity_model(job: OwnJob[StudyCharter]) -> Fitted | None:
+    """Return a study's propensity model, from this member's own answer of the job that has fitted it.
+
+    Raises:
+        InvalidConfig: this member has not fitted such a model on this data set.
+    """
+    wanted = job.charter.study.propensity
+    if not wanted:
+        return None
+    earlier = next((each for each in job.earlier() if each.id == wanted and each.is_own and each.result), None)
+    if earlier is None or earlier.datasets.get(job.member) != job.dataset.name:
+        raise InvalidConfig(
+            f"the propensity model is of no finished job in which the data set {job.dataset.name} took part; "
+            "fit it again with the members of this study"
+        )
+    model = load_propensity_model(earlier.folder / ANSWER_FOLDER)
+    if model_columns(model) != job.charter.propensity_columns:
+        raise InvalidConfig("the proposal does not name the columns that its propensity model reads; propose it anew")
+    return model
