@@ -309,6 +309,14 @@ def test_a_table_is_drafted_reviewed_checked_and_its_model_drawn_again(p2pfl: Co
 
     other = write_credits(tmp_path / "other.csv", age=[300] * 40, job=["sailor"] * 40)
     ended = p2pfl("data", "check", charter, other)
+    assert ended.code == 0
+    assert "fits the charter" not in ended.out
+    assert f"{other}: 40 rows can be used, but read the " in ended.out
+    for column in ("age", "job"):
+        assert any(line.startswith("warning: ") and column in line for line in ended.out.splitlines())
+
+    p2pfl.well("charter", "new", "old", "--task", "tabular@2", "--data", own, "--target", "default")
+    ended = p2pfl("data", "check", "old/charter.toml", other)
     assert ended.code == 2
     assert len([line for line in ended.out.splitlines() if line.startswith(f"- {other}: column ")]) == 2
     assert ended.line() == f"{other}: does not fit the charter: 2 problems"

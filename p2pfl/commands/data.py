@@ -70,7 +70,8 @@ def data_describe(
 def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = None, read: ReadAnswers = None) -> None:
     """Check a table against the columns that the charter describes, and show what the model will learn from.
 
-    Prints a line for each problem; the exit code is 2 if there are any. The data stays on this machine.
+    Prints a line for each problem; the exit code is 2 if there are any. Version 3 of the task tabular clips or replaces
+    a cell that does not fit, so that is only a warning. The data stays on this machine.
     """
     from p2pfl.node.disk.charter_file import load_charter
 
@@ -154,7 +155,10 @@ def _show_translation(path: Path, terms: "TableTerms", options: "ReadOptions", c
     _show(table.profiles, [note for note in table.notes if not note.is_warning], warnings, (), table.unread)
     if not len(table.targets):
         raise InvalidConfig(f"{path}: no row has a usable target; see the warnings")
-    say(f"{path}: fits the charter: {len(table.targets)} rows")
+    if warnings:
+        say(f"{path}: {len(table.targets)} rows can be used, but read the {counted(len(warnings), 'warning')} above")
+    else:
+        say(f"{path}: fits the charter: {len(table.targets)} rows")
 
 
 def _show(
