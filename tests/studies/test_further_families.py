@@ -7,8 +7,10 @@ import pandas as pd
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.models.study_model import StudyModel
 from p2pfl.studies import Mixed, NoAnswer, Regression
 from p2pfl.studies.fitted import read_fitted
+from p2pfl.tables.table import read_table
 from tests.studies.tables import _file, answer_of, cancer, members_of, shares, survey
 
 
@@ -76,6 +78,21 @@ def test_ordinal_is_that_of_polr():
     assert answer["fit"]["AIC"] == pytest.approx([3534.96807])
     first = model_of(answer).predict(members_of(study, [table])["bank-0"])[0]
     assert first == pytest.approx([0.0068232997, 0.0287794999, 0.105313228, 0.345096747, 0.513987226], rel=1e-5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("family", ["multinomial", "ordinal"])
+def test_a_model_with_classes_predicts_a_file_and_refuses_onnx(family, tmp_path):
+    answer = answer_of(Regression("religious ~ age", family=family), survey())
+    model = StudyModel(model_of(answer))
+    survey().head(3).assign(age=[20, None, 40]).to_csv(tmp_path / "new.csv", index=False)
+    inputs, problems = model.encode(read_table(tmp_path / "new.csv", model.columns, model.options, every_row=True))
+    assert list(problems) == [1]
+    usable = inputs.take(np.array([0, 2]))
+    assert model.predict(usable).sum(1) == pytest.approx([1, 1])
+    assert np.sign(model.effects(usable, np.array([3, 3]))).tolist() == [[-1], [1]]  # The old are more religious.
+    with pytest.raises(InvalidConfig, match="cannot be written as ONNX"):
+        model.export(tmp_path / "model.onnx")
 
 
 def test_the_alphabet_is_no_order_of_classes():

@@ -113,6 +113,11 @@ def test_a_filter_may_leave_a_member_without_rows():
     assert answer_of(MetaAnalysis("y ~ x", where="site > 0"), tables)["fits"].rows == [["x", 3]]
 
 
+def test_a_dot_stands_for_the_other_columns():
+    study = MetaAnalysis("y ~ .", pool=["x"], by="site")
+    assert study.completed(lambda: dict.fromkeys(["x", "grade", "y", "site"])).formula == "y ~ x + grade"
+
+
 def test_if_nobody_has_a_fit_there_is_no_answer():
     with pytest.raises(NoAnswer, match="no member can fit"):
         answer_of(MetaAnalysis("y ~ x + grade"), cohorts(3, rows=9))

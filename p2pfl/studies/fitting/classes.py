@@ -139,7 +139,7 @@ def _ordinal(by_class: Sequence[Array], start: Array, parameters: Array) -> Sums
     rows_between = np.array([z.shape[1] for z in by_class[1:-1]])
     to_gaps = np.diff(np.eye(cuts), axis=0)
     shares = -np.expm1(-gaps)
-    value += rows_between @ np.log(shares)
+    value += float(rows_between @ np.log(shares))
     gradient[:cuts] += (rows_between * np.exp(-gaps) / shares) @ to_gaps
     information[:cuts, :cuts] += (to_gaps.T * (rows_between * np.exp(-gaps) / shares**2)) @ to_gaps
     return add_up("newton", value, gradient, information)

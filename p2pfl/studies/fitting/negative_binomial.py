@@ -55,7 +55,7 @@ class _Counts:
         log_share = -np.log1p(mean / theta)  # of theta in the total
         residual = (y - mean) / total
         value, first, second = self.gamma_terms(theta)
-        value += (theta + y) @ log_share + y @ (eta - math.log(theta))
+        value += float((theta + y) @ log_share + y @ (eta - math.log(theta)))
         first += (log_share - residual).sum()
         second += ((mean / theta + residual) / total).sum()
 

@@ -2,7 +2,7 @@
 
 import itertools
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, Self
 
 import numpy as np
 from pydantic import Field
@@ -20,7 +20,7 @@ from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.random_effects import SAFE_OTHERS, Heterogeneity, heterogeneity, reml_tau_squared, weighted_mean
 from p2pfl.studies.rows import Rows
-from p2pfl.studies.study import Names, Needs, Positive, Study
+from p2pfl.studies.study import Names, Needs, Positive, Study, Usable
 from p2pfl.studies.sums import add_up, total_of
 
 NAME_BYTES = 64
@@ -82,8 +82,8 @@ class MetaAnalysis(Study):
     def own_model(self) -> FormulaStudy:
         """Return the study that each member runs on its own rows."""
         if self.family == "cox":
-            return Cox(self.formula, positive=self.positive)
-        return Regression(self.formula, positive=self.positive, family=self.family)
+            return Cox(formula=self.formula, positive=self.positive)
+        return Regression(formula=self.formula, positive=self.positive, family=self.family)
 
     def needs(self) -> Needs:
         """Return the columns of the model."""
@@ -94,9 +94,15 @@ class MetaAnalysis(Study):
         splines = [factor.spline for factor in model.parsed().inputs() if factor.spline]
         if any(not spline.boundary or len(spline.knots) < spline.inner_knots for spline in splines):
             raise InvalidConfig("each member would choose other knots; give a spline its knots= and Boundary.knots=")
-        if absent := [name for name in self.pool if name not in inputs]:
+        absent = [name for name in self.pool if name not in inputs]
+        if absent and not model.parsed().has_dot():
             raise InvalidConfig(f"--pool: the formula has no term with {absent[0]!r}; add it, or correct the name")
         return model.needs()
+
+    def completed(self, usable: Usable) -> Self:
+        """Return the terms with all other columns in the place of a `.` in the formula."""
+        model = self.own_model().changed(by=self.by).completed(usable)
+        return self.changed(formula=model.formula)
 
     def subject(self) -> str:
         """Return the family and the formula."""
@@ -228,7 +234,7 @@ def _heterogeneity(pooled: _Pooled) -> Table:
         "I squared %": pooled.spread.i_squared(),
         "Q": pooled.spread.q,
         "df": pooled.fits - 1,
-        "p": chi_squared_p(pooled.spread.q, pooled.fits - 1),
+        "p": [*map(chi_squared_p, pooled.spread.q, pooled.fits - 1)],
         "prediction 2.5 %": low,
         "prediction 97.5 %": high,
     }
