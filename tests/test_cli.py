@@ -72,7 +72,7 @@ COMMANDS = [
     ),
     ["study"],
     *(["study", name] for name in ("describe", "crosstab", "compare", "correlation", "regression", "survival", "cox")),
-    *(["study", name] for name in ("iv", "scorecard", "balance", "evaluate", "trees")),
+    *(["study", name] for name in ("mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees")),
     ["service"],
     ["service", "install"],
     ["status"],

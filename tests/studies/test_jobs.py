@@ -44,6 +44,7 @@ def files(living, tmp_path, request):  # noqa: F811
     for name in BANKS:  # Other tests use the same rows, and must not be warned of these.
         for path in living.folders[name].glob("jobs/*/rows.sketch"):
             path.unlink()
+            path.with_name("rows.lost").touch()
 
 
 def started(living, study, files, **more):  # noqa: F811
