@@ -8,8 +8,10 @@ for a quarter of the rows: 4 if it is linear.
 """
 
 import argparse
+import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,6 +25,7 @@ from statsmodels.miscmodels.ordinal_model import OrderedModel
 from threadpoolctl import threadpool_limits
 
 from p2pfl import studies
+from p2pfl.node.jobs.study import save_answer
 from p2pfl.studies.rehearsal import rehearse_rows
 from p2pfl.studies.rows import Column, category
 from p2pfl.studies.study import Study
@@ -147,6 +150,30 @@ def mixed(table: pd.DataFrame) -> tuple[Work, Work]:
     return rehearsal(study, table), lambda: smf.mixedlm(f"y ~ {INPUTS}", table, groups="ward").fit()
 
 
+def propensity(table: pd.DataFrame) -> tuple[Work, Work]:
+    """Derive an outcome, and fit it with weights from a stored propensity model. Both sides read the members' files."""
+    folder = tempfile.TemporaryDirectory()
+    files = [Path(folder.name) / f"{at}.parquet" for at in range(MEMBERS)]
+    for at, part in table.groupby("member"):
+        part.to_parquet(files[at])
+    treatment = studies.rehearse(studies.Regression(f"y ~ {INPUTS}", family="logistic"), files)
+    save_answer(treatment, Path(folder.name), plots=False)
+    fitted = smf.logit(f"y ~ {INPUTS}", table).fit(disp=0)
+
+    def own() -> object:
+        study = studies.Regression("high ~ y", family="logistic", propensity=folder.name, weights="ATE", robust=True)
+        return studies.rehearse(study, files, reading={"derive": {"high": "w + x0 / 4 > 1.25"}})
+
+    def pooled() -> object:
+        rows = pd.concat(map(pd.read_parquet, files), ignore_index=True)
+        rows["high"] = (rows.w + rows.x0 / 4 > 1.25).astype(int)
+        score = fitted.predict(rows)
+        weights = np.where(rows.y == 1, 1 / score, 1 / (1 - score))
+        return smf.glm("high ~ y", rows, family=sm.families.Binomial(), var_weights=weights).fit(cov_type="HC0")
+
+    return own, pooled
+
+
 METHODS = {
     method.__name__: method
     for method in (
@@ -155,6 +182,7 @@ METHODS = {
         splines,
         cox,
         incidence,
+        propensity,
         meta_analysis,
         negative_binomial,
         multinomial,

@@ -123,7 +123,10 @@ def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
         table: dict[str, Any] = values
         if column := re.fullmatch(r"columns\.(.+)\.(\w+)", key):
             table, key = values.setdefault("columns", {}).setdefault(column[1].strip('"'), {}), column[2]
-        table[key] = _value_of(key, text)
+        if table is values and key.startswith("derive."):
+            values.setdefault("derive", {})[key.removeprefix("derive.").strip('"')] = _expression_of(text)
+        else:
+            table[key] = _value_of(key, text)
         options = validate(ReadOptions, values, f"--read {answer}")
     return options
 
@@ -142,6 +145,12 @@ def with_derived(options: ReadOptions, declarations: Iterable[str]) -> ReadOptio
         derive[parts[1].strip("`")] = parts[2].strip()
     values = options.model_dump(exclude_defaults=True) | {"derive": options.derive | derive}
     return validate(ReadOptions, values, "--derive")
+
+
+def _expression_of(text: str) -> str:
+    """Return an expression without the quotes that it has in `peer.toml`, if it has them."""
+    value = _value_of("derive", text) if text.startswith('"') else text
+    return value if isinstance(value, str) else text
 
 
 def _value_of(key: str, text: str) -> Any:

@@ -33,7 +33,7 @@ from p2pfl.gossip.consortium.rules import State
 from p2pfl.node.consortium.audit import ledger_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import open_job
-from p2pfl.node.jobs.kind import Checked, Job, OwnJob, Summary, kind_named
+from p2pfl.node.jobs.kind import KINDS, Checked, Job, OwnJob, Summary, kind_named
 from p2pfl.studies.answer import number_text
 from p2pfl.web import charts, content, forms
 from p2pfl.web.access import Access
@@ -258,6 +258,8 @@ def form_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
     values: dict[str, Any] = {"columns": (), "fields": (*forms.FORMS[kind].fields, *forms.COMMON)}
     try:
         values["columns"] = content.columns_of(visit.consortium, visit.dataset())
+        if KINDS[kind] == "study":
+            values["columns"] += content.derived_columns_of(visit.consortium, visit.dataset())
     except P2pflError as error:
         values["error"] = str(error)
     return visit.show("form", status, kind=kind, once=secrets.token_hex(8), **values | more)

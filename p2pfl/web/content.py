@@ -85,6 +85,13 @@ def columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
     return _columns(path, options_of(data).model_dump_json(), path.stat().st_mtime_ns if path.exists() else 0)
 
 
+def derived_columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
+    """Return the names of the columns that a data set derives for studies."""
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    return tuple(options_of(consortium.file.home.dataset(dataset).data).derive)
+
+
 @lru_cache(maxsize=32)
 def _columns(path: Path, options: str, _changed_at: int) -> tuple[str, ...]:
     from p2pfl.tables.columns import read_columns  # noqa: PLC0415

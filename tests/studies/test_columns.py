@@ -94,6 +94,7 @@ def test_trimmed_propensity_weights_give_the_pooled_fit(files, model, weights, f
     assert fit["error"].tolist() == pytest.approx(pooled.bse.tolist(), rel=1e-6)
 
 
+@pytest.mark.long
 def test_each_table_gets_its_own_intercept_of_the_propensity_model(files, tmp_path):
     own = studies.Regression(TREATMENT, family="logistic", member_intercepts=True)
     save_answer(studies.rehearse(own, files), tmp_path, plots=False)

@@ -5,7 +5,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.columns import read_columns
-from p2pfl.tables.read_options import NO_OPTIONS, options_of, with_derived
+from p2pfl.tables.read_options import NO_OPTIONS, options_of, with_answers, with_derived
 from p2pfl.tables.table import read_table
 
 TABLE = "x,y,s\n-2,1,a\n0,,b\n1,0,\n2.5,2,c\n40,3,a\nNA,0,none\n"
@@ -68,6 +68,11 @@ def test_sources_are_read_with_the_members_codes_and_also_for_scoring(path):
     table = read_table(path, terms, options, texts=None, every_row=True)
     assert table["z"].values.tolist() == [0, 0, 0, 0, 1, 1]
     assert [*table.texts] == ["x", "y", "s"]
+
+
+@pytest.mark.parametrize("answer", ["derive.log.x=log(x)", 'reading.derive."log.x" = "log(x)"'])
+def test_a_declaration_is_also_an_answer_of_read(answer):
+    assert with_answers(NO_OPTIONS, [answer]).derive == {"log.x": "log(x)"}
 
 
 def test_a_text_that_no_row_has_gets_a_note(path):
