@@ -47,6 +47,12 @@ EVENT = Field("event", "Whether the event happened", "column", is_required=True)
 POSITIVE = Field("positive", "The value that counts as the event", "text", "If it is not 1 or yes.", is_rare=True)
 WEIGHTS = Field("weights", "Column with the weights", "column", is_rare=True)
 NOT_MONOTONE = Field("not_monotone", "Numbers with which the risk may rise and fall", "columns", is_rare=True)
+CLUSTER = Field("cluster", "Column that says which rows belong together", "column", is_rare=True)
+TIMES = Field("times", "Survival at these times", "text", "For example: 180, 365")
+START = Field("start", "Time at which a row enters", "column", is_rare=True)
+EVERY_EVENT = Field("every_event", "The exact curve, which shows the time of each event", "flag", is_rare=True)
+SCALES = {"": "no test", "km": "yes, on the scale of the curve", "log": "yes, on the log of the time"}
+ZPH = Field("zph", "Test proportional hazards", "choice", choices=SCALES)
 FEWEST = Field("min_members", "Fewest members", "whole", "Leave it empty if all must take part.", is_rare=True)
 MIN_ROWS = "Fewest rows behind a number"
 STUDY = (
@@ -117,7 +123,7 @@ FORMS = {
             POSITIVE,
             WEIGHTS,
             Field("robust", "Robust errors", "flag", is_rare=True),
-            Field("cluster", "Column that says which rows belong together", "column", is_rare=True),
+            CLUSTER,
             *STUDY,
         ),
     ),
@@ -133,8 +139,16 @@ FORMS = {
             *STUDY,
         ),
     ),
-    "survival": Form("Survival curve", "How long it takes until an event.", (TIME, EVENT, BY, POSITIVE, *STUDY)),
-    "cox": Form("Cox regression", "What makes an event come sooner.", (TIME, EVENT, INPUTS, POSITIVE, *STUDY)),
+    "survival": Form(
+        "Survival curve",
+        "How long it takes until an event.",
+        (TIME, EVENT, BY, TIMES, POSITIVE, START, WEIGHTS, EVERY_EVENT, *STUDY),
+    ),
+    "cox": Form(
+        "Cox regression",
+        "What makes an event come sooner.",
+        (TIME, EVENT, INPUTS, ZPH, POSITIVE, WEIGHTS, CLUSTER, *STUDY),
+    ),
     "iv": Form(
         "Information value",
         "How much each column says about an outcome.",

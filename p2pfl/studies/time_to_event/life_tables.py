@@ -80,20 +80,21 @@ def _pooled_table(group: FollowUp, times: Array, own_at_risk: Array, *, is_compl
 def _effective_at_risk(group: FollowUp, ends: Array) -> Array:
     """Return for each interval the number of rows among which its events take the share that the curve loses in it.
 
-    A row with an event stays at risk to the end of its interval. A censored row counts for the events that it saw, so
-    the rows at risk are averaged over the times of this member's events; harmonically, because hazards add up. The
-    middle of the interval counts as one more event, for members that have few or none.
+    A member knows that share for its own rows, from their own Kaplan-Meier curve. With few events it is uncertain, so
+    the rows at risk in the middle of the interval count like one more event.
     """
     interval = ends.searchsorted(group.time)
     has_event = (group.status != CENSORED) & (interval < len(ends))
-    extended = group._replace(time=np.where(has_event, np.r_[ends, 0][interval], group.time))
     times, place = np.unique(group.time[has_event], return_inverse=True)
-    weights = group.row_weights[has_event]
-    interval = interval[has_event]
+    tied = np.bincount(place, group.row_weights[has_event], len(times))
+    with np.errstate(divide="ignore"):  # The last row at risk can have the event.
+        log_left = np.log1p(-tied / np.maximum(group.at_risk(times), tied))
+    share_lost = -np.expm1(np.bincount(ends.searchsorted(times), log_left, len(ends)))
+    events = np.bincount(interval[has_event], minlength=len(ends))
+    by_events = np.bincount(ends.searchsorted(times), tied, len(ends)) / np.where(events > 0, share_lost, 1)
 
-    events = np.bincount(interval, minlength=len(ends))
-    hazard = np.bincount(interval, weights / extended.at_risk(times)[place], len(ends))
-    at_events = np.bincount(interval, weights, len(ends)) / np.where(events > 0, hazard, 1)
+    # Here a row with an event stays at risk to the end of its interval.
+    extended = group._replace(time=np.where(has_event, np.r_[ends, 0][interval], group.time))
     begins = np.minimum(np.maximum(np.r_[0, ends][:-1], group.start.min(initial=np.inf)), ends)
-    at_middle = extended.at_risk((begins + ends) / 2)
-    return np.asarray((events * at_events + at_middle) / (events + 1))
+    in_the_middle = extended.at_risk((begins + ends) / 2)
+    return np.asarray((events * by_events + in_the_middle) / (events + 1))
