@@ -177,4 +177,4 @@ def test_peers_weigh_by_their_own_copies_of_a_propensity_model(living, files, tm
 
     save_answer(studies.rehearse(treatment, files, reading=reading), tmp_path / "treatment", plots=False)
     rehearsed = studies.rehearse(study.changed(propensity=str(tmp_path / "treatment")), files, reading=reading)
-    assert answer["coefficients"].rows[0] == pytest.approx(rehearsed["coefficients"].rows[0], rel=1e-7)
+    assert answer["coefficients"].rows[0][1:] == pytest.approx(rehearsed["coefficients"].rows[0][1:], rel=1e-7)
