@@ -21,6 +21,7 @@ from p2pfl.studies.rows import NUMBER, OTHER, Column, Rows, numeral
 from p2pfl.studies.study import MAX_LEVELS, Study
 from p2pfl.tables.columns import Columns, read_columns
 from p2pfl.tables.draft import draft_terms
+from p2pfl.tables.limits import are_limits
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
@@ -90,7 +91,8 @@ def _is_text(file: Columns, name: str, seen: ColumnSummary) -> bool:
     if seen.kind != "unused":
         return seen.kind == "category"
     number = file.numbers(name)
-    return bool((np.isnan(number.values) & ~number.empty).sum() > MAX_FOREIGN * (~number.empty).sum())
+    is_word = np.isnan(number.values) & ~number.empty & ~are_limits(file.cells(name))
+    return bool(is_word.sum() > MAX_FOREIGN * (~number.empty).sum())
 
 
 def _has_classes(files: Sequence[Columns], name: str, study: Study) -> bool:

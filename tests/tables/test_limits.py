@@ -8,9 +8,9 @@ from p2pfl.core.errors import InvalidConfig
 from tests.tables.test_translate import values_of
 
 
-@pytest.mark.parametrize("below", [1, 10])
-def test_a_study_refuses_limits_and_names_the_answer_that_reads_them(tmp_path, below):
-    measured = np.arange(3, 23) / 10
+@pytest.mark.parametrize(("measured_rows", "below"), [(20, 1), (20, 10), (4, 1)])
+def test_a_study_refuses_limits_and_names_the_answer_that_reads_them(tmp_path, measured_rows, below):
+    measured = np.arange(3, 3 + measured_rows) / 10
     path = tmp_path / "lab.csv"
     path.write_text("\n".join(["crp,y", *(f"{cell},1" for cell in [*measured, *["<0.2"] * below, "> 90"])]))
     study = studies.Describe(columns=["crp"])
