@@ -6,7 +6,7 @@ A form only collects. Whether the values make a job is decided where the command
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from p2pfl.core.errors import InvalidConfig
@@ -46,6 +46,11 @@ TIME = Field("time", "Time until the event", "column", is_required=True)
 EVENT = Field("event", "Whether the event happened", "column", is_required=True)
 POSITIVE = Field("positive", "The value that counts as the event", "text", "If it is not 1 or yes.", is_rare=True)
 WEIGHTS = Field("weights", "Column with the weights", "column", is_rare=True)
+ESTIMANDS = {"ATE": "all rows (ATE)", "ATT": "the treated (ATT)", "ATO": "those who could have got either (overlap)"}
+PROPENSITY = (
+    Field("propensity", "Job with a propensity model", "text", "The id of a logistic regression.", is_rare=True),
+    Field("estimand", "With that model, weigh to resemble", "choice", choices=ESTIMANDS, is_rare=True),
+)
 NOT_MONOTONE = Field("not_monotone", "Numbers with which the risk may rise and fall", "columns", is_rare=True)
 CLUSTER = Field("cluster", "Column that says which rows belong together", "column", is_rare=True)
 TIMES = Field("times", "Survival at these times", "text", "For example: 180, 365")
@@ -57,6 +62,7 @@ FEWEST = Field("min_members", "Fewest members", "whole", "Leave it empty if all 
 MIN_ROWS = "Fewest rows behind a number"
 STUDY = (
     Field("where", "Only rows where", "text", "For example: age >= 40 and region != 'north'", is_rare=True),
+    Field("complete", "Only rows that also have", "columns", "So that several models get the same rows.", is_rare=True),
     Field("min_rows", MIN_ROWS, "whole", is_rare=True),
     Field("open_sums", "Allow two members, who then learn each other's sums", "flag", is_rare=True),
     FEWEST,
@@ -101,6 +107,17 @@ FORMS = {
     "describe": Form(
         "Description", "Counts, means and quartiles over all members' rows.", (COLUMNS, BY, WEIGHTS, *STUDY)
     ),
+    "balance": Form(
+        "Balance",
+        "How far groups differ, before and after weighting.",
+        (
+            Field("by", "Column with the groups", "column", is_required=True),
+            *(replace(field, is_rare=False) for field in PROPENSITY),
+            COLUMNS,
+            WEIGHTS,
+            *STUDY,
+        ),
+    ),
     "crosstab": Form(
         "Cross table",
         "How often the values of two columns occur together.",
@@ -122,6 +139,7 @@ FORMS = {
             Field("member_intercepts", "Give each member its own intercept", "flag", "Recommended if members differ."),
             POSITIVE,
             WEIGHTS,
+            *PROPENSITY,
             Field("robust", "Robust errors", "flag", is_rare=True),
             CLUSTER,
             *STUDY,
@@ -142,12 +160,12 @@ FORMS = {
     "survival": Form(
         "Survival curve",
         "How long it takes until an event.",
-        (TIME, EVENT, BY, TIMES, POSITIVE, START, WEIGHTS, EVERY_EVENT, *STUDY),
+        (TIME, EVENT, BY, TIMES, POSITIVE, START, WEIGHTS, *PROPENSITY, EVERY_EVENT, *STUDY),
     ),
     "cox": Form(
         "Cox regression",
         "What makes an event come sooner.",
-        (TIME, EVENT, INPUTS, ZPH, POSITIVE, WEIGHTS, CLUSTER, *STUDY),
+        (TIME, EVENT, INPUTS, ZPH, POSITIVE, WEIGHTS, *PROPENSITY, CLUSTER, *STUDY),
     ),
     "iv": Form(
         "Information value",
@@ -250,6 +268,9 @@ def job_of(kind: str, filled: Filled) -> tuple[dict[str, Any], dict[str, Any]]:
         values["columns"] = [name for name in values["columns"] if name not in (values.get("target"), values.get("by"))]
         if not values["columns"]:
             raise InvalidConfig("Columns: choose at least one more")
+    estimand = values.pop("estimand", "ATE")
+    if "propensity" in values and values.setdefault("weights", estimand) != estimand:
+        raise InvalidConfig("a propensity model gives the weights; leave the column with the weights empty")
     if values.pop("with_contributions", False):
         values.setdefault("contributions", {})
     elif "contributions" in values:

@@ -231,6 +231,7 @@ def test_a_form_shows_what_it_would_propose_and_proposes_once(page):
     ("kind", "form"),
     [
         ("describe", {"by": "region"}),
+        ("balance", {"by": "region", "weights": "age", "estimand": "ATE", "complete": ["debt"]}),
         ("crosstab", {"columns": ["region", "default"]}),
         ("compare", {"by": "region", "columns": ["age", "region"]}),
         ("correlation", {}),
@@ -253,6 +254,13 @@ def test_each_form_makes_a_job_whose_six_lines_are_in_chinese(page, kind, form):
     judged = re.findall(r'class="judged">(.*)', shown.text)
     assert judged
     assert not re.search(r"[a-z]+ [a-z]+ [a-z]+", "".join(judged)), "add this clause to zh.toml"
+
+
+def test_a_propensity_model_gives_a_form_its_weights():
+    filled = {"by": ["treated"], "propensity": ["1a2b"], "estimand": ["ATO"], "members": ["bank-b"]}
+    assert forms.job_of("balance", filled)[0]["weights"] == "ATO"
+    with pytest.raises(InvalidConfig, match="gives the weights"):
+        forms.job_of("balance", filled | {"weights": ["age"]})
 
 
 def test_the_overview_says_what_policies_have_used(page):
