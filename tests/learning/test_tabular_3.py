@@ -151,13 +151,21 @@ def test_values_that_few_rows_have_become_common_ones_but_not_among_held_out_row
     assert torch.equal(guarded.test.inputs, data.train.inputs)
 
 
-def test_no_gradient_passes_a_unit_that_few_rows_switch_on_or_off():
-    rows_on = torch.tensor([1, 9, 10, 30, 31, 39, 40])
-    inputs = torch.where(torch.arange(40)[:, None] < rows_on, 1.0, -1.0).requires_grad_()
+@pytest.mark.parametrize(
+    ("rows", "rows_on", "rows_passed"),
+    [
+        (60, [0, 1, 31, 33, 50, 51, 59, 60], [0, 32, 32, 33, 50, 60, 60, 60]),
+        (15, [0, 1, 14], [0, 15, 15]),
+        (9, [1, 9], [0, 0]),
+    ],
+)
+def test_a_unit_goes_on_learning_but_never_tells_few_rows_from_the_others(rows, rows_on, rows_passed):
+    places = torch.arange(rows)[:, None]
+    inputs = (torch.tensor(rows_on) - places - 0.5).requires_grad_()
     outputs = GuardedReLU()(inputs)
     outputs.sum().backward()
     assert torch.equal(outputs, inputs.relu())
-    assert inputs.grad.sum(0).tolist() == [0, 0, 10, 30, 0, 0, 40]
+    assert torch.equal(inputs.grad, (places < torch.tensor(rows_passed)).float())
 
 
 def test_a_member_has_the_guards_without_noise_and_never_with_it(rare, monkeypatch):

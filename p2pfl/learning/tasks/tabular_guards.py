@@ -1,8 +1,8 @@
 """Two guards for version 3 of `tabular` without noise, against rows that show in an average by accident.
 
-A weight that only one row moves shows that row. So a unit that few rows switch on does not learn, and an input that few
-rows have is not read. The guards do not stop a member that steers the model, and earn no claim. They make a row's
-gradient depend on other rows, so they must never be combined with noise.
+A weight that only one row moves shows that row. So a unit never learns from few rows alone, and an input that few rows
+have is not read. The guards do not stop a member that steers the model, and earn no claim. They make a row's gradient
+depend on other rows, so they must never be combined with noise.
 """
 
 from dataclasses import replace
@@ -18,22 +18,35 @@ from p2pfl.tables.input_layout import InputLayout, places_of
 
 FEW = 10
 """Fewer rows than these are rare. A guess, with which no row came out of real tables unless a member cheated."""
+ROWS_OF_UNIT = 32
+"""The fewest rows from which a unit learns. Among 10, one row with a large error sometimes outweighed the others."""
 ROWS_IN_ROUND = 1024
 """Rounds with fewer rows count as having so many. Otherwise small batches would make every value rare."""
 
 
 class GuardedReLU(nn.ReLU):
-    """Passes no gradient through a unit that fewer than `FEW` rows of the batch switch on, or off."""
+    """A ReLU whose gradient never tells a few rows of the batch from the others.
+
+    A unit that some rows switch on passes it at least for the `ROWS_OF_UNIT` with the highest inputs. If a rare unit
+    passed none, it could not learn what sets a small group apart, and the model could stay linear. A unit that would
+    stop it for fewer than `FEW` rows passes it for all. A batch of fewer than `FEW` rows passes none.
+    """
 
     def forward(self, input: Tensor) -> Tensor:
         """Return max(0, input), [n, units]."""
         outputs = super().forward(input)
         if not outputs.requires_grad:
             return outputs
-        on = (outputs > 0).sum(0)
-        off = len(outputs) - on
-        is_rare = (on < FEW) | ((off > 0) & (off < FEW))
-        return torch.where(is_rare, outputs.detach(), outputs)
+        values = input.detach()
+        passes = torch.zeros_like(values, dtype=torch.bool)
+        if len(values) >= FEW:
+            is_on = values > 0
+            highest = values.topk(min(ROWS_OF_UNIT, len(values)), dim=0).values
+            is_among_highest = values >= highest[-1]
+            passes = is_on | (is_among_highest & is_on.any(0))
+            passes |= (~passes).sum(0) < FEW
+        # The difference is 0, and has the gradient 1.
+        return outputs.detach() + torch.where(passes, input - values, 0.0)
 
 
 class GuardedTabular3(Tabular3):
