@@ -204,3 +204,10 @@ def test_a_member_without_rows_changes_nothing():
         without = answer_of(study, parts)
         with_empty = answer_of(study.changed(where="tsize < 999"), [*parts, parts[0].assign(tsize=999)])
         close(with_empty.to_pandas().iloc[:, 1:], without.to_pandas().iloc[:, 1:], rtol=1e-9)
+
+
+def test_the_log_rank_test_with_late_entry_is_that_of_statsmodels():
+    parts = shares(patients().assign(start=lambda each: each.start + 0.5), 3)
+    table = pd.concat([part.assign(member=at) for at, part in enumerate(parts)])
+    wanted = sm.duration.survdiff(table.time, table.cens, table.horTh, strata=table.member, entry=table.start)
+    close(curve(parts, start="start", by="horTh")["test"]["statistic"], wanted[0], rtol=1e-9)
