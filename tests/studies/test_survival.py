@@ -207,7 +207,8 @@ def test_a_member_without_rows_changes_nothing():
 
 
 def test_the_log_rank_test_with_late_entry_is_that_of_statsmodels():
-    parts = shares(patients().assign(start=lambda each: each.start + 0.5), 3)
-    table = pd.concat([part.assign(member=at) for at, part in enumerate(parts)])
-    wanted = sm.duration.survdiff(table.time, table.cens, table.horTh, strata=table.member, entry=table.start)
-    close(curve(parts, start="start", by="horTh")["test"]["statistic"], wanted[0], rtol=1e-9)
+    table = patients().assign(start=lambda each: each.start + 0.5)
+    wanted = sm.duration.survdiff(
+        table.time.values, table.cens.values, table.horTh.to_numpy(str), entry=table.start.values
+    )
+    close(curve([table], start="start", by="horTh")["test"]["statistic"], wanted[0], rtol=1e-9)

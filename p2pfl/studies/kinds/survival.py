@@ -215,7 +215,9 @@ class Survival(Study):
         if any(HIDDEN in each.medians for each in estimates.values()):
             notes.append("A hidden median or limit lies among few events, or is not reached; --every-event tells.")
         if any(not each.is_time_shown.all() for each in estimates.values()):
-            notes.append("A time is hidden if few events lie after it, or since the one before; choose other --times.")
+            notes.append(
+                "A time is hidden if few events lie after it, or since the one before; --every-event shows it."
+            )
         if self.competing:
             notes.append("Survival and medians are until the event or a competing one, whichever comes first.")
         return notes
