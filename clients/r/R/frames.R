@@ -5,7 +5,7 @@ MAX_MEMBERS <- 128
 ROWS_AT_ONCE <- 50000
 
 # The studies that take all columns if none is named, and the options that name a column.
-STUDIES_OF_ALL_COLUMNS <- c("compare", "describe", "iv", "scorecard", "trees")
+STUDIES_OF_ALL_COLUMNS <- c("balance", "compare", "describe", "iv", "scorecard", "trees")
 COLUMN_OPTIONS <- c("by", "cluster", "event", "score", "start", "target", "time", "weights")
 
 # Returns a named list with a data frame for each member.
@@ -103,7 +103,7 @@ usual_event <- function(frames, name, is_status) {
   if (is_status && is.null(levels) && setequal(codes[!is.na(codes)], 1:2)) "2"
 }
 
-# Returns the frame with its logical `inputs` as factors, as R's models take them. Other logicals are written as 0 and 1.
+# Returns the frame with its logical `inputs` as factors, as R's models take them. Other logicals become 0 and 1.
 with_logical_factors <- function(frame, inputs) {
   is_flag <- names(frame) %in% inputs & vapply(frame, is.logical, TRUE)
   frame[is_flag] <- lapply(frame[is_flag], factor, levels = c(FALSE, TRUE))

@@ -136,7 +136,7 @@ rehearse_frames <- function(study, frames, split) {
   }
   # The ids of clusters may be a factor too, but they have no levels in a study.
   others <- c(
-    as_utf8(all.vars(study$left)), expression_words(study$options[["where"]]),
+    as_utf8(all.vars(study$left)), expression_words(study$options[["where"]]), as_utf8(study$options[["complete"]]),
     named_columns(study$options[names(study$options) != "cluster"])
   )
   study$options <- with_levels(study$options, frames, c(inputs, others))

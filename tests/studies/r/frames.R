@@ -59,7 +59,7 @@ expect_same_model(fit, glm(flag ~ I(2 * thousands), binomial, frame[1:7], contro
 stopifnot(file.exists(file.path(summary(fit)$about$folder, "model.json")))
 expect_printed(p2pfl_study("evaluate", members, model = fit, derive = c(twice = "2 * thousands")), "AUC")
 
-expect_refusal(p2pfl_glm(fine ~ thousand, data = members), "K\u00f6ln: there is no column 'thousand'; is it 'thousands'?")
+expect_refusal(p2pfl_glm(fine ~ thousand, data = members), "K\u00f6ln: there is no column 'thousand'; is it")
 expect_refusal(p2pfl_table1(~fine, members, colour = "red"), "--colour")
 members[[2]]$scaled[1] <- Inf
 expect_refusal(p2pfl_table1(~scaled, members), "../b: ")

@@ -64,3 +64,13 @@ expect_equal(vcov(ours), vcov(pooled), 1e-4)
 ours <- p2pfl_study("meta", births, bwt ~ lwt + smoke, split = "member")
 expect_equal(sqrt(diag(vcov(ours))), ours$error)
 expect_printed(ours, "^WEAKER")
+
+# A later study finds the logical and the factor of an earlier one's model.
+births <- transform(births, visited = ftv > 0, care = factor(pmin(ftv, 2), 0:2, c("none", "one", "more")))
+scores <- p2pfl_glm(smoke ~ lwt + race + visited, binomial, births, split = "member", output = tempfile())
+chance <- fitted(glm(smoke ~ lwt + race + visited, binomial, births, control = exactly))
+ours <- p2pfl_glm(bwt ~ smoke, data = births, split = "member", propensity = scores, weights = ATO, complete = "care")
+expect_same_model(ours, lm(bwt ~ smoke, births, weights = ifelse(smoke, 1 - chance, chance)))
+
+ours <- p2pfl_study("mixed", births, bwt ~ lwt + (1 | race), split = "member")
+expect_equal(sqrt(diag(vcov(ours))), ours$error)

@@ -19,7 +19,7 @@ expect_refusal(p2pfl_coxph(Surv(mpg, am, type = "left") ~ wt, members), "needs S
 expect_refusal(p2pfl_survfit(Surv(mpg, am) ~ vs + cyl, members), "needs a column where it has vs + cyl")
 expect_refusal(p2pfl_table1(mpg ~ wt, members), "nothing before '~'")
 expect_refusal(p2pfl_table1(~wt, cars), "split = ")
-expect_refusal(p2pfl_table1(~wt, transform(cars, member = replace(member, 1, NA)), split = "member"), "without a member")
+expect_refusal(p2pfl_table1(~wt, transform(cars, member = NA), split = "member"), "without a member")
 expect_refusal(p2pfl_table1(~wt, list(cars, cars[0, ])), "table 2: has no rows")
 expect_refusal(p2pfl_table1(~wt, list(cbind(cars, wt = 1))), "has two columns 'wt'")
 expect_refusal(p2pfl_table1(~am, list(cars, transform(cars, am = factor(am)))), "give it one type")
