@@ -2,6 +2,8 @@
 
 `NormBound` holds for each round, and `TotalBound` for a whole run. If the charter gives no length of an update, each
 peer measures its own with `OwnSteps`. `Statistics` bounds buffers, such as those of batch norm, in their own units.
+
+Throughout, C is the largest L2 norm of an honest member's update in a round, and L = 4 C the norm bound of a round.
 """
 
 import math
@@ -66,7 +68,9 @@ class Statistics:
             floor: a distance that is allowed in any case.
         """
         larger = np.maximum(np.maximum(np.abs(self.of(last)), np.abs(own)), 2.0**-60)
-        return np.asarray(floor + rounds * SIZES * np.ldexp(1.0, np.frexp(larger)[1]))
+        _, exponents = np.frexp(larger)
+        next_power_of_two = np.ldexp(1.0, exponents)
+        return np.asarray(floor + rounds * SIZES * next_power_of_two)
 
     def distances(self, average: Vector, last: Vector) -> NDArray[np.float64]:
         """Return how far each statistic of one vector is from that of the other, float64 [statistics]."""
@@ -109,6 +113,7 @@ class Jumps:
             limits: see `Statistics.allowed`.
         """
         is_beyond = distances > limits
+        # A statistic stays where it is if it was far before and that fades, or if it is far for the first time.
         stays = np.where(self._distances > 0, distances < FADING * self._distances, is_beyond)
         is_averaged = distances > 0  # A round may average only a part of the vector.
         self._distances[is_averaged] = np.where(stays | is_beyond, distances, 0.0)[is_averaged]
@@ -173,6 +178,7 @@ class NormBound:
 
     @classmethod
     def _with_errors(cls, charter: Charter, step: float, values: int) -> "NormBound":
+        """Return the bound for a step that is longer by what rounding and noise add to an average."""
         averaging = charter.averaging
         noise = noise_of(charter)
         error = 0.0
@@ -326,7 +332,7 @@ class OwnSteps:
             self._way_back = 0.0
         else:  # A move without steps is the return to the best average; see `resume`.
             self._way_back = max(self._way_back, min(length, self._estimate))
-        if length or not self._is_provisional:
+        if length or not self._is_provisional:  # An empty update does not replace a provisional length.
             longest = 0.0 if self._is_provisional else self._longest
             if self._is_wary and longest:
                 length = min(length, GROWTH * longest)

@@ -110,6 +110,7 @@ def _network(count: int) -> tuple[tuple[int, int], ...]:
     """Return the comparisons that sort so many values: Batcher's merge exchange (Knuth, volume 3, algorithm 5.2.2M)."""
 
     def compared() -> Iterator[tuple[int, int]]:
+        # Knuth's p, q, r and d are `part`, `quarter`, `rest` and `distance`.
         first = 1 << max(0, (count - 1).bit_length() - 1)
         part = first
         while part:

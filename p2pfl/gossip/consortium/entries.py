@@ -44,6 +44,7 @@ def verify_entry(entry: Entry, version: BaseCharter) -> None:
             verify_statement(suite, member, CHARTER_DOMAIN, bytes.fromhex(content.charter), signature)
     except (BadSignature, ValueError) as error:
         raise BadSignature(f"entry {entry.id[:8]} has no valid signature of {entry.author}") from error
+    # The proposer must be among the invited, and these among the members.
     if isinstance(content, Propose) and not {entry.author} <= {*content.invited} <= {*version.names()}:
         raise Malformed(f"proposal {entry.id[:8]} invites somebody who is no member, or leaves its proposer out")
 

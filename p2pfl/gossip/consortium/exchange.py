@@ -52,6 +52,7 @@ from p2pfl.gossip.consortium.rules import allowance
 PERIOD, SILENCE = 5.0, 30.0
 """Seconds between two digests, and without any before a link counts as dead. Guesses."""
 PATIENCE = 20.0
+"""Seconds after which a link counts as compared in any case; see `_Neighbor`."""
 SETTLE = 0.03
 """Seconds for each other member between a change and its digest, in which the entry itself usually reaches all. Many
 members write at once, and while their entries are under way, each digest would start a comparison."""
@@ -59,7 +60,9 @@ NEWS = "news"
 """Give the machine `TimerFired(NEWS)` after adding entries to its ledger."""
 BUCKETS = 256
 BUCKET_BYTES = 16
+"""The length of a bucket's hash."""
 BUCKETS_PULLED = 16
+"""The most buckets in one `PULL`."""
 MAX_BATCH = 128
 """The most entries in a message. Checking them takes 30 ms, in which no job's data moves."""
 MAX_PAYLOAD = MAX_BATCH * (MAX_ENTRY_BYTES + 1)
@@ -95,8 +98,8 @@ class _Shelf:
 
     def hashes(self) -> list[bytes]:
         hashes = [
-            known or hashlib.sha256(b"".join(sorted(bucket))).digest()[:BUCKET_BYTES]
-            for known, bucket in zip(self._hashes, self.buckets, strict=True)
+            cached or hashlib.sha256(b"".join(sorted(bucket))).digest()[:BUCKET_BYTES]
+            for cached, bucket in zip(self._hashes, self.buckets, strict=True)
         ]
         self._hashes = [*hashes]
         return hashes
@@ -111,6 +114,10 @@ class _Neighbor:
     """What is known of another member.
 
     Attributes:
+        since: when the link came up.
+        heard: when its last message came.
+        answers: how many of its messages have come in this `PERIOD`; see `MAX_ANSWERS`.
+        pulls: how often entries were requested of it, so that buckets take turns.
         has: for each bucket of the present version, how many entries the ledger had when the member last had the same.
         is_compared: whether it has had nothing that this member lacks, at some time since this machine began.
             A link that has lasted `PATIENCE` counts too: else a liar's entries beyond the limit would stop all jobs.
@@ -144,9 +151,12 @@ class Exchange:
         self._neighbors = {PeerId(each.peer_id): _Neighbor(each.name) for each in members if each.name != me}
         self._shelves = {digest: _Shelf() for digest in ledger.versions}
         self._shelved = 0
+        """How many of the ledger's entries `_shelve` has seen."""
         self._writing: dict[str, list[Entry]] = {}
+        """By the key of their record, received entries that are not on the disk yet."""
         self._writes = 0
         self._changed: set[str] = set()
+        """The versions whose new digests are still to be announced."""
         self._shelve()
 
     @property
@@ -266,6 +276,7 @@ class Exchange:
             return []
         version, body = message.body[:_ID_BYTES].hex(), message.body[_ID_BYTES:]
         neighbor = self._neighbors[peer]
+        # A digest, or the offer of a payload. A payload that arrives was counted when it was offered.
         if not isinstance(input, BulkReceived):
             neighbor.answers += 1
             if not self._shares(peer, version) or neighbor.answers > MAX_ANSWERS:
@@ -332,9 +343,9 @@ class Exchange:
         if len(buckets) > BUCKETS_PULLED or len(payload) < len(names) or (len(payload) - len(names)) % _ID_BYTES:
             raise Malformed("sent a wrong request for entries")
         unwanted = {name for name, flag in zip(names, payload, strict=False) if flag}
-        known = {payload[at : at + _ID_BYTES] for at in range(len(names), len(payload), _ID_BYTES)}
+        its_ids = {payload[at : at + _ID_BYTES] for at in range(len(names), len(payload), _ID_BYTES)}
         shelved = (item for bucket in set(buckets) for item in self._shelves[version].buckets[bucket].items())
-        lacking = [entry for name, entry in shelved if name not in known and entry.author not in unwanted]
+        lacking = [entry for name, entry in shelved if name not in its_ids and entry.author not in unwanted]
         return [self._entries((peer,), version, lacking)] if lacking else []
 
     def _on_entries(self, version: str, payload: bytes) -> list[Effect]:

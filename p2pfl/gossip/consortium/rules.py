@@ -1,5 +1,9 @@
 """What follows from a ledger, as pure functions: who takes part in a job, whether it is in force, what is left to do.
 
+A member proposes a job, and the invited approve or refuse it. The proposer then writes a *start*, which names the
+approvals of those who take part. Once all of these have signed the job's charter, the job is *in force*. Each of them
+writes an *end* when it is over for it.
+
 Members with the same entries see the same state, in whatever order these arrived. Another member's time only orders
 that member's own entries. docs/design/consortium.md gives the reason for each rule.
 """
@@ -49,12 +53,12 @@ class State(StrEnum):
 class Duty(Enum):
     """What a member's peer has to do next for a job."""
 
-    START = auto()
-    SIGN = auto()
-    RUN = auto()
-    LAPSE = auto()
-    LEAVE = auto()
-    GIVE_UP = auto()
+    START = auto()  # As the proposer, name who takes part: all have answered.
+    SIGN = auto()  # Sign the job's charter.
+    RUN = auto()  # All have signed, so run the job.
+    LAPSE = auto()  # Say that the job will not come into force with this member.
+    LEAVE = auto()  # End a job in force that this member has refused since.
+    GIVE_UP = auto()  # The job is in force, but the approval got too old before it began here.
 
 
 @dataclass(frozen=True)
@@ -113,6 +117,7 @@ def valid_starts(ledger: Ledger, job: JobEntries) -> list[Participants]:
         signs_of.setdefault(sign.start, []).append((entry.author, sign))
     for entry, start in job.of(Start, job.proposer):
         members = dict(approvals[each] for each in start.approvals if each in approvals)
+        # All approvals that it names are here, are by different members, and are enough.
         is_whole = len(members) == len(start.approvals) >= proposal.min_members
         if is_whole and job.proposer in members and members.keys() <= invited:
             valid.append(Participants(entry.id, members, _signs(ledger, job, signs_of.get(entry.id, ()), members)))
@@ -133,7 +138,10 @@ def _signs(
         # A salt that is not the committed one would let its member choose the groups.
         if commitment_to(bytes.fromhex(sign.salt), name, 1, member.peer_id) == members[author].commitment:
             by_charter.setdefault(sign.charter, {}).setdefault(author, sign)
-    return max(by_charter.items(), key=lambda item: (len(item[1]), item[0]), default=("", {}))[1]
+    if not by_charter:
+        return {}
+    most_signed = max(by_charter, key=lambda charter: (len(by_charter[charter]), charter))
+    return by_charter[most_signed]
 
 
 def job_status(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
@@ -145,6 +153,7 @@ def job_status(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     gone = refused | ends.keys()
     approvers = set(job.firsts(Approve))
     approved = tuple(name for name in proposal.invited if name in approvers and name not in gone)
+    # Of several starts, the one counts that this member has signed; else one with it, and then one in force.
     starts = [each for each in valid_starts(ledger, job) if own_sign is None or each.start == own_sign.start]
     participants = max(starts, key=lambda each: (me in each.members, each.is_in_force), default=None)
     waits_for: Iterable[str]
@@ -154,11 +163,11 @@ def job_status(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     elif job.first(Withdraw, job.proposer) is not None:
         state = State.WITHDRAWN
         waits_for = ()
-    elif participants is not None:
+    elif participants is not None:  # There is a start, which not all have signed.
         out = gone & participants.members.keys()
         state = _dead_state(out, refused) if out else State.SIGNING
         waits_for = participants.members.keys() - participants.signs.keys()
-    else:
+    else:  # There is no start yet.
         out = gone & {*proposal.invited}
         is_dead = job.proposer in out or len(proposal.invited) - len(out) < proposal.min_members
         state = _dead_state(out, refused) if is_dead else State.WAITING
@@ -166,7 +175,8 @@ def job_status(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     # Nobody signs under an earlier version, but a signature from before the change may still be on its way.
     if job.version != ledger.present and state in (State.WAITING, State.SIGNING) and own_sign is None:
         state = State.LAPSED
-    if me in refused and state is not State.WITHDRAWN and not (me in ends and ends[me].outcome == "done"):
+    has_finished = me in ends and ends[me].outcome == "done"
+    if me in refused and state is not State.WITHDRAWN and not has_finished:
         state = State.REFUSED
     if state.is_open and has_other_key(ledger, job.version, me):
         state = State.LAPSED
@@ -236,7 +246,8 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
         if status.state is State.REFUSED:
             return Duty.LEAVE
         return Duty.GIVE_UP if is_old and not has_begun else Duty.RUN
-    if not status.state.is_open or (participants is None and status.participants is not None):
+    is_left_out = status.participants is not None and not takes_part
+    if not status.state.is_open or is_left_out:
         # Others that have signed wait for this member, unless it tells them that it never will. And an approval that
         # the start has left out must end, or a second start could run a job that the member takes to be over.
         return Duty.LAPSE if has_signed or status.participants is not None else None
@@ -275,9 +286,9 @@ def open_jobs(ledger: Ledger, me: str) -> list[str]:
     for job in ledger.proposals():
         if job.first(End, me) is None and job.first(Approve, me) is not None:
             status = job_status(ledger, job, me)
-            if status.state.is_open and (
-                job.proposer != me if status.participants is None else me in status.participants.members
-            ):
+            started = status.participants
+            takes_place = job.proposer != me if started is None else me in started.members
+            if status.state.is_open and takes_place:
                 ids.append(job.id)
     return ids
 
@@ -361,11 +372,11 @@ def agreed_result(
 ) -> tuple[End, tuple[str, ...]] | None:
     """Return the result that more than `colluders` other members name, or all of them, and who names it."""
     others = participants.members.keys() - {me}
-    named: dict[str, dict[str, End]] = {}
+    by_result: dict[str, dict[str, End]] = {}
     for name, end in job.firsts(End).items():
         if name in others and end.outcome == "done" and end.result is not None:
-            named.setdefault(end.result, {})[name] = end
-    best = max(named.values(), key=len, default={})
+            by_result.setdefault(end.result, {})[name] = end
+    best = max(by_result.values(), key=len, default={})
     if len(best) <= min(colluders, len(others) - 1):
         return None
     return next(iter(best.values())), tuple(best)

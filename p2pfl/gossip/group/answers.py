@@ -65,7 +65,7 @@ class PastRounds:
         """Send a member that catches up the proof of the newest average, or the average that it names."""
         peer = self._plan.roster[place]
         charter = self._plan.charter
-        if want.session == NO_SESSION:
+        if want.session == NO_SESSION:  # It asks for the proof. With a session, it asks for the average itself.
             newest = self._newest_release() if self.last is None else self.last[0].round
             # Amplification: a short request gets a long proof.
             if newest < want.round or not self._members.may_send(place, now, MESSAGE_BURST / 8):
@@ -96,6 +96,7 @@ class Announcements:
         self._plan = plan
         self._members = members
         self._asked: dict[int, Round] = {}
+        """By member, the round whose proof it has asked for before that round was over."""
 
     def answer(self, place: int, want: Want, session: Session | None, now: Seconds, *, is_over: bool) -> list[Effect]:
         """Send a member the proof of a round's average, or one chunk of it.
@@ -117,6 +118,7 @@ class Announcements:
                 return [self._proof(place, want.round, session)]
             self._asked[place] = want.round
             return []
+        # A request that names a session is for one chunk of its average.
         results = () if session is None or session.id != want.session else session.results()
         if want.chunk >= len(results):
             return []

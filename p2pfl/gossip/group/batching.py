@@ -6,16 +6,21 @@ from p2pfl.gossip.group.state import GroupState
 
 
 class Batching:
-    """Lets the round go on once for several inputs."""
+    """Lets the round go on once for several inputs.
+
+    After each input the machine lets its round do whatever it can, which is dear. It skips that if `may_wait` says that
+    a further input follows soon, or that nothing can follow from this one.
+    """
 
     def __init__(self, state: GroupState) -> None:
         self._state = state
         self._is_advance_due = False
+        """Whether the round has yet to be looked at for an input that had no effects of its own."""
 
     def may_wait(self, input: Input, effects: list[Effect]) -> bool:
         """Return whether the round may go on with the next input instead of this one, which had these effects."""
         waits = self._may_wait(input, effects)
-        self._is_advance_due &= waits
+        self._is_advance_due &= waits  # If the round goes on now, nothing is put off any more.
         return waits
 
     def _may_wait(self, input: Input, effects: list[Effect]) -> bool:
@@ -25,7 +30,7 @@ class Batching:
         # A peer that only follows a session has to find it first, or it would drop the results that come next.
         if session is None or not session.is_member:
             return False
-        if not effects:
+        if not effects:  # `has_more` says that the next input is queued already.
             self._is_advance_due = True
             return isinstance(input, (Received, Computed)) and input.has_more
         # Nothing follows from a payload before it is hashed, or from an own chunk before the last one is cut.

@@ -48,9 +48,11 @@ class Bounds:
         self._has_noise = masks is not None and masks.noise is not None
         self._weight = weight
         self._ranges = 0 if masks is None else masks.ranges
+        """How many values at the end of a vector are the ranges of changes; see `MaskTerms`."""
         self._unscaled = initial if plan.norm_bound is not None and plan.norm_bound.has_statistics else None
         """The initial model, if it lacks the statistics of the table's columns that the first average brings."""
         self._statistics = None if plan.norm_bound is None else plan.norm_bound.statistics
+        """Where the vector has statistics with a bound of their own; None if it has none."""
         self._own = None if self._statistics is None else self._statistics.of(initial)
         """The statistics after this peer's last steps."""
         self._jumps = Jumps(0 if self._own is None else len(self._own))
@@ -72,8 +74,12 @@ class Bounds:
 
         After training there is no norm bound, because all members must end with the same bits, whatever they had.
 
-        `at_most` is an upper bound of the average's L2 distance from the base, to three digits. Nothing follows from a
-        distance below one honest step. So below that the bound stands for it, which saves a pass over both vectors.
+        Args:
+            average: what the round released, of the part of the vector that it averages.
+            round: that round.
+            before: what this peer held until now.
+            at_most: an upper bound of the average's L2 distance from the base, to three digits. Nothing follows from a
+                distance below one honest step. Below that, the bound stands for it, to save a pass over the vectors.
         """
         plan = self._plan
         bound = self.steps.bound
@@ -85,7 +91,8 @@ class Bounds:
             radius = bound.radius(age + plan.parts - 1)
             if bound.has_statistics and _has_false_moments(average, before.base, part, bound, radius):
                 return bound.without_tracker(self._instead_of(average, part, before)), math.inf
-            if at_most < 0.99 * radius / STEPS:
+            is_within_one_step = at_most < 0.99 * radius / STEPS
+            if is_within_one_step:
                 distance = at_most / radius
             elif not self._lacks_statistics(before):  # The first statistics are a long step, and rightly so.
                 average, distance = _step_of_weights(average, before.base, part, bound, radius)
@@ -116,11 +123,12 @@ class Bounds:
         if self._statistics is None or self._own is None:
             return average
         part = self._plan.part(round)
+        # The first statistics of a table are between -1 and 1, so they may move by 1 in any case.
         floor = max(bound.radius(age), float(self._lacks_statistics(before)))
         whole = part.put(before.base, average)
         allowed = self._statistics.allowed(before.base, self._own, age, floor)
         distances = self._statistics.distances(whole, before.base)
-        if bound.has_statistics:  # No training mends a table's moments, so they never follow.
+        if bound.has_statistics:  # No training mends a table's moments, so one that is too far does not move at all.
             allowed = np.where(distances > allowed, 0.0, allowed)
         else:
             allowed = self._jumps.allowed(distances, allowed)
@@ -205,6 +213,7 @@ def _beyond(vector: Vector, clip: float) -> int:
 
 
 def _total_bound_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -> TotalBound:
+    """Return the bound of the whole run; see `TotalBound` for its parts."""
     least = plan.min_weight / WEIGHT_ONE
     members = len(plan.roster)
     shares = members / (1 + (plan.min_survivors - 1) * least)

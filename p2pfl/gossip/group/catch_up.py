@@ -44,7 +44,8 @@ class FallingBehind:
         """
         # A certified sum gets all its time, unless the others are rounds ahead: restarted members never finish it.
         is_certified = session.survivors is not None and session.is_member
-        if session.outcome is not None or (is_certified and not self._is_abandoned(session, status)):
+        gets_all_its_time = is_certified and not self._is_abandoned(session, status)
+        if session.outcome is not None or gets_all_its_time:
             if is_certified:
                 self.leave_at = None
             return
@@ -54,7 +55,7 @@ class FallingBehind:
         if self.leave_at is None:
             session.pull()
         until: float = now + stage
-        if status.is_forgotten and not is_certified:
+        if status.is_forgotten and not is_certified:  # Nobody answers questions about this round any more.
             until = now
         elif status.is_together:  # The members in this round may be finishing it without one that died.
             until = now + LONGEST_SUM * stage
@@ -66,6 +67,7 @@ class FallingBehind:
 
     @staticmethod
     def _is_abandoned(session: Session, status: GroupStatus) -> bool:
+        """Return whether the others are rounds ahead, and nothing of this session is coming in."""
         return (status.is_forgotten or status.is_overtaken) and not session.is_receiving
 
 
@@ -88,14 +90,18 @@ class CatchUp:
         self._asked: dict[int, Released | None] = {}
         """The members that were asked, and the average that each has proved to hold."""
         self._answered: set[int] = set()
+        """The members that have sent a valid proof, of whichever round."""
         self._due: dict[int, float] = {}
         """The members that were asked for the average itself, and until when each has time."""
         self._offered: dict[int, float] = {}
         """Those whose transfer has begun, and from when on it takes longer than usual."""
         self._may_ask_again = False
+        """Whether the second and last request for proofs is still to come."""
         self._stage = 0.0
         self._proofs_due = 0.0
+        """Until when the members that were asked have time to send a proof."""
         self._give_up_at = 0.0
+        """When catching up ends in any case."""
         self.is_final = False
         self.wakes_at = 0.0
         self.collected_in = NO_ROUND
@@ -131,6 +137,7 @@ class CatchUp:
     def _ask(self, wanted: Round, now: Seconds) -> list[Effect]:
         """Ask the members that are furthest; those that proved an average and did not send it come last."""
         first = self._plan.me if self._plan.combines else 0  # so that many peers do not all ask the same ones
+        # Sorted by: has had its turn; the round that it says to be in, latest first; its place, from `first` on.
         order = {
             place: (place in self._due, -self._members[place].claim, place < first, place)
             for place in self._members.linked()
@@ -171,13 +178,15 @@ class CatchUp:
         # After a transfer has failed, all are asked at once. Otherwise each liar could take the time for one.
         has_failed = any(now >= self._due[place] for place in self._offered)
         # Transfers share this peer's link, so until then a slow one gets only one other beside it.
-        in_time = set(proved)
+        counted_on = set(proved)
         if has_failed or len(self._offered) == 1:
-            in_time -= self._slow(now)
-        newest_coming = max((proved[place].round for place in in_time if now < self._due.get(place, now)), default=-1)
+            counted_on -= self._slow(now)
+        newest_coming = max(
+            (proved[place].round for place in counted_on if now < self._due.get(place, now)), default=-1
+        )
         unasked = [(place, each) for place, each in proved.items() if place not in self._due]
-        left = [(place, each) for place, each in unasked if each.round > newest_coming]
-        return left if has_failed else sorted(left, key=lambda each: -each[1].round)[:1]
+        with_newer = [(place, each) for place, each in unasked if each.round > newest_coming]
+        return with_newer if has_failed else sorted(with_newer, key=lambda each: -each[1].round)[:1]
 
     def _is_in_vain(self, wanted: Round, now: Seconds) -> bool:
         """Return whether all who were asked have had their time."""
@@ -189,10 +198,12 @@ class CatchUp:
             return True
         # A liar could prove a newer average than the one that has come, and stall that.
         slow = set() if self.is_final else self._slow(now) & self._proved(wanted).keys()
+        # The round of the newest average that a member has proved, other than the slow ones; -1 if none has.
         proven = max((each.round for place, each in self._asked.items() if each and place not in slow), default=-1)
         # At the end no round makes up for an old average, which a liar could send before the others have answered.
         is_newest = not self.is_final or proven >= self._plan.rounds or len(self._answered) > self._plan.colluders
-        return now >= self._give_up_at or (0 <= proven < wanted and is_newest)
+        has_taken_it = 0 <= proven < wanted  # `wanted` has moved past it
+        return now >= self._give_up_at or (has_taken_it and is_newest)
 
     def end(self) -> None:
         """Forget whom this peer asked."""

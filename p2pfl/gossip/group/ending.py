@@ -4,6 +4,9 @@ After training, all members meet in one group and end with its average. A peer t
 said goodbye, because they may still ask for it.
 
 With `averaging.combine_groups` that group is a committee, drawn anew for each round. The others wait for its proof.
+
+A member's goodbye names its last round, which `Member.left_after` keeps. A goodbye could be a lie, so whether the
+member holds the last average follows from what it sends with it; see `Ending.goodbye` and `Ending._holds`.
 """
 
 from collections import Counter
@@ -39,6 +42,7 @@ class Ending:
         self._own: Statement | None = None
         """What this peer has signed that it adopted, if that is `common`."""
         self._reminded: set[int] = set()
+        """The members to which `remind` has sent the proof since this peer last said goodbye to them."""
         self._proven: dict[tuple[Round, bytes, bytes], Released] = {}
         """What committees have released, by round, session and results."""
         self._holders: Counter[bytes] = Counter()
@@ -79,18 +83,19 @@ class Ending:
 
     def is_deserted(self, now: Seconds, gone_at: float | None) -> bool:
         """Return whether some have left, or all are long gone, and too few are here for a sum; see `is_over`."""
-        here, left = self._members.attendance()
-        some_left = left > 0 or (gone_at is not None and now >= gone_at)
-        return some_left and 1 + here < self._plan.min_survivors
+        present, left = self._members.attendance()
+        are_all_gone = gone_at is not None and now >= gone_at
+        are_too_few = 1 + present < self._plan.min_survivors  # with this peer
+        return (left > 0 or are_all_gone) and are_too_few
 
     def have_others_left(self) -> bool:
         """Return whether more members than may collude say that they have ended the run."""
-        left = sum(known.linked and known.left_after is not None for _, known in self._members.items())
+        left = sum(member.linked and member.left_after is not None for _, member in self._members.items())
         return left > self._plan.colluders
 
     def have_left_after(self, round: Round) -> bool:
         """Return whether more members than may collude have ended the run in a later round; they do not wait long."""
-        ends = [known.left_after for _, known in self._members.items() if known.linked and known.left_after]
+        ends = [member.left_after for _, member in self._members.items() if member.linked and member.left_after]
         return sum(end > round and self.is_common(end) for end in ends) > self._plan.colluders
 
     @property
@@ -101,6 +106,7 @@ class Ending:
     def absent_from(self, round: Round) -> tuple[int, ...]:
         """Return who is missing in a round's committee; nobody while enough of its members are there for a sum."""
         (group,) = self._plan.groups(round)
+        # A member whose `claim`, the round that it says to be in, is a later one has given this round up.
         working = {who for who in self._members.present(group) if self._members[who].claim <= round}
         return () if len(working) >= self._plan.min_survivors else tuple(who for who in group if who not in working)
 
@@ -119,9 +125,8 @@ class Ending:
     def goodbye(self, place: int, round: Round, released: Round) -> list[Effect]:
         """Say goodbye to a member, and whether this peer holds the average of all.
 
-        The goodbye names a round after training only if this peer holds such an average. Before it, the peer sends what
-        it signed when it adopted that average, or the proof if it got the average later. With the protections of the
-        first release, only a peer that is not in the sum sends the proof.
+        The goodbye names a round after training only if this peer holds such an average. Evidence of that goes before
+        the goodbye: this peer's own signature of the adoption if it has one, else the average's whole proof.
 
         Args:
             place: the member's place in the roster.
@@ -132,29 +137,34 @@ class Ending:
         charter = self._plan.charter
         common = self.common
         has_last_average = released >= self._plan.rounds
-        last = round - 1 if has_last_average else min(round, self._plan.rounds) - 1
+        last_round = round - 1 if has_last_average else min(round, self._plan.rounds) - 1
         self._reminded.discard(place)
-        bye = Send(peer, Bye(charter, Round(max(0, last))))
+        bye = Send(peer, Bye(charter, Round(max(0, last_round))))
         if self._own is not None:
             return [Send(peer, StatementMessage(charter, self._own.content.round, self._own)), bye]
-        is_known = not self._plan.guards.signs_adoption and common is not None and self._plan.me in common.survivors
-        if common is None or is_known or not common.proof:
+        # The first release signs no adoption. There, being in the sum counts as holding its average; see `_holds`.
+        is_implied_by_sum = (
+            not self._plan.guards.signs_adoption and common is not None and self._plan.me in common.survivors
+        )
+        if common is None or is_implied_by_sum or not common.proof:
             return [bye]
         return [Send(peer, Proof(charter, common.round, common.proof)), bye]
 
     def is_awaited(self, now: Seconds) -> bool:
         """Return whether a member that said no goodbye is here, or was a moment ago: it may still need the average."""
-        return self._members.attendance()[0] > 0 or any(
-            known.linked or now < known.heard_at + self.linger
-            for _, known in self._members.items()
-            if known.left_after is None
+        present, _ = self._members.attendance()
+        return present > 0 or any(
+            member.linked or now < member.heard_at + self.linger
+            for _, member in self._members.items()
+            if member.left_after is None
         )
 
     def changes_at(self, now: Seconds) -> float | None:
         """Return when the next member that is cut off is waited for no more."""
-        if self._plan.combines and self._members.attendance()[0]:
+        present, _ = self._members.attendance()
+        if self._plan.combines and present > 0:
             return None  # Others are waited for anyway, and each of them sends several messages.
-        times = [known.heard_at + self.linger for _, known in self._members.items() if not known.linked]
+        times = [member.heard_at + self.linger for _, member in self._members.items() if not member.linked]
         return min((at for at in times if at > now), default=None)
 
     # Agreement
@@ -167,37 +177,46 @@ class Ending:
             self._holders[before.session] -= 1
         if released is None or not self._plan.combines:
             return
+        # The rest is for committees, whose average counts only once enough members have proved to hold it.
         self._proven.setdefault((released.round, released.session, released.results), released)
         self._holders[released.session] += 1
-        known = self._members[place]
-        known.claim = max(known.claim, Round(released.round + 1))  # so that it is asked first for the average
+        member = self._members[place]
+        # The member is past that round. `CatchUp` asks those first that are furthest.
+        member.claim = max(member.claim, Round(released.round + 1))
         # Split end: a liar may hold the only proof of an average that the committee gave up, and show it to a few.
         if self.backed is None and self._holders[released.session] > self._plan.colluders:
             self.backed = released
 
     def known(self, proof: Proof) -> Released | None:
-        """Return the average that a proof names, if another proof of it was checked: every member sends one."""
-        said = proof.statements[-1].content if proof.statements else None
-        return self._proven.get((proof.round, said.session, said.results)) if isinstance(said, Adopted) else None
+        """Return the average that a proof names, if another proof of it was checked; else None.
+
+        Every member sends a proof of the same average, and so its signatures are checked only once.
+        """
+        last_statement = proof.statements[-1].content if proof.statements else None
+        if not isinstance(last_statement, Adopted):
+            return None
+        return self._proven.get((proof.round, last_statement.session, last_statement.results))
 
     def note_adopted(self, place: int, adopted: Adopted) -> None:
         """Note what a member has signed that it adopted after training."""
-        known = self._adopted.get(place)
-        if known is None or adopted.round >= known.round:
+        earlier = self._adopted.get(place)
+        if earlier is None or adopted.round >= earlier.round:
             self._adopted[place] = adopted
 
     def do_all_agree(self) -> bool:
         """Return whether each other member is known to have left with the average that this peer holds."""
         common = self.common
-        return common is not None and all(self._holds(place, known, common) for place, known in self._members.items())
+        return common is not None and all(self._holds(place, member, common) for place, member in self._members.items())
 
-    def _holds(self, place: int, known: Member, common: Released) -> bool:
+    def _holds(self, place: int, member: Member, common: Released) -> bool:
+        """Return whether a member has said goodbye, and there is evidence that it holds the average `common`."""
         # False agreement: a goodbye alone does not show that a member holds the last average.
-        if known.left_after is None or known.left_after < common.round:
+        if member.left_after is None or member.left_after < common.round:
             return False
-        if place not in self._shown and not self._plan.guards.signs_adoption:
+        has_sent_proof = place in self._shown
+        if not has_sent_proof and not self._plan.guards.signs_adoption:  # The first release has no other evidence.
             return place in common.survivors
-        if place not in self._shown:
+        if not has_sent_proof:  # Then it must have signed that it adopted the same results.
             adopted = self._adopted.get(place)
             return adopted is not None and (adopted.session, adopted.results) == (common.session, common.results)
         shown = self._shown[place]

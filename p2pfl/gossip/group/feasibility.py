@@ -87,10 +87,10 @@ def length_faults(charter: Charter) -> list[str]:
             "with task.table.scaling = session: there an update can be longer than clip_norm; change that, or remove "
             "defense"
         ]
-    if (told := told_by_lengths(charter)) > MAX_TOLD:
+    if (cosine := told_by_lengths(charter)) > MAX_TOLD:
         return [
             f"averaging.defense is norm-check, which would tell too much of an update that never changes: a vector "
-            f"with a cosine of {told:.2f} to it after {charter.rounds} rounds, above {MAX_TOLD}; take fewer "
+            f"with a cosine of {cosine:.2f} to it after {charter.rounds} rounds, above {MAX_TOLD}; take fewer "
             "rounds or a larger model, or remove defense"
         ]
     return []
@@ -176,6 +176,7 @@ def privacy_faults(charter: Charter, graph: "nx.Graph | None" = None) -> list[st
             f"privacy.survivors is {needed}, but some groups or stars have only {smallest} members; "
             "lower it, or make them larger"
         ]
+    # Bits and range of each kind of word: those of whole models, and those of changes if the charter has them.
     sizes = [(32, averaging.clip)] + ([] if averaging.max_change is None else [(16, averaging.max_change)])
     try:
         for bits, clip in sizes:

@@ -23,13 +23,14 @@ class FirstStatistics:
     """Decides whether a peer may still contribute its statistics.
 
     Attributes:
-        is_spent: whether anything has left this peer.
+        is_spent: whether any vector has left this peer in this training, so that its statistics may be in a sum.
     """
 
     def __init__(self, plan: GroupPlan, initial: Vector, *, is_masked: bool) -> None:
         self._plan = plan
         self.is_spent = False
         self._initial = initial if is_masked and plan.all_member_rounds else None
+        """The initial model; None if the members sum no statistics under masks, so that nothing needs this guard."""
 
     def are_due(self, base: Vector) -> bool:
         """Return whether this peer measures if it trains from this base."""

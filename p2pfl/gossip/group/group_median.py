@@ -147,14 +147,19 @@ class GroupMedian:
         self._terms: tuple[Terms, ...] = ()
         self._groups: list[_Announced] = []
         self._group_of: dict[int, _Announced] = {}
+        """By member, the average of its group."""
         self._median: Vector | None = None
+        """The median or mean as far as it is written, float32 [parameters]."""
         self._done = 0
         """How many values of the median are there."""
         self._is_combining = False
+        """Whether a computation of `_combine` is under way; there is one at a time."""
         self._failures: Counter[int] = Counter()
         """How often each member did not send what it had proved. Those with the fewest failures are asked first."""
         self._are_most_ahead = False
+        """Whether most members were in a later round when `advance` last looked."""
         self._is_mean = False
+        """Whether this round takes the weighted mean, and not the median."""
         self._now = 0.0
         self._stage = 0.0
         self._latest = 0.0
@@ -291,6 +296,7 @@ class GroupMedian:
         needed = 1 if self._is_mean else enough(len(self._groups))
         if len(counted) < needed:
             self.is_over = True
+        # Combining begins once every group's average is here or has a source.
         elif self._done or all(group.source is not None or self._is_whole(group) for group in counted):
             effects += self._combine(counted)
         return effects
@@ -309,9 +315,11 @@ class GroupMedian:
         return group
 
     def _is_open(self, group: _Announced) -> bool:
+        """Return whether a group's average counts, and is not all here yet."""
         return not group.is_out and not self._is_whole(group)
 
     def _is_whole(self, group: _Announced) -> bool:
+        """Return whether all of a group's average has come and is checked."""
         return group.requested == self._plan.parameters and not group.coming and not group.opening
 
     def _pursue(self, group: _Announced, now: Seconds) -> list[Effect]:
@@ -320,8 +328,8 @@ class GroupMedian:
             if self._members[group.source].linked and now < group.due:
                 return self._request(group, now)
             self._lose_source(group, now)
-        asked = [who for who in group.members if who != self._plan.me and who not in group.without]
-        linked = [who for who in asked if self._members[who].linked]
+        may_have_it = [who for who in group.members if who != self._plan.me and who not in group.without]
+        linked = [who for who in may_have_it if self._members[who].linked]
         # A liar can hold its group for many stages. Left behind, those members would be missing in the next groups.
         is_busy = sum(self._members[who].claim == self.round for who in linked) > self._plan.colluders
         if is_busy or group.is_busy:
@@ -331,7 +339,7 @@ class GroupMedian:
         is_late = len(linked) < self._plan.min_survivors or self._are_most_ahead
         group.late_until = min(group.late_until, now + LAST_STAGES * self._stage) if is_late else inf
         is_overdue = now >= group.late_until and (self._are_most_ahead or not is_busy)
-        group.is_out = not asked or is_overdue or now >= group.until
+        group.is_out = not may_have_it or is_overdue or now >= group.until
         if group.is_out or not linked or now < group.ask_at:
             return []
         who = min(linked, key=lambda each: (group.asked[each], self._failures[each]))
@@ -356,12 +364,14 @@ class GroupMedian:
         soonest = now + REPEATS * self._stage
         # Members that count different groups have different means, so one slow sender does not shorten the wait.
         group.until = max(soonest, group.until) if self._is_mean else soonest
+        # Keep the parts that continue the median without a gap. The next source is asked for the rest.
         group.requested = self._done
         while (part := group.part_at(group.requested)) is not None:
             group.requested += len(part)
         group.parts = {first: part for first, part in group.parts.items() if first < group.requested}
 
     def _request(self, group: _Announced, now: Seconds) -> list[Effect]:
+        """Request further chunks of a group's average from its source, as far as there is room for them."""
         effects: list[Effect] = []
         released = group.released
         parameters = self._plan.parameters
@@ -425,7 +435,7 @@ class GroupMedian:
             group.without.add(place)
             group.ask_at = self._now
             return True
-        group.without.add(place)  # until it is proved
+        group.without.add(place)  # It stays there if the check of its proof raises.
         masks = self._plan.masks_in(proof.round, self._masks)
         released = verified_release(self._terms, self._keyring, proof.statements, masks)
         # Replay, or double counting: one group's average is announced as another's.

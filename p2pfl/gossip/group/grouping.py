@@ -146,9 +146,12 @@ def group_sizes(members: int, averaging: AveragingTerms) -> tuple[int, int]:
         count = max(1, members // size)
         return members // count, -(-members // count)
     cohort = cohort_size(averaging)
-    fixed = max(1, members // cohort)
-    count = _unions(members, fixed, size)
-    return fixed // count * (members // fixed), min(members, -(-fixed // count) * -(-members // fixed))
+    cohort_count = max(1, members // cohort)
+    count = _unions(members, cohort_count, size)
+    # Cohorts in a group times members in a cohort: both rounded down, and both rounded up.
+    fewest = cohort_count // count * (members // cohort_count)
+    most = -(-cohort_count // count) * -(-members // cohort_count)
+    return fewest, min(members, most)
 
 
 def group_count(members: int, averaging: AveragingTerms) -> int:

@@ -1,6 +1,7 @@
 """Checks what other members send, and passes it to the part of the machine that it concerns.
 
-Nothing here begins or ends a round; `p2pfl.gossip.group.machine` does.
+Nothing here begins or ends a round; `p2pfl.gossip.group.machine` does. A member is named by its `place` in the roster,
+and its `claim` is the latest round that it has said to be in.
 """
 
 from p2pfl.core.errors import Malformed, NotAMember, OutOfTurn, RemoteError, TooLarge, WrongCharter
@@ -86,12 +87,12 @@ class Inbox:
         return Send(self._plan.roster[place], StatementMessage(self._plan.charter, statement.content.round, statement))
 
     def _on_message(self, place: int, message: Message, now: Seconds) -> list[Effect]:
-        known = self._members[place]
+        member = self._members[place]
         match message:
             case Hello() | Ping():
-                known.claim = max(known.claim, message.round)
+                member.claim = max(member.claim, message.round)
             case Bye():
-                known.left_after = message.round
+                member.left_after = message.round
             case StatementMessage(_, round, statement):
                 # Flooding: each statement can cost the check of a signature.
                 if not self._members.may_send(place, now):
@@ -101,7 +102,7 @@ class Inbox:
                     raise Malformed("sent a statement whose round differs from the message's")
                 return self._on_statement(place, statement, now)
             case Have():
-                known.claim = max(known.claim, message.round)
+                member.claim = max(member.claim, message.round)
                 return self._on_have(place, message, now)
             case Want() if message.part is Part.AVERAGE:
                 return self.past.answer(place, message, now)
@@ -139,6 +140,7 @@ class Inbox:
             self._state.keyring.verify(signer, statement.body, statement.signature)
             self._state.ending.note_adopted(signer, statement.content)
         session = self._state.session
+        # Its round is over, runs, or is still to come. In a round that is over it can only prove a lie.
         if (ended := self._session_of(round)) is not None and ended.outcome is not None:
             ended.compare(statement)
             return self._state.convict(ended.convictions[signer]) if signer in ended.convictions else []
@@ -221,7 +223,12 @@ class Inbox:
         return self._state.catch_up.received(place, payload)
 
     def _on_proof(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
-        """Check the proof of a released average, if this peer asked for it, or if it is of the last average."""
+        """Take a proof. It is one of three things, which are tried in this order.
+
+        It accuses a member of a lie; or it announces a group's average for the median or mean; or it proves an average
+        that this peer has asked for to catch up, or the last average.
+        """
+        # An empty proof says that the member has no average to announce.
         if (self._plan.has_median or self._plan.combines) and not proof.statements:
             self._state.median.on_proof(place, proof)
             return []
@@ -232,14 +239,14 @@ class Inbox:
         is_asked = self._state.catch_up.is_asked(place)
         is_common = self._state.ending.is_common(proof.round)
         if is_common:
-            self._state.ending.note_proof(place, None)
+            self._state.ending.note_proof(place, None)  # This stands unless the proof is checked below, and right.
         # Flooding with proofs, each of which has many signatures to check.
         if not (is_asked or is_common) or not self._members.may_send(place, now, MESSAGE_BURST / 8):
             return []
         terms = self._plan.all_terms(proof.round)
         masks = self._plan.masks_in(proof.round, self._state.masks)
-        known = self._state.ending.known(proof)
-        released = known or verified_release(terms, self._state.keyring, proof.statements, masks)
+        checked_before = self._state.ending.known(proof)
+        released = checked_before or verified_release(terms, self._state.keyring, proof.statements, masks)
         if is_common:
             self._state.ending.note_proof(place, released)
         if is_asked:

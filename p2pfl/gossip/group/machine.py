@@ -3,6 +3,10 @@
 Groups are drawn anew each round. A group is a part of the roster, or a star of the overlay: a center and all its
 neighbors. The machine passes each input on to the part that it concerns: `inbox.py` takes what other members send,
 `round/session.py` makes the sum of a round, and the other files of this package have one concern each.
+
+A round goes through `_begin_round`, `_advance_session` after each input, `_end_session`, which writes a checkpoint, and
+`_next_round` once that is on the disk. Then the peer begins the next round, catches up (`syncing.py`), or leaves
+(`ending.py`).
 """
 
 import math
@@ -134,6 +138,7 @@ class GroupMachine:
         self._patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
         self._round_began = 0.0
         self._wakes_at: float | None = None
+        """For when the timer `WAKE` is set; None if it is not."""
         self._gives_up_at: float | None = None
         """When this peer ends because too few are there for a sum."""
         # Each of these notes goes into the trace only once: in a round, or in a run.
@@ -304,6 +309,7 @@ class GroupMachine:
 
     def _begin_round(self, now: Seconds) -> list[Effect]:
         plan = self._plan
+        # Skip rounds that an earlier run may have taken part in: a peer uploads only once in a round.
         self._state.round = Round(max(self.round, self._state.above + 1))
         self._state.above = self.round - 1
         if (asking := self._syncing.prepare(now, self._stage)) is not None:
@@ -380,14 +386,15 @@ class GroupMachine:
         status, is_new = self._presence.status(terms, self.round)
         session.may_skip = status.may_skip
         session.linked = status.linked
-        if plan.has_committee(self.round) and len(terms.group) == 1:
+        if plan.has_committee(self.round) and len(terms.group) == 1:  # This peer is not in the committee.
             return self._await_committee(session, now, may_skip=status.may_skip)
         self._give_up_if_in_vain(session, now)
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
         effects: list[Effect] = []
+        is_in_no_star = plan.graph is not None and len(terms.group) <= 1
         # Who adverts in a star that it passes would keep the others' session from beginning.
-        if (len(terms.group) > 1 or plan.graph is None) and not session.needs_unready:
+        if not is_in_no_star and not session.needs_unready:
             effects += session.advance(now, status.expected, status.lagging)
             for conviction in [*session.convictions.values()]:
                 effects += self._state.convict(conviction)
@@ -413,15 +420,18 @@ class GroupMachine:
         terms = session.terms
         if self._pace.sits_out(session, self.round, now, self._stage) and session.is_trained:
             session.give_up()
-        is_short = plan.graph is None and len(terms.group) < plan.min_survivors
+        has_too_few = plan.graph is None and len(terms.group) < plan.min_survivors
         if self._median.is_awaited_in_vain(session, now - self._round_began, self._stage):
-            is_short = is_short or not self._presence.still_connecting(terms)
+            has_too_few = has_too_few or not self._presence.still_connecting(terms)
         is_deserted = self._is_deserted(now)
         # After training, the session itself decides how long to wait for members that have left.
         session.is_deserted = is_deserted and terms.after_training
-        is_over = is_deserted and not terms.after_training
+        # With the protections of the first release no session is `after_training`, and so it ends here.
+        is_left_alone = is_deserted and not terms.after_training
         # Once its update has left, this peer stays: the sum may still be released.
-        if not session.spent and (is_over or is_short or self._may_stop(session) or self._syncing.abstains(now)):
+        if not session.spent and (
+            is_left_alone or has_too_few or self._may_stop(session) or self._syncing.abstains(now)
+        ):
             session.give_up()
         if terms.after_training and (self._ending.have_left_after(self.round) or self._is_stranded(session)):
             session.give_up()
@@ -434,16 +444,22 @@ class GroupMachine:
         absent = self._ending.absent_from(self.round)
         soon = now + (self._stage if self._front() > self.round else plan.deadlines.round)
         latest = self._round_began + LONGEST_HOLD * plan.deadlines.round
+        # A committee with enough members gets the longest time. One that lacks members gets only a short one.
         self._behind.leave_at = min(self._behind.leave_at or latest, soon) if absent else latest
         is_due = now >= self._behind.leave_at
-        if self._ending.backed or self._state.stop_asked or self._is_deserted(now) or (is_due and may_skip):
+        is_wait_pointless = self._ending.backed is not None or self._state.stop_asked or self._is_deserted(now)
+        if is_wait_pointless or (is_due and may_skip):
             session.give_up()
         if session.outcome is not None:
             return self._end_session(session, session.outcome, now)
         return self._wait(events.waits_for(plan, self.round, absent), now) if is_due else []
 
     def _settled_base(self, session: Session) -> Released | None:
-        """Return what a committee has settled, if this peer has no average from its session and that is its base."""
+        """Return what a committee has settled, if that is the base that this peer has already; else None.
+
+        This is for a peer without an average from its own session. A release without digests is a base that needed no
+        sum.
+        """
         backed = self._ending.backed
         if backed is None or session.is_released or not session.terms.after_training or backed.digests:
             return None
@@ -463,7 +479,8 @@ class GroupMachine:
         effects: list[Effect] = []
         if self._median.round is None:
             effects += self._inbox.announced.end_round(self.round, session)
-            is_late = self._front() >= self.round + 3  # `_go_on` will catch up
+            # The others are two rounds ahead of the next round, so `_go_on` will catch up.
+            is_late = self._front() >= self.round + 3
             self._median.begin(self.round, session, now, self._stage, is_late=is_late)
         return effects + self._median.advance(now)
 
@@ -540,11 +557,15 @@ class GroupMachine:
         self._state.round = Round(round + 1)
         if round >= self._plan.rounds:  # Training is over, and rounds go on only until all have one average.
             self._ending.end_round(round, session)
-            if self._inbox.past.last is not None:
-                self._ending.common = common = self._inbox.past.last[0]
+            if self._inbox.past.last is not None:  # A committee without this peer has settled the last average.
+                common, _ = self._inbox.past.last
+                self._ending.common = common
                 self._state.round = Round(max(round, common.round) + 1)
-            is_last = self._ending.have_others_left() or self._is_stranded(session) or self._ending.backed is not None
-            if self._ending.common is None and not self._state.stop_asked and is_last:
+            # If the others have ended, a further round is in vain: this peer asks them for the last average.
+            has_ended_elsewhere = (
+                self._ending.have_others_left() or self._is_stranded(session) or self._ending.backed is not None
+            )
+            if self._ending.common is None and not self._state.stop_asked and has_ended_elsewhere:
                 return effects + self._syncing.begin(now, self._stage, is_final=True)
             if self._ending.common is not None or self._ending.is_over(now, self._presence.gone_at):
                 return effects + self._leave(now)
@@ -570,10 +591,10 @@ class GroupMachine:
         return self._syncing.begin(now, self._stage, is_final=False)
 
     def _go_on_syncing(self, now: Seconds) -> list[Effect]:
-        effects, then = self._syncing.go_on(now)
-        if then is State.SYNCING:
+        effects, next_phase = self._syncing.go_on(now)
+        if next_phase is State.SYNCING:
             return effects
-        if then is State.LEAVING:
+        if next_phase is State.LEAVING:
             return [*effects, self._adopt(self.round - 1), *self._leave(now)]
         self._state.round = Round(max(self.round, self._front()))
         return [*effects, self._adopt(self.round - 1), *self._begin_round(now)]

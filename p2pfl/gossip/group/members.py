@@ -1,4 +1,8 @@
-"""What a peer knows of all other members: who is linked, in which round each is, and how much each may send."""
+"""What a peer knows of all other members: who is linked, in which round each is, and how much each may send.
+
+A member's `claim` is the latest round that it has said to be in. It may lie, so decisions rest on the claims of more
+members than may collude; see `Members.front`.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -12,6 +16,7 @@ MESSAGE_RATE, MESSAGE_BURST = 500.0, 3000.0
 """How many messages a second, and at once, are handled of one member; checking a signature takes 0.1 ms. A round of a
 group of 16 has 160 statements, and any member may pass on each of them. The burst is enough for two rounds."""
 _STANDING = frozenset(("linked", "claim", "left_after", "in_step", "wait_from"))
+"""The attributes of a `Member` on which its standing depends."""
 
 
 @dataclass
@@ -33,6 +38,7 @@ class Member(MemberView):
     count: Callable[[int], None] | None = field(default=None, repr=False, compare=False)
 
     def __setattr__(self, name: str, value: object) -> None:
+        """Set an attribute, and keep the counts of `Members` right: take the member out of them, and put it back."""
         count = self.count if name in _STANDING and value != getattr(self, name) else None
         if count is not None:
             count(-1)
@@ -72,13 +78,18 @@ class Members:
         self._members = {place: Member(count=partial(self._count, place)) for place in places}
         self._claims = Counter({(NO_ROUND, False): len(self._members)})
         """How many members say to be in each round, with a link and without."""
-        self.changes = self._present = self._left = 0
+        self.changes = 0
+        # What `attendance` returns.
+        self._present = 0
+        self._left = 0
+        # What `changed` has last reported, in which round, and whose standing may have changed since.
         self._reported: dict[int, Standing] = {}
         self._reported_in: Round | None = None
         self._unreported: set[int] = set()
         self.stirred: set[int] = set()
 
     def _count(self, place: int, step: int) -> None:
+        """Add a member to the counts with `step` = 1, or take it out of them with -1."""
         member = self._members[place]
         self._claims[key := (member.claim, member.linked)] += step
         if not self._claims[key]:
@@ -133,8 +144,8 @@ class Members:
 
     def present(self, group: Sequence[int]) -> frozenset[int]:
         """Return the members of a group that are linked and have not left, even if they are late."""
-        known = ((who, self._members.get(who)) for who in group)
-        return frozenset(who for who, member in known if member and member.linked and member.left_after is None)
+        candidates = ((who, self._members.get(who)) for who in group)
+        return frozenset(who for who, member in candidates if member and member.linked and member.left_after is None)
 
     def front(self, colluders: int) -> Round:
         """Return the (c+1)-th highest round that members say to be in, so that c liars cannot raise it."""

@@ -35,6 +35,7 @@ class OwnModel:
         self._training = training
         self._statistics = FirstStatistics(state.plan, state.carried.base, is_masked=state.masks is not None)
         if resume is not None:
+            # The earlier run may have uploaded if it took part in a round after its checkpoint, or adopted an average.
             self._statistics.is_spent = resume.above >= resume.checkpoint.round or resume.checkpoint.released >= 0
         self.cut = 0
         self._trained: Vector | None = None
@@ -62,11 +63,17 @@ class OwnModel:
         return [Emit(events.unscaled(round))] if self._has_measured else []
 
     def offer_untrained(self, session: Session, now: Seconds) -> None:
-        """Give a session after training its vector. If updates are masked, that is only what was released before."""
+        """Give a session after training its vector.
+
+        That is the base, which was released before. Only the first release without masks averages the model with its
+        update, as soon as no steps are under way.
+        """
         state = self._state
         terms = session.terms
-        if terms.after_training and state.round > 0 and self._plan.masks_in(state.round, state.masks) is not None:
-            session.trained(self._bounds.sendable(state.carried.base)[0], now)
+        is_masked_round = self._plan.masks_in(state.round, state.masks) is not None
+        if terms.after_training and state.round > 0 and is_masked_round:
+            within_range, _ = self._bounds.sendable(state.carried.base)
+            session.trained(within_range, now)
         elif terms.after_training or state.masks is not None:
             session.trained(state.carried.base, now)
         elif not self._training.is_under_way:
@@ -80,10 +87,10 @@ class OwnModel:
         base = state.carried.base
         length = self._bounds.note_update(trained, start, state.carried)
         # Statistics count only in their own round: in a later sum, nobody else's might hide them.
-        is_first = self._statistics.are_due(start)
+        has_statistics = self._statistics.are_due(start)
         session = state.session
-        is_perishable = plan.stops_together or is_first  # Then the update is dropped if it misses its round.
-        self._has_measured |= is_first and not trained.steps
+        is_perishable = plan.stops_together or has_statistics  # Then the update is dropped if it misses its round.
+        self._has_measured |= has_statistics and not trained.steps
         if session is None or session.is_trained or session.outcome is not None:  # No sum can take it now.
             state.carried = replace(state.carried, update=None if is_perishable else trained.vector - start)
             return []
@@ -118,9 +125,10 @@ class OwnModel:
         round = self._state.round
         has_left = session.spent
         part = self._plan.part(round)
-        is_first = self._statistics.are_due(state.carried.base)
+        has_statistics = self._statistics.are_due(state.carried.base)
         self._statistics.is_spent |= has_left
         patched = session.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
+        # `released` is what the round gave, whole or in part. `adopted` is that within the bounds.
         released = patched if average is None else average
         adopted = released
         distance = 0.0
@@ -142,9 +150,9 @@ class OwnModel:
         )
         state.carried = after_part(state.carried, result, part, self._trained)
         self._trained = None
-        if self._plan.stops_together or is_first:
+        if self._plan.stops_together or has_statistics:
             state.carried = replace(state.carried, update=None)
-        if is_first:  # before the checkpoint, so that a restart does not forget it
+        if has_statistics:  # before the checkpoint, so that a restart does not forget it
             effects += self._close_statistics(Round(round + 1))
         is_far = distance > FAR and self._is_cause(session)
         return effects, released if is_far else None

@@ -195,6 +195,7 @@ class GroupPlan:
 
     def takes_mean(self, round: Round) -> bool:
         """Return whether members take the weighted mean of all groups' averages in a round, in place of one sum."""
+        # All members need the same average in the first rounds, in the last one, and always if they stop together.
         is_for_all = self.stops_together or not self.all_member_rounds <= round < self.rounds - 1
         return self.combines and is_for_all and round < self.rounds and not self.takes_median(round)
 
@@ -225,12 +226,14 @@ class GroupPlan:
             return tuple(star for _, star in stars(self.beacon, round, self.graph, self.colluders))
         if self.has_committee(round):
             return (committee(self.beacon, round, range(len(self.roster)), self.group_size),)
-        is_cut = self.combines or (self.all_member_rounds <= round < self.rounds and not self._ends_together(round))
-        if self.cohorts and is_cut:
+        has_usual_groups = self.combines or (
+            self.all_member_rounds <= round < self.rounds and not self._ends_together(round)
+        )
+        if self.cohorts and has_usual_groups:
             return groups_of_cohorts(self.beacon, round, self.cohorts, self.group_size)
-        # A group can have up to 2 * size - 1 members.
+        # Without usual groups, they are as large as they can be. A group can have up to 2 * size - 1 members.
         largest = MAX_GROUP if len(self.roster) <= MAX_GROUP else MAX_GROUP // 2
-        size = self.group_size if is_cut else largest
+        size = self.group_size if has_usual_groups else largest
         return groups(self.beacon, round, range(len(self.roster)), size)
 
     def _ends_together(self, round: Round) -> bool:
@@ -250,17 +253,17 @@ class GroupPlan:
         nothing must stay behind. After training, only bases are averaged, which are known. They are masked only
         where that is the one way to check the sum. Other groups can decode an average only if it is of whole models.
         """
+        # Without a `change_clip`, whole models are summed.
         if masks is not None and self.takes_mean(round):
             return replace(masks, change_clip=None)
         if masks is not None and masks.ranges and round in (self.all_member_rounds, self.rounds - 1):
             return replace(masks, change_clip=None)
         if masks is None or self.all_member_rounds <= round < self.rounds:
             return masks
-        if round < self.rounds:
+        if round < self.rounds:  # one of the first rounds with all members
             return replace(masks, change_clip=None)
-        return (
-            replace(masks, change_clip=None, noise=None) if self.guards.ends_together and not self.checks_all else None
-        )
+        is_checked_only_under_masks = self.guards.ends_together and not self.checks_all
+        return replace(masks, change_clip=None, noise=None) if is_checked_only_under_masks else None
 
     def terms(self, round: Round) -> Terms:
         """Return the terms of this peer's group in a round; if it is in none, terms for a group of itself alone."""

@@ -1,6 +1,7 @@
 """Who is here and who is waited for: links, heartbeats, and how the members of this peer's group seem.
 
-All of this is one peer's view. It decides how long to wait, never who belongs to a group.
+All of this is one peer's view. It decides how long to wait, never who belongs to a group. A member's `claim` is
+the latest round that it has said to be in, and the `front` the latest that more members than may collude claim.
 """
 
 import math
@@ -69,10 +70,10 @@ class Presence:
 
     def link_up(self, place: int, now: Seconds) -> None:
         """Note a new link with a member."""
-        known = self._members[place]
-        known.linked = True
-        known.heard_at = now
-        known.left_after = None
+        member = self._members[place]
+        member.linked = True
+        member.heard_at = now
+        member.left_after = None
         self._cut_off_at = None
 
     def link_down(self, place: int, now: Seconds) -> None:
@@ -98,12 +99,12 @@ class Presence:
         """
         plan = self._plan
         last = Round(max(0, round - 1))
-        told = self._members.linked()
+        receivers = self._members.linked()
         if plan.combines and not (plan.collects(last) or plan.collects(round) or plan.has_committee(round)):
             mates = set(plan.terms(last).group)
             near = {who for group in plan.groups(round) if not mates.isdisjoint(group) for who in group}
-            told = [who for who in told if who in near]
-        return [self.ping(place, round) for place in told]
+            receivers = [who for who in receivers if who in near]
+        return [self.ping(place, round) for place in receivers]
 
     def set_heartbeat(self, now: Seconds) -> Effect:
         """Set the timer for the next heartbeat."""
@@ -116,10 +117,10 @@ class Presence:
         was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
         effects = [self.set_heartbeat(now)]
         for place in self._members.linked():
-            known = self._members[place]
+            member = self._members[place]
             if was_suspended:
-                known.heard_at = now
-            silent = now - known.heard_at
+                member.heard_at = now
+            silent = now - member.heard_at
             if silent > self._plan.deadlines.silence:
                 effects.append(DropLink(self._plan.roster[place], f"no sign of life for {silent:.0f} s"))
             else:
@@ -128,8 +129,8 @@ class Presence:
 
     def heard_in_round_at(self, place: int, round: Round) -> float:
         """Return when a member last gave a sign of life; minus infinity if it is in a later round."""
-        known = self._members[place]
-        return -math.inf if known.claim > round else known.heard_at
+        member = self._members[place]
+        return -math.inf if member.claim > round else member.heard_at
 
     # The group of a round
 
@@ -139,8 +140,10 @@ class Presence:
         Most inputs change nothing of it, so the last answer is kept.
         """
         looked_at = (self._members.changes, round, terms.group)
-        if self._latest is not None and self._latest[0] == looked_at:
-            return self._latest[1], False
+        if self._latest is not None:
+            last_looked_at, last_status = self._latest
+            if last_looked_at == looked_at:
+                return last_status, False
         members = self._members
         colluders = self._plan.colluders
         later = Round(round + 1)
@@ -154,7 +157,7 @@ class Presence:
             is_behind = ahead > colluders
         else:  # Without its center a star cannot go on.
             is_behind = members.claiming((terms.center,), later) > 0
-        here = members.claiming(terms.group, round) - ahead
+        here = members.claiming(terms.group, round) - ahead  # the others that are in this very round
         status = GroupStatus(
             linked=members.linked_in(terms.group, self._plan.me),
             expected=expected,
@@ -184,8 +187,8 @@ class Presence:
         front = self._members.front(self._plan.colluders)
         if front < round + 2 or self.is_awaited_in(round):
             return False
-        is_whole = group in plan.cohorts and 1 + here >= threshold(len(group))
-        return not is_whole or plan.has_median or set(plan.groups(front)) != set(plan.cohorts)
+        is_working_cohort = group in plan.cohorts and 1 + here >= threshold(len(group))
+        return not is_working_cohort or plan.has_median or set(plan.groups(front)) != set(plan.cohorts)
 
     def is_awaited_in(self, round: Round) -> bool:
         """Return whether T of this peer's group are still to do a round, though others may be a few rounds ahead.
@@ -211,6 +214,7 @@ class Presence:
         late = {who for who in expected if members[who].claim < round}
         if self._plan.graph is not None or not late or round == 0:
             return frozenset()
+        # A group is still in the round before if no more of its members than may collude have reached this one.
         return frozenset(
             who
             for group in self._plan.groups(Round(round - 1))

@@ -82,8 +82,13 @@ class StarMachine:
         self.weight = weight
         self._rounds = GroupMachine(plan, keyring, initial, resume, masks, weight)
         self._settle: PeerMachine | None = None
+        """The settling machine; None while the rounds last."""
         self._handed_over = False
+        """Whether settling followed the rounds in this run, and was not resumed from a checkpoint."""
         self._settled = resume if resume is not None and resume.checkpoint.round > plan.rounds else None
+        """The state of an earlier run, if that was settling already."""
+        # For the settling machine: who is linked, the round that each says to be in, the last round of those that have
+        # said goodbye, and the vectors that came before settling began.
         self._linked: list[PeerId] = []
         self._claims: dict[PeerId, Round] = {}
         self._left: dict[PeerId, Round] = {}
@@ -167,7 +172,8 @@ class StarMachine:
         """Begin to settle: pass the links and the received messages of the neighbors to the settling machine."""
         self._handed_over = True
         trained = Checkpoint(Round(self._plan.rounds), base, None, self._rounds.released, mixed=False)
-        self._settle = machine = self._settling_from(Resume(trained, -1))
+        self._settle = machine = self._settling_from(Resume(trained, above=-1))
+        # The trace has the start and the links already, so these events are left out.
         effects: list[Effect] = [each for each in machine.handle(Started(), now) if not isinstance(each, Emit)]
         charter = self._plan.charter
         for peer in self._linked:
@@ -190,15 +196,16 @@ class StarMachine:
         return [_marked(each) for each in effects]
 
     def _while_settling(self, settle: PeerMachine, input: Input, now: Seconds) -> list[Effect]:
+        """Pass an input to the machine that it concerns; news of links goes to both."""
         match input:
             case TimerFired(key) if key == SETTLING + ALONE:
                 return [_marked(each) for each in settle.begin(now)]
             case LinkUp() | LinkDown():
-                others = (each for each in self._rounds.handle(input, now) if not isinstance(each, Emit))
-                own = settle.handle(input, now)
+                of_rounds = (each for each in self._rounds.handle(input, now) if not isinstance(each, Emit))
+                of_settling = settle.handle(input, now)
                 if isinstance(input, LinkUp) and self._handed_over:
-                    own += settle.begin(now)
-                return [*map(_marked, own), *others]
+                    of_settling += settle.begin(now)
+                return [*map(_marked, of_settling), *of_rounds]
             case TimerFired(key) | Computed(key) | Persisted(key):
                 if isinstance(key, str) and key.startswith(SETTLING):
                     return [_marked(each) for each in settle.handle(replace(input, key=key[len(SETTLING) :]), now)]

@@ -46,7 +46,7 @@ class StarPace:
         terms = session.terms
         if self._plan.graph is None or session.spent or session.is_member or session.outcome is not None:
             return False
-        if terms.center is None:
+        if terms.center is None:  # This peer is in no star.
             return True
         if session.needs_unready or self._is_past(session.terms):
             self.skip_at = now
@@ -54,6 +54,7 @@ class StarPace:
         if self._presence.are_enough_for_sum(terms, round):
             self.skip_at = None
             return False
+        # The star is not whole: it lacks its center, or too many leaves.
         if self._short_in != round:
             self._short_in = round
             self.enter_at = now + self._plan.deadlines.round

@@ -44,7 +44,7 @@ class Start:
         soon = now + plan.deadlines.heartbeat
         if now < self._began + seconds:
             return [SetTimer(START, Seconds(min(soon, self._began + seconds)))]
-        if now < self._began + 2 * seconds and any(known.claim > NO_ROUND for _, known in self._members.items()):
+        if now < self._began + 2 * seconds and any(member.claim > NO_ROUND for _, member in self._members.items()):
             # Somebody did answer: all links fell, perhaps only for a moment.
             return [SetTimer(START, Seconds(soon))]
         names = ", ".join(plan.names[place] for place in plan.neighbors)

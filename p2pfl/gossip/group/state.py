@@ -27,6 +27,7 @@ class GroupState:
         carried: the model that this peer carries from round to round.
         places: each member's place in the roster, by its peer id.
         phase: what this peer is doing, such as training or averaging.
+        stop_asked: whether its operator has asked it to stop.
         round: the round this peer is in.
         above: the highest round that it may have taken part in during an earlier run.
         last_training: the last round with training. A peer without its average or a later one is not done.

@@ -1,6 +1,13 @@
 """Suspends members from some sums, without proof and without an accusation.
 
-Each cause has its class. The last class of the file puts them together for the group's machine.
+A suspended member adds nothing to a sum, still adopts its average, and returns by itself. Each cause has its class:
+
+    CommonCause   the member was in all sums that were spoiled
+    Standstill    rounds fail, and nobody knows why
+    Unready       the member has kept sessions from beginning
+    Losses        chunks were lost because of the member; see `p2pfl.gossip.round.losses`
+
+`Suspensions`, the last class of the file, puts them together for the group's machine.
 """
 
 import math
@@ -110,6 +117,7 @@ class Standstill:
 
     def __init__(self) -> None:
         self._failures = 0.0
+        """How many rounds have failed since the last sum; one with a known cause counts half."""
         self._next = 0
         """The round after the last one that was counted."""
         self._kept: int | None = None
@@ -185,6 +193,7 @@ class Cause(NamedTuple):
 @dataclass
 class _Record:
     failures: float = 0.0
+    """How many attempts it has made fail, less what it has made up for."""
     left: int = 0
     """For how many more rounds it is left out. Only those count in which this peer meets it: a group that was delayed
     skips many."""
@@ -242,6 +251,7 @@ def _failures(session: Session) -> dict[Cause, int]:
         return {}
     # An honest member that is out of step with its star may advert and then pass the round, which costs one attempt.
     least = 1 if terms.center is None else 2
+    # A leaf hears only its center at first hand.
     heard = set(terms.group) - {terms.me} if terms.center in (None, terms.me) else {terms.center}
     failures = {Cause(who): count for who, count in failed.items() if who in heard and count >= least}
     if failures or terms.center is None or terms.center == terms.me:
@@ -267,6 +277,7 @@ class Suspensions:
         self._spoiled = CommonCause()
         self._standstill = Standstill()
         self._has_failed = False
+        """Whether the last round gave this peer no whole average."""
         self.unready = Unready()
         self._far = b""
         """The digest of the last average, if it was far and members may stop; else empty."""
@@ -298,7 +309,8 @@ class Suspensions:
         # `AnonymitySets` can forbid to suspend a liar whose far averages keep the bases apart, so such rounds count as
         # failed. But if enough members have adopted the last one as it was, this peer's norm bound is merely narrower
         # than theirs.
-        is_lost = far is not None and terms.may_stop and not (self._far and session.is_base_of_enough(self._far))
+        was_last_adopted = bool(self._far) and session.is_base_of_enough(self._far)
+        is_lost = far is not None and terms.may_stop and not was_last_adopted
         self._far = digest(far) if far is not None and terms.may_stop else b""
         averaged = session.enrolled if session.is_released and not is_lost else ()
         suspension = self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause or is_lost)
@@ -314,7 +326,7 @@ class Suspensions:
         ]
 
     def _note_losses(self, session: Session, causes: set[int]) -> list[Effect]:
-        if session.survivors is None:
+        if session.survivors is None:  # No survivors were certified, so the causes are those of split votes.
             causes = self._lost.turn_after_split(causes) - {self._plan.me}
             if session.acknowledged_for:
                 self._lost.end()

@@ -32,8 +32,9 @@ class Syncing:
         self._entered = NO_ROUND
         """The last round that this peer has entered."""
         self._missed = NO_ROUND
-        """The last round with training that it has not."""
+        """The last round with training that it has skipped."""
         self._abstains_until: float | None = None
+        """Until when this peer may leave committees to the others; None before it was in one with an old base."""
 
     @property
     def wakes_at(self) -> float | None:
@@ -59,7 +60,8 @@ class Syncing:
         """
         state = self._state
         plan = self._plan
-        if state.round > self._entered + 1 and self._entered < state.last_training:
+        has_skipped_training = state.round > self._entered + 1 and self._entered < state.last_training
+        if has_skipped_training:
             self._missed = Round(min(state.round - 1, state.last_training))
         self._entered = state.round
         if not self._is_old_in_committee() or self._prepared_for == state.round:
@@ -79,8 +81,8 @@ class Syncing:
         if not self._is_old_in_committee() or now >= (self._abstains_until or now):
             return False
         here, _ = state.members.attendance()
-        is_cut_off = 2 * here < len(plan.roster) - 1
-        has_time = 2 * (state.round - plan.rounds) < plan.settle_rounds
+        is_cut_off = 2 * here < len(plan.roster) - 1  # from most of the others
+        has_time = 2 * (state.round - plan.rounds) < plan.settle_rounds  # Over half of these rounds are left.
         return has_time and (is_cut_off or self._missed > state.carried.released)
 
     def _is_old_in_committee(self) -> bool:
@@ -91,6 +93,7 @@ class Syncing:
         return is_old and plan.has_committee(state.round) and plan.me in plan.groups(state.round)[0]
 
     def _collect(self, round: Round, now: Seconds) -> list[Effect]:
+        """Begin to fetch all groups' averages of a round, for their median or mean."""
         self._state.median.begin(round, None, now, self._stage, is_late=False)
         return self._state.enter(State.SYNCING) + self._state.median.advance(now)
 
@@ -108,7 +111,9 @@ class Syncing:
             state.carried = replace(state.carried, update=None)
         if common is not None or state.catch_up.is_final:
             return [], State.LEAVING
-        if self._prepared_for == state.round and state.wanted <= state.catch_up.collected_in < state.last_training:
+        # `prepare` got no mean of the last training round, and proofs have shown an earlier one that is new here.
+        has_earlier_mean = state.wanted <= state.catch_up.collected_in < state.last_training
+        if self._prepared_for == state.round and has_earlier_mean:
             return self._collect(state.catch_up.collected_in, now), State.SYNCING
         return [], State.TRAINING
 

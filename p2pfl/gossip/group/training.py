@@ -51,8 +51,12 @@ class LocalTraining:
         ended = self._ended_in
         plan = self._plan
         is_combined = plan.combines and plan.stops_together
+        # All members adopt one average if they are in one group, or combine their groups in every round.
         is_for_all = plan.graph is None and (2 * plan.group_size > len(plan.roster) or is_combined)
-        return ended is not None and is_for_all and round >= ended + AFTER_END and released >= ended + 2
+        if ended is None or not is_for_all:
+            return False
+        has_seen_vetoes = released >= ended + 2  # see `AFTER_END`
+        return round >= ended + AFTER_END and has_seen_vetoes
 
     def enter_round(self, now: Seconds) -> None:
         """Begin to count anew; steps under way go on."""

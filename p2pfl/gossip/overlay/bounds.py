@@ -94,9 +94,13 @@ class Bounds:
         mean, distance = limited(mean)
         if distance <= 1 and not self._far:
             return mean
-        self._far |= {peer for peer, vector in others.items() if limited(vector)[1] > FAR}
+        for peer, vector in others.items():
+            _, radii_away = limited(vector)
+            if radii_away > FAR:
+                self._far.add(peer)
         near = {peer: vector for peer, vector in others.items() if peer not in self._far}
-        return limited(average(own, near, weights).vector)[0]
+        mean, _ = limited(average(own, near, weights).vector)
+        return mean
 
     @cached_property
     def _mixing(self) -> float:

@@ -12,6 +12,9 @@ training round it keeps averaging until all members agree.
 * The peer keeps one update per neighbor for the current and the next rounds, and refuses all others before memory is
   allocated for them.
 
+A neighbor's `claim` is the round that it says to be in. An update's `Claim` is another thing: what it says of how far
+apart the models are; see `p2pfl.gossip.overlay.settle`.
+
 The file is long because all its methods read and change one state: the round, its phase and its timers.
 """
 
@@ -103,6 +106,7 @@ class PeerMachine:
         self._vector = initial
         self._round = Round(0)
         self._mixed = False
+        """Whether `_vector` is an average with a neighbor's in a training round."""
         self.last_average: LastAverage | None = None
         """The last vector of this run that was mixed with a neighbor's. Any other may be this peer's steps alone."""
         self._bounds = Bounds(plan, initial)
@@ -117,15 +121,22 @@ class PeerMachine:
         self._heartbeat_due = Seconds(0.0)
         self._state = State.STARTING
         self._waiting = False
+        """Whether this round's update is sent, and those of the neighbors are awaited."""
         self._averaging = False
+        """Whether that wait is over, and the average is being computed."""
         self._loss: float | None = None
         self._settling = self._settling_from(self._round)
         self._agreed = False
+        """Whether settling has proved that all members' models agree."""
         self._stop_asked = False
         self._start_at = Seconds(0.0)
+        """When this peer begins with the neighbors that are linked."""
         self._links_until = 0.0
+        """When it fails if none is linked."""
         self._persisting = False
+        """Whether a checkpoint is being written."""
         self._persist_from = Seconds(0.0)
+        """The earliest time of the next checkpoint."""
         self._neighborhood = Neighborhood(plan)
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:  # noqa: PLR0912 - a case for each input
@@ -393,7 +404,8 @@ class PeerMachine:
         size = own.nbytes * (1 + len(contributions))
         round = self._round
         bounds = self._bounds
-        bounds.missed += not contributions and not self._is_settling
+        if not contributions and not self._is_settling:
+            bounds.missed += 1
 
         def work() -> Average:
             return bounds.adopted(own, contributions, weights, round)
@@ -410,7 +422,8 @@ class PeerMachine:
         for peer in result.rejected:
             effects += self._drop(peer, Malformed("sent NaN, infinity or values over 1e30 in an update", peer))
         effects.append(Emit(self._record(result, now)))
-        self._vector, self._mixed = result.vector, bool(result.heard) and not self._is_settling
+        self._vector = result.vector
+        self._mixed = bool(result.heard) and not self._is_settling
         self.last_average = LastAverage(self._round + 1, self._vector) if result.heard else self.last_average
         effects.append(Adopt(self._round, self._vector, self._mixed))
         if self._is_settling:

@@ -103,7 +103,9 @@ class Neighborhood:
         self.members = {peer: Neighbor() for peer in plan.roster if peer != plan.me}
         self.weights: Mapping[PeerId, float] = plan.weights
         self._dead: frozenset[PeerId] = frozenset()
+        """The members that have been unreachable for so long that they are bypassed."""
         self._sought: frozenset[PeerId] = frozenset()
+        """The members beside the neighbors to which this peer keeps up links."""
 
     def __iter__(self) -> Iterator[tuple[PeerId, Neighbor]]:
         return ((peer, self.members[peer]) for peer in self.weights)

@@ -42,6 +42,9 @@ CHECKSUMS: tuple[type[Products], ...] = (Products, SecondProducts)
 RECOUNTS: tuple[type[Recount], ...] = (Recount, SecondRecount)
 """The kinds of statements in the two runs of the check. The second run is for results that replace refuted ones."""
 
+OF_OWN, OF_SIGNER, OF_RESULT = 0, 1, 2
+"""The places of the three checksums that `multiply` returns."""
+
 
 class Verdict(StrEnum):
     """How the check of a chunk's result ended, from the best verdict to the worst.
@@ -136,11 +139,13 @@ def challenge_key(
         nonces.append([who, said[who].nonce])
     if not nonces:
         return None
+    # `by_deputy` has a bit for each chunk: whether the signature that the member holds is the deputy's.
     all_by_deputy = all(said[who].by_deputy >> chunk & 1 for who in survivors if who not in holders)
     key = canonical([run, chunk, result.digest, list(survivors), nonces])
     if suite is not None:
         key = suite.hkdf(suite.hash(key), session, canonical(["p2pfl/audit/1", suite.name]), suite.key_bytes)
-    return key, holders[1 if all_by_deputy else 0]
+    aggregator, deputy = holders
+    return key, deputy if all_by_deputy else aggregator
 
 
 def is_named(digests: Sequence[bytes], result: Result) -> bool:
@@ -197,15 +202,15 @@ def multiply(
     Raises:
         LocalError: a length is wrong.
     """
-    sources: dict[int, Source] = {2: words_of(result)}
+    sources: dict[int, Source] = {OF_RESULT: words_of(result)}
     if own is not None:
-        sources[0] = partial(own.hidden.block_into, chunk, masks=own.streams)
+        sources[OF_OWN] = partial(own.hidden.block_into, chunk, masks=own.streams)
     if vouched is not None:
-        sources[1] = unmasked(suite, layout, chunk, vouched.upload, vouched.masks)
+        sources[OF_SIGNER] = unmasked(suite, layout, chunk, vouched.upload, vouched.masks)
     by_source = dict(zip(sources, checksums(suite, layout, chunk, key, tuple(sources.values())), strict=True))
     if own is not None:
-        by_source[0] = add_up(layout.bits, [by_source[0], pads(suite, key, own.pairs)])
-    return by_source.get(0, b""), by_source.get(1, b""), by_source[2]
+        by_source[OF_OWN] = add_up(layout.bits, [by_source[OF_OWN], pads(suite, key, own.pairs)])
+    return by_source.get(OF_OWN, b""), by_source.get(OF_SIGNER, b""), by_source[OF_RESULT]
 
 
 def is_bound(survivors: Sequence[int], signer: int, other: int | None) -> bool:
@@ -263,6 +268,7 @@ def verdict_of(
     bound = is_bound(survivors, signer, other)
     summands = []
     for who in survivors:
+        # Each survivor tells its own checksum, in `products`. The other holder tells the signer's, in `witnessed`.
         teller = other if who == signer and bound and other is not None else who
         if teller not in said:
             continue

@@ -78,6 +78,7 @@ def averaged(chunks: Sequence[Vector]) -> Vector:
     Returns:
         float32, as long as each chunk: the total weight, and then the average of all other values.
     """
+    # The first value of a chunk is its weight.
     total = float(sum(float(chunk[0]) for chunk in chunks))
     result = _empty(len(chunks[0]))
     for begin in range(0, len(result), _BLOCK):
@@ -192,22 +193,22 @@ class Format:
             RemoteError: the result cannot be the sum of so many chunks. `out` is unchanged.
         """
         place = slice(*bounds(self.parameters, self.chunks, chunk))
-        mine = None if own is None else own[place]
+        own_part = None if own is None else own[place]
         if self.ring is not None:
             data = result.data.cast("B")
             totals = read_header(data, contributors, self.ring.members, self.min_weight)
             divisor = totals.weight / WEIGHT_ONE
-            under = None if base is None else base[place]
+            base_part = None if base is None else base[place]
             scale = self.units(base, chunk)
             return totals, decode_into(
-                self.ring, data, contributors, divisor, out[place], mine, under, scale, cuts_off=self.cuts_off
+                self.ring, data, contributors, divisor, out[place], own_part, base_part, scale, cuts_off=self.cuts_off
             )
         plain: Vector = np.asarray(result, np.float32)
         # Poisoning by an aggregator: NaN, huge values or an impossible weight.
         if not (is_sane(plain) and _is_header(plain, contributors, self.min_weight)):
             raise RemoteError(f"a result that cannot be the average of {contributors} members' chunks")
         weight, loss, steps, has_metrics = plain[:HEADER].tolist()
-        distance = 0.0 if mine is None else squared_distance(mine, plain[HEADER:])
+        distance = 0.0 if own_part is None else squared_distance(own_part, plain[HEADER:])
         out[place] = plain[HEADER:]
-        known = (loss, steps) if has_metrics == 1 else (None, None)
-        return Totals(round(weight * WEIGHT_ONE), *known), distance
+        metrics = (loss, steps) if has_metrics == 1 else (None, None)
+        return Totals(round(weight * WEIGHT_ONE), *metrics), distance

@@ -83,8 +83,9 @@ class Context:
         terms: what the charter fixes for this peer's group in this round.
         masks: how vectors are masked; None if they are summed in the clear.
         base: float32 [parameters], what this peer would sum the change from; None if whole models are summed anyway.
-        named: float32 [parameters], the base that this peer's adverts name: `base`; or the last average that this peer
-            adopted, after training, where members prove the length of their updates, and where they may stop.
+        named: float32 [parameters], the last average that this peer adopted, if its adverts name that by its digest;
+            else None. They do if changes are summed, after training, if members prove the length of their updates,
+            and if they may stop training.
         base_digest: the commitment to `named`, empty without one; None until it is computed.
         statements: all signed statements of the round.
         traffic: payloads under way.
@@ -110,7 +111,8 @@ class Context:
         self.terms = terms
         self.masks = masks
         self.base = None if masks is None or masks.change_clip is None else base
-        self.named = base if terms.after_training or terms.max_update or terms.may_stop else self.base
+        are_bases_compared = terms.after_training or terms.max_update or terms.may_stop
+        self.named = base if are_bases_compared else self.base
         self.base_digest: bytes | None = b"" if self.named is None else None
         self.statements = Statements()
         self.traffic = Traffic(now)
@@ -286,7 +288,7 @@ class Context:
 
     def await_results(self, enrolled: Enrolled) -> None:
         """Set the deadline for results, after which those that are missing count as lost."""
-        self.set_for_transfer(Wait.RESULTS, enrolled, (2 + 8) * self.deadlines.longest_stage, 2)
+        self.set_for_transfer(Wait.RESULTS, enrolled, (2 + 8) * self.deadlines.longest_stage, vectors=2)
 
     # Sending
 

@@ -133,7 +133,9 @@ def witnesses_needed(terms: Terms) -> int:
 def is_accusation(statements: Sequence[Statement]) -> bool:
     """Return whether statements would prove a lie, and not a released average."""
     kinds = [type(statement.content) for statement in statements[:2]]
-    return kinds[:1] not in ([Enrollment], [Adopted]) or kinds[1:] == [Advert]
+    # The proof of an average begins with one of these. Some accusations do, too, but go on with an advert.
+    begins_like_average = kinds[:1] in ([Enrollment], [Adopted])
+    return not begins_like_average or kinds[1:] == [Advert]
 
 
 def convict(
@@ -162,6 +164,16 @@ def convict(
 
 
 def _convict(sessions: Sequence[Terms], masks: MaskTerms | None, statements: tuple[Statement, ...]) -> Conviction:
+    """Tell the kind of a proof by the kinds of its statements, and check it.
+
+    mismatch    Mismatch, ...
+    sum         Result, FalseSum, ...
+    twice       two statements of one kind
+    length      Projection, Enrollment
+    complaint   Enrollment, the dealer's Advert, the complainer's Advert, Deal, Complaint
+    header      Enrollment, Advert, Deal, Headers, Opening
+    shares      Enrollment, Advert, Deal, ReturnedShares, ...
+    """
     contents = [statement.content for statement in statements]
     if contents and all(isinstance(content, Mismatch) for content in contents):
         if not any(terms.max_update and terms.colluders < SIGNERS for terms in sessions):
@@ -195,6 +207,7 @@ def _convict(sessions: Sequence[Terms], masks: MaskTerms | None, statements: tup
 
 
 def _is_of(terms: Terms, enrollment: Enrollment) -> bool:
+    """Return whether an enrollment is one that the group with these terms could have begun."""
     members = set(enrollment.members)
     return members <= set(terms.group) and len(enrollment.adverts) == len(members) and terms.allows(members)
 
@@ -254,6 +267,7 @@ class _Case:
         attempt = about_attempt(terms.charter, terms.round, enrollment.attempt)
         self.setting = Setting(masks.suite, terms.roster, attempt, enrolled.id, enrolled.members, opens_headers=True)
         self._named = dict(zip(enrollment.members, enrollment.adverts, strict=True))
+        """By member, the digest of its advert in the enrollment."""
 
     def _advert(self, statement: Statement) -> Advertised:
         # Framing with the keys of another attempt.
@@ -307,8 +321,8 @@ class _Case:
         signed = self.proof[0]
         content = said_as(Projection, signed)
         self._of_session(content.session)
-        told_length = length(add_up([np.frombuffer(each, "<u4") for each in content.projections]))
-        if not self.enrolled.terms.max_update or told_length <= longest_projection(self.masks, self.enrolled):
+        signed_length = length(add_up([np.frombuffer(each, "<u4") for each in content.projections]))
+        if not self.enrolled.terms.max_update or signed_length <= longest_projection(self.masks, self.enrolled):
             raise Malformed("sent an accusation of a member whose update is short enough")
         return self._conviction(signed.signer, Lie.LENGTH)
 
@@ -327,7 +341,7 @@ class _Case:
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key)):
             return self._conviction(who, Lie.DEAL)
         needed = max(2, threshold(len(members)))
-        is_false = False
+        has_enough_shares = False
         places = {self.setting.roster[member]: place + 1 for place, member in enumerate(members)}
         for commitments, purpose in ((deal.of_seed, b"seed"), (deal.of_key, b"key")):
             given = dict[PeerId, Share]()
@@ -342,7 +356,7 @@ class _Case:
             good, _ = verified_shares(suite, self.setting.about(who) + purpose, given, places, commitments)
             if len(good) < needed:
                 continue
-            is_false = True
+            has_enough_shares = True
             try:
                 secret = recover(good, needed, self.setting.roster[who])
                 if purpose == b"seed":
@@ -351,7 +365,9 @@ class _Case:
                     return self._conviction(who, Lie.SHARES)
             except RemoteError:
                 return self._conviction(who, Lie.SHARES)
-        raise Malformed("sent shares that give the right secret" if is_false else "sent too few shares for a proof")
+        raise Malformed(
+            "sent shares that give the right secret" if has_enough_shares else "sent too few shares for a proof"
+        )
 
     def header(self) -> Conviction:
         """Take the masks off a member's headers, with keys that match its own commitments."""

@@ -20,6 +20,9 @@ LONGEST_LAG = 24
 """Longest stages for which a liar can hold a member in a session that others have left: 4 for the uploads, 7 for the
 votes, 10 for the results, 2 to adopt them, and one to spare."""
 
+VERDICT_STAGES = 9
+"""Stages for which members wait for the checksums of a result."""
+
 
 class Wait(StrEnum):
     """What a peer waits for; the value says why the wait ends. Strings, because a plain `Enum` is slow to hash."""
@@ -88,7 +91,9 @@ class Timeouts:
         self.patience = patience
         self._traffic = traffic
         self._due: dict[tuple[Wait, int], float] = {}
+        """By wait and run, its deadline."""
         self._latest: dict[tuple[Wait, int], float] = {}
+        """By wait for a transfer and run, when it ends even if payloads still come in."""
 
     @property
     def stage(self) -> float:

@@ -44,7 +44,9 @@ class Elimination:
         for statement in signed.values():
             if isinstance(statement.content, Mismatch):
                 by_members.setdefault(statement.content.members, []).append(statement)
-        self._void_rounds = {known: each for known, each in self._void_rounds.items() if known > round - MEMORY}
+        self._void_rounds = {
+            void_round: each for void_round, each in self._void_rounds.items() if void_round > round - MEMORY
+        }
         before = self._suspects
         for members, statements in by_members.items():
             is_news = not before or not before <= set(members)  # the first void round, or one that clears a suspect

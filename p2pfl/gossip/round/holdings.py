@@ -29,6 +29,8 @@ an upload no more often."""
 class Holdings:
     """What a peer holds of one session's payloads. The stages put in what they make, and take out what they need.
 
+    A chunk's *holders* are its aggregator and its deputy. A star has one chunk, number 0, which its center sums.
+
     A result goes from `arrived` to `unchecked` (if results are checked), and then through `decoding` to `results`.
 
     Attributes:
@@ -91,8 +93,11 @@ class Holdings:
         self.is_closed = False
         self.is_deputy = False
         self._copies = Counter[tuple[int, int]]()
+        """By chunk and sender, how often its result has come; see `MAX_COPIES`."""
         self._hashing: set[tuple[Part, int, int]] = set()
+        """Part, chunk and uploader of the payloads that are being hashed. Results have 0 in place of an uploader."""
         self._wanted: dict[tuple[bool, frozenset[int]], list[tuple[int, int]]] = {}
+        """The answers of `wanted`, by `is_deputy` and `recounting`, on which they depend."""
 
     @cached_property
     def chunks(self) -> range:
@@ -182,11 +187,11 @@ class Holdings:
 
     def is_committed(self, chunk: int, uploader: int, payload: Payload, commitment: bytes) -> bool | None:
         """Return whether a payload is what an uploader has signed for a chunk; None if it has not signed that."""
-        roots = self.context.statements.of(Commitments, self.enrolled.id).get(uploader)
-        if roots is None or len(roots.digests) != len(self.chunks):
+        commitments = self.context.statements.of(Commitments, self.enrolled.id).get(uploader)
+        if commitments is None or len(commitments.digests) != len(self.chunks):
             return None
         # Equivocation: an uploader gives a chunk's holders different values, or another header than it signed.
-        is_right = roots.digests[chunk] == commitment
+        is_right = commitments.digests[chunk] == commitment
         if self.context.are_headers_signed:
             headers = self.context.statements.of(Headers, self.enrolled.id).get(uploader)
             if headers is None:
@@ -217,14 +222,18 @@ class Holdings:
             return b""
         statements = self.context.statements
         session = self.enrolled.id
-        roots = statements.of(Commitments, session)
+        commitments = statements.of(Commitments, session)
         headers = statements.of(Headers, session)
-        known = roots.keys() & headers.keys() if self.context.are_headers_signed else set(roots)
-        if self.certificate is None or not known >= set(self.certificate.survivors):
+        committed = commitments.keys() & headers.keys() if self.context.are_headers_signed else set(commitments)
+        if self.certificate is None or not committed >= set(self.certificate.survivors):
             return None
         part = slice(chunk, chunk + 1)
         signed: list[Value] = [
-            [who, *roots[who].digests[part], *(headers[who].headers[part] if self.context.are_headers_signed else ())]
+            [
+                who,
+                *commitments[who].digests[part],
+                *(headers[who].headers[part] if self.context.are_headers_signed else ()),
+            ]
             for who in self.certificate.survivors
         ]
         return hashlib.sha256(canonical(signed)).digest()
@@ -240,8 +249,9 @@ class Holdings:
         # Second try: the signer of a false result signs another.
         if (chunk, signer) in self.rejected or self.is_lost(chunk):
             return False
-        if self.is_member and content.summands != (known := self.summands(chunk)):
-            if known:
+        # A result counts only if it names the uploads whose commitments this peer holds.
+        if self.is_member and content.summands != (expected := self.summands(chunk)):
+            if expected:
                 self.differing.add(signer)
             return False
         aggregator, deputy = self.enrolled.holders(chunk)
@@ -281,6 +291,7 @@ class Holdings:
         if chunk.session != enrolled.id:
             return "it belongs to another session"
         if chunk.part is Part.SUMMANDS:
+            # The center of a star shows one upload at a time. In a group, those of all survivors come together.
             count = 1 if self.context.are_uploads_shown or not self.certificate else len(self.certificate.survivors)
             is_asked = (number, sender) in self.asked and chunk.length == count * self.size(number)
             return None if is_asked else "this peer did not ask for it"
@@ -407,6 +418,7 @@ class Holdings:
     # What can go
 
     def _is_open(self, chunk: int) -> bool:
+        """Return whether a chunk's result still has to pass its check."""
         return self.context.is_checked and chunk not in self.verdicts
 
     def forget(self, chunk: int) -> None:
@@ -420,6 +432,7 @@ class Holdings:
         is_open = self._is_open(chunk)
         if is_open and (self.context.masks is None or self.context.are_uploads_shown):
             return
+        # Under masks, the check needs only the other holder's upload, to tell its checksum if it signs the result.
         kept = (chunk, self.enrolled.other_holder(chunk, self.context.terms.me)) if is_open else None
         self.uploads = {key: each for key, each in self.uploads.items() if key[0] != chunk or key == kept}
 

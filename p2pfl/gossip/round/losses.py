@@ -111,10 +111,10 @@ class Losses:
         """
         if not causes:
             return set()
-        left = (self._splitters & causes) or causes
-        self._splits = self._splits + 1 if left == self._splitters else 0
-        self._splitters = left
-        return {sorted(left)[self._splits % len(left)]}
+        possible = (self._splitters & causes) or causes
+        self._splits = self._splits + 1 if possible == self._splitters else 0
+        self._splitters = possible
+        return {sorted(possible)[self._splits % len(possible)]}
 
     def note(self, members: Collection[int], causes: Collection[int]) -> tuple[int, int] | None:
         """Count a sum. If several members can have caused a loss, they take turns, until the losses end.

@@ -70,6 +70,10 @@ def multiply(
 
 
 def _checksums(chunk: Payload, random: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the checksums of a chunk in the clear, times its weight, and after them their tolerance.
+
+    `random` has a column for each checksum: first v, then u, whose last value is for the header.
+    """
     right, left = random[:_COLUMNS], random[_COLUMNS:]
     weight, loss, steps, has_metrics = chunk[:HEADER].tolist()
     header = np.array([1.0, loss / MAX_LOSS, steps / MAX_STEPS, has_metrics])
@@ -93,4 +97,4 @@ def add_up_to(summands: Sequence[bytes], result: bytes) -> bool:
     wanted = np.frombuffer(result, _CHECKSUM)
     with np.errstate(all="ignore"):  # a member may sign any bytes
         total = np.sum([np.frombuffer(each, _CHECKSUM) for each in summands], axis=0)
-        return bool((np.abs(total - wanted[:-1]) <= wanted[-1]).all())
+        return bool((np.abs(total - wanted[:-1]) <= wanted[-1]).all())  # The last value is the tolerance.

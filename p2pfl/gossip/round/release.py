@@ -82,6 +82,7 @@ class Released:
             None if the bytes are not those that the members signed.
         """
         average: Vector = np.empty(self.format.parameters, np.float32)
+        # The data have the base first, if there is one, and then the results. `end` is how far they are read.
         end = 4 * self.format.parameters if self.format.base else 0
         base = data[:end].view(np.dtype("<f4")) if end else None
         # Substitution: a true proof with another base under the changes.
@@ -123,14 +124,14 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
     terms = enrolled.terms
     votes = statements.signed(SecondVote if certificate.is_second else Vote, enrolled.id)
     enrollments = statements.signed(Enrollment, enrolled.attempt).values()
-    named = [
+    of_session = [
         each for each in enrollments if Enrolled.of(enrolled.terms, None, said_as(Enrollment, each)).id == enrolled.id
     ]
     voted = [
         votes[who] for who in members if who in votes and said_as(Vote, votes[who]).survivors == certificate.survivors
     ]
     results = statements.signed(Result, enrolled.id)
-    proof = (*named[:1], *voted[: threshold(len(members))], *results.values())
+    proof = (*of_session[:1], *voted[: threshold(len(members))], *results.values())
     if not terms.guards.signs_adoption:
         return proof
     digests = [said_as(Result, results[chunk]).digest for chunk in sorted(results)]
@@ -198,14 +199,14 @@ def verified_release(
     # Forged average: too few votes, or a chunk that none of its holders has signed.
     if certificate is None or len(digests) != len(enrolled.aggregators):
         raise Malformed("sent an average that is not certified")
-    named = tuple(digests[chunk] for chunk in range(len(enrolled.aggregators)))
+    in_order = tuple(digests[chunk] for chunk in range(len(enrolled.aggregators)))
     # False sum: an aggregator signs another result for a member that catches up, and cannot check it.
-    if terms.guards.signs_adoption and list(adopted.values()).count(results_digest(named)) <= terms.colluders:
+    if terms.guards.signs_adoption and list(adopted.values()).count(results_digest(in_order)) <= terms.colluders:
         raise Malformed("sent an average that too few members have adopted")
-    if terms.guards.signs_adoption and NO_RESULTS in named:  # That is what members sign for a lost chunk.
+    if terms.guards.signs_adoption and NO_RESULTS in in_order:  # That is what members sign for a lost chunk.
         raise Malformed("sent an average of which a chunk is lost")
     proof = tuple(statements)
-    return Released(first.round, enrolled.id, members, certificate.survivors, named, enrolled.format, proof)
+    return Released(first.round, enrolled.id, members, certificate.survivors, in_order, enrolled.format, proof)
 
 
 def _verified_base(

@@ -261,7 +261,9 @@ class Enrolled:
         if self.terms.me not in self.aggregators:
             return ()
         place = self.aggregators.index(self.terms.me)
-        return (place, (place - 1) % len(self.aggregators))[: len(self.aggregators)]
+        if len(self.aggregators) == 1:  # A single aggregator is nobody's deputy.
+            return (place,)
+        return place, (place - 1) % len(self.aggregators)
 
 
 @dataclass(frozen=True, slots=True)

@@ -135,6 +135,7 @@ class Session:
         self._enroll = Enroll(self._context)
         self._upload = Upload(self._context, weight, None if self._context.noise is None else base)
         self._pull = Pull(self._context)
+        # These stages are made when the session reaches them, and dropped if this peer changes sessions; see `_open`.
         self._holdings: Holdings | None = None
         self._forward: Forward | None = None
         self._agree: Agree | None = None
@@ -146,6 +147,7 @@ class Session:
         self._adopt: Adoption | None = None
         self._lengths: Lengths | None = None
         self._common = CommonBase(self._context) if terms.after_training else None
+        """After training, looks for a base that the members have in common. If it finds one, that is `_shared`."""
         self.outcome: Outcome | None = None
         self.may_skip = False
         self.is_deserted = False
@@ -194,12 +196,12 @@ class Session:
             return False  # There are no deals. Kept, it would take the place of the one with which others have begun.
         self.compare(statement)
         if isinstance(content, Result) and check is not None:
-            if check.contradicts(content, signer):
+            if check.contradicts(content, signer):  # It differs from the result that is held for its chunk.
                 context.verify(statement)
                 check.add_rival(statement)
                 self._seen = None
                 return False
-            if check.convicts(content, signer):
+            if check.convicts(content, signer):  # It differs from a refuted result of the same signer.
                 context.verify(statement)
                 check.convict(content.chunk)
                 return False
@@ -207,7 +209,8 @@ class Session:
         if context.statements.contradicts(statement):
             about = content.attempt if isinstance(content, Advert | Enrollment) else content.session
             # Others may have no room for statements of other sessions. A peer that suspects alone is left out itself.
-            if signer not in context.suspects and (isinstance(about, int) or about == context.statements.session):
+            is_of_attempt = isinstance(about, int)
+            if signer not in context.suspects and (is_of_attempt or about == context.statements.session):
                 context.verify(statement)
                 context.suspects.add(signer)
                 context.grounds += context.statements.signed(type(content), about)[signer], statement
@@ -296,6 +299,7 @@ class Session:
     def computed(self, key: WorkKey, result: object) -> list[Effect]:  # noqa: PLR0912 - a case for each step
         """Take the answer to a `Compute`."""
         self._seen = None
+        # Steps that concern a chunk or a member have it in their key; `or 0` is for the others, which ignore it.
         chunk = key.chunk or 0
         holdings = self._holdings
         has_begun = self._enroll.began is not None
@@ -306,6 +310,7 @@ class Session:
         elif key.step == Step.DECODE and self._reduce is not None:
             self._reduce.decoded(chunk, result)
         elif key.step == Step.RECOUNT and self._recount is not None:
+            # Here the key has the run of the check in place of a member.
             self._recount.compared(chunk, key.peer or 0, is_right=result is True)
         if holdings is None or not isinstance(result, tuple):
             return []
@@ -351,6 +356,8 @@ class Session:
         holdings = self._holdings
         chunk = want.chunk
         is_member = sender in self.terms.group
+        # A member wants one of four things: a third member's upload, all uploads of a chunk, a result, or this peer's
+        # own upload.
         if want.uploader is not None:
             return self._fetch_for(sender, want, want.uploader, now) if is_member and self.terms.forwards else []
         # Snooping: members of other groups get no chunks of this sum.
@@ -370,8 +377,8 @@ class Session:
             may_answer = self._pull.may_answer_want(sender, want, holdings, now)
             return self._context.send_chunk(sender, self.id, Part.RESULT, chunk, result) if may_answer else []
         is_compared = self._context.is_recounted and holdings.certificate is not None
-        holders = holdings.enrolled.members if is_compared or self.terms.forwards else holdings.enrolled.holders(chunk)
-        is_upload = want.part is Part.UPLOAD and (sender in holders or self._witness == sender)
+        may_ask = holdings.enrolled.members if is_compared or self.terms.forwards else holdings.enrolled.holders(chunk)
+        is_upload = want.part is Part.UPLOAD and (sender in may_ask or self._witness == sender)
         # Amplification: only members that sum or check a chunk may ask for its upload.
         if not is_upload or not self._upload.can_send_again(holdings, chunk):
             return []
@@ -381,8 +388,8 @@ class Session:
     def _fetch_for(self, asker: int, want: Want, uploader: int, now: float) -> list[Effect]:
         """Take the request to forward an upload. A peer without a vote in that session lets nobody wait for it."""
         if want.session != self.id or not self.is_member or self.outcome is not None:
-            is_known = uploader in self.terms.group
-            return say_withheld(self._context, asker, want.session, uploader, now) if is_known else []
+            is_in_group = uploader in self.terms.group
+            return say_withheld(self._context, asker, want.session, uploader, now) if is_in_group else []
         self._seen = None
         return [] if self._forward is None else self._forward.take_request(asker, want.chunk, uploader, now)
 
@@ -417,19 +424,21 @@ class Session:
         effects = enroll.advertise() + enroll.show_suspects()
         if self._common is not None and (self._adopt is None or not self._adopt.is_signed):
             effects += self._common.advance(expected)
-        if self._shared is None:
+        if self._shared is None:  # the usual round, with a sum
             effects += enroll.go_back() + enroll.propose(expected, lagging)
             self._follow()
             effects += [*enroll.get_ready(), *self._run_stages()]
             self.outcome = self._conclusion()
+            # Before it ends, this peer signs what it has adopted, and waits for the others to do so.
             if self.outcome is not None and self._adopt is not None:
                 effects += self._adopt.sign()
                 if not self._adopt.may_end():
                     self.outcome = None
-        else:
+        else:  # The members have a common base, and only collect the signatures that release it.
             effects += self._pull.advance(self.attempt, self.id, None, began=False)
             self.outcome = Outcome.FULL if self._shared.is_released else None
-        is_lost = self.is_deserted and not self.spent and (self._shared is None or not self._shared.is_own)
+        has_common_base = self._shared is not None and self._shared.is_own
+        is_lost = self.is_deserted and not self.spent and not has_common_base
         if self.outcome is None and context.deadlines.lasts(Wait.DESERTED, is_lost, context.deadlines.stage):
             self.outcome = Outcome.SKIP
         self._seen = seen
@@ -597,7 +606,7 @@ class Session:
         reduce = self._reduce
         check = self._check
         unaveraged = Outcome.VOID if self.spent else Outcome.SKIP
-        if holdings is None or reduce is None or check is None:
+        if holdings is None or reduce is None or check is None:  # No survivors are certified yet.
             if deadlines.is_due(Wait.CERTIFY) or (self._agree is not None and self._agree.are_votes_missing()):
                 return unaveraged
             # A member that has only just come here has yet to say that it takes part.
@@ -606,7 +615,7 @@ class Session:
         if reduce.is_released:
             return self._with_average(reduce)
         lacks_base = self._context.base_digest is not None and self._context.lacks_base(holdings.enrolled)
-        if not lacks_base:
+        if not lacks_base:  # Wait while results are checked, measured, or may still come. Without the base none helps.
             if self._context.is_checked and (check.pending or check.doubts or holdings.decoding):
                 return None
             if self._lengths is not None and self._lengths.is_open and holdings.unchecked:
@@ -780,9 +789,10 @@ class Session:
             return False
         if self.terms.center == self.terms.me and not self.is_released:  # It knows that its sum is right.
             return bool(self.refutations) and not self.causes_of_loss()
-        is_right = Verdict.AGREED, Verdict.SETTLED
+        # Checksums alone refuted a result, which then turned out to be right.
+        found_right = Verdict.AGREED, Verdict.SETTLED
         return any(
-            verdict in is_right and not each.is_unchecked and each.rival is None
+            verdict in found_right and not each.is_unchecked and each.rival is None
             for _, each, verdict in self.refutations
         )
 

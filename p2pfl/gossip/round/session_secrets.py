@@ -3,11 +3,15 @@
     advert     two fresh public keys, and a commitment to the seed of the self mask
     begin      a deal: each member gets a sealed share of that seed and of the private mask key, and all get commitments
     complain   instead, the private keys, if somebody dealt something wrong; then nothing is ever masked with them
-    hidden     the vector, with noise if the charter asks for it, under the self mask and one mask per other member
+    mask       the vector, with noise if the charter asks for it, under the self mask and one mask per other member
     certify    takes the one certificate that decides what may be revealed
     reveal     the seed of the self mask, and the pair keys with the members that are not in the sum
     give_back  shares of the secrets of members that fell silent
     leftover   the masks that remain in the survivors' sum, once enough was revealed
+
+A vector is under two kinds of masks. Its *self mask* follows from a seed of its member. Each two members have a *pair
+key*, from their mask keys; one adds its mask and the other subtracts it, so it cancels if both are in the sum. Members
+in the sum are *survivors*, and the others of the session are *dropped*.
 
 Nobody may ever learn both secrets of a member: the self mask's seed is revealed only if the member is in the sum, its
 pair keys only if it is not. `certify` takes one certificate, and a second one only if nobody but members that are
@@ -62,6 +66,9 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 
 Words = NDArray[np.int32]
 
+_SEED, _MASK_KEY = 0, 1
+"""The two secrets of a member, as places in a pair of shares: the seed of its self mask, and its private mask key."""
+
 
 class Secrets:
     """A peer's secrets in one attempt to enroll and in the session that follows. `repr` shows none of them.
@@ -101,13 +108,20 @@ class Secrets:
         self._wrap_key: KeyPair = key_pair(agreement, terms.entropy(SECRET_BYTES))
         self._seed = terms.entropy(SECRET_BYTES)
         self._noise_seed = b"" if terms.noise is None else terms.entropy(SECRET_BYTES)
+        """Empty without noise, and once it has served."""
         self._others: dict[int, Advertised] = {}
+        """By member of the session, its public keys and the commitment to its seed."""
         self._pairs: dict[int, bytes] = {}
+        """By other member, the pair key with it."""
         self._wraps: dict[int, bytes] = {}
+        """By other member, the secret under which the two seal shares for each other."""
         self._deals: dict[int, Deal] = {}
+        """By dealer, the deals that were found correct."""
         self._held: dict[int, tuple[Share, Share]] = {}
+        """By dealer, this peer's shares of its two secrets; see `_SEED` and `_MASK_KEY`."""
         self._certificate: Certificate | None = None
         self._is_shown = False
+        """Whether a complaint has published the private keys."""
         self.false_dealers: set[int] = set()
 
     def __repr__(self) -> str:
@@ -202,7 +216,13 @@ class Secrets:
     # The vector
 
     def mask(
-        self, vector: Vector, weight: int, metrics: Metrics, count: int, named: bytes = b"", base: Vector | None = None
+        self,
+        vector: Vector,
+        weight: int,
+        metrics: Metrics,
+        chunks: int,
+        base_digest: bytes = b"",
+        base: Vector | None = None,
     ) -> MaskedVector:
         """Return the vector under this peer's masks. The masks are computed only when a chunk is read.
 
@@ -213,8 +233,8 @@ class Secrets:
                 the words that are summed.
             weight: in units of 1 / WEIGHT_ONE.
             metrics: of the local steps, for the chunks' headers; left out if there is noise.
-            count: how many chunks the vector is cut into.
-            named: the digest of the base, if the change from it is summed; empty if whole models are summed.
+            chunks: how many chunks the vector is cut into.
+            base_digest: the digest of the base, if the change from it is summed; empty if whole models are summed.
             base: float32 [n]; needed if changes are summed, or if noise is added to the change.
 
         Raises:
@@ -227,26 +247,30 @@ class Secrets:
         # Provoked complaint: a false deal makes this peer publish its keys, and anybody could take these masks off.
         if self._is_shown:
             raise OutOfTurn("a vector is to be masked with keys that everybody knows")
-        terms = self._terms.of(named)
+        terms = self._terms.of(base_digest)
         suite = self._terms.suite
         members = self._members
         ring = terms.ring(len(members))
-        layout = Layout(len(vector), count, terms.bits)
+        layout = Layout(len(vector), chunks, terms.bits)
         pairs = {self._roster[who]: key for who, key in self._pairs.items()}
-        own = self_mask_key(suite, self._seed, self._session)
-        masks = self._with_header_keys(own_masks(self._roster[self._me], own, pairs), {own})
+        self_key = self_mask_key(suite, self._seed, self._session)
+        masks = self._with_header_keys(own_masks(self._roster[self._me], self_key, pairs), {self_key})
+        sums_changes = bool(base_digest)
         if terms.noise is not None:
-            words = self._noised(ring, vector, base, terms.noise, with_base=not named)
+            words = self._noised(ring, vector, base, terms.noise, with_base=not sums_changes)
             return MaskedVector(suite, ring, layout, words, weight, masks)
-        values = vector if not named or base is None else _less(vector, base)
-        if named and base is not None and terms.ranges:
-            to_units(values, base, terms.ranges)
+        values = vector
+        if sums_changes and base is not None:
+            values = _less(vector, base)
+            if terms.ranges:
+                to_units(values, base, terms.ranges)
         hidden = MaskedVector(suite, ring, layout, values, weight, masks, metrics)
-        if not named:
+        if not sums_changes:
             verify_clipped(hidden.clipped, len(vector))
         return hidden
 
     def _noised(self, ring: Ring, vector: Vector, base: Vector | None, noise: Noise, *, with_base: bool) -> Words:
+        """Return the words of the change from the base with noise; `with_base` adds the base, for a sum of models."""
         seed = self._noise_seed
         self._noise_seed = b""
         # Noise reuse: the difference of two vectors under the same noise has no noise.
@@ -262,10 +286,12 @@ class Secrets:
         pairs = {self._roster[who]: self._pairs[who] for who in others if who != self._me}
         return self._with_header_keys(pair_masks(self._roster[self._me], pairs), set())
 
-    def _with_header_keys(self, masks: tuple[Mask, ...], own: Collection[bytes]) -> tuple[Mask, ...]:
-        """Return the masks with the header keys of pairs; `own` are the keys of self masks, which have none."""
+    def _with_header_keys(self, masks: tuple[Mask, ...], self_keys: Collection[bytes]) -> tuple[Mask, ...]:
+        """Return the masks with the header keys of pairs; `self_keys` are those of self masks, which have none."""
         header_key = self.setting.header_key
-        return tuple(mask if mask.key in own else Mask(mask.key, mask.sign, header_key(mask.key)) for mask in masks)
+        return tuple(
+            mask if mask.key in self_keys else Mask(mask.key, mask.sign, header_key(mask.key)) for mask in masks
+        )
 
     # Unmasking
 
@@ -285,7 +311,9 @@ class Secrets:
             raise OutOfTurn("a certificate of another session than these secrets serve")
         before = certificate.survivors if self._certificate is None else self._certificate.survivors
         # False dropout: a member that is first in the sum and then out of it would lose both of its secrets.
-        if not set(certificate.survivors) <= set(before) <= {*certificate.survivors, *liars}:
+        adds_nobody = set(certificate.survivors) <= set(before)
+        drops_only_liars = set(before) <= {*certificate.survivors, *liars}
+        if not (adds_nobody and drops_only_liars):
             raise OutOfTurn("a second certificate with other survivors")
         self._certificate = certificate
 
@@ -327,7 +355,7 @@ class Secrets:
     def seed_of(self, who: int, reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares]) -> bytes | None:
         """Return the seed of a survivor's self mask, as it or the others revealed it; None if that is too little."""
         revealed = self._revealed(who, reveals)
-        return revealed.seed if revealed is not None else self._recovered(who, 0, returned)
+        return revealed.seed if revealed is not None else self._recovered(who, _SEED, returned)
 
     def give_back(self, silent: Sequence[int]) -> ReturnedShares:
         """Return this peer's shares of the seeds of silent survivors, and of the mask keys of members not in the sum.
@@ -337,8 +365,8 @@ class Secrets:
         """
         survivors = self._survivors
         # False dropout: shares of both the seed and the mask key of one member would unmask its upload.
-        seeds = [(who, self._held[who][0].to_bytes()) for who in silent if who in self._held and who in survivors]
-        keys = [(who, self._held[who][1].to_bytes()) for who in self._dropped if who in self._held]
+        seeds = [(who, self._held[who][_SEED].to_bytes()) for who in silent if who in self._held and who in survivors]
+        keys = [(who, self._held[who][_MASK_KEY].to_bytes()) for who in self._dropped if who in self._held]
         given = sorted([*seeds, *(keys if silent else [])])
         kind = SecondReturnedShares if self._is_second else ReturnedShares
         return kind(self._round, self._session, tuple(who for who, _ in given), tuple(each for _, each in given))
@@ -362,37 +390,42 @@ class Secrets:
         """
         suite = self._terms.suite
         survivors = self._survivors if of is None else (of,)
-        seeds: dict[PeerId, bytes] = {}
+        self_keys: dict[PeerId, bytes] = {}
         for who in survivors:
             seed = self.seed_of(who, reveals, returned)
             if seed is None:
                 return None
-            seeds[self._roster[who]] = self_mask_key(suite, seed, self._session)
+            self_keys[self._roster[who]] = self_mask_key(suite, seed, self._session)
         keys = self.dropped_keys(survivors, reveals, returned)
         if keys is None:
             return None
-        pairs = {(self._roster[who], self._roster[gone]): key for (who, gone), key in keys.items()}
-        masks = leftover_masks(seeds, [self._roster[who] for who in self._dropped], pairs)
-        return self._with_header_keys(masks, set(seeds.values()))
+        pairs = {(self._roster[who], self._roster[dropped]): key for (who, dropped), key in keys.items()}
+        # Left in the sum are the survivors' self masks, and their pair masks with dropped members.
+        masks = leftover_masks(self_keys, [self._roster[who] for who in self._dropped], pairs)
+        return self._with_header_keys(masks, set(self_keys.values()))
 
     def dropped_keys(
         self, survivors: Sequence[int], reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares]
     ) -> dict[tuple[int, int], bytes] | None:
-        """Return the pair keys of these survivors with the members that are not in the sum; None if one is missing."""
-        private: dict[int, bytes | None] = {}
+        """Return the pair keys of these survivors with the dropped members, by both places; None if one is missing.
+
+        A survivor reveals these keys itself. If it is silent, they are made again from the private mask key of each
+        dropped member, which is recovered from its shares.
+        """
+        recovered_keys: dict[int, bytes | None] = {}
         pairs: dict[tuple[int, int], bytes] = {}
         for who in survivors:
             revealed = self._revealed(who, reveals)
-            for place, gone in enumerate(self._dropped):
+            for place, dropped in enumerate(self._dropped):
                 if revealed is not None:
                     key: bytes | None = revealed.pairs[place]
                 else:
-                    if gone not in private:
-                        private[gone] = self._recovered(gone, 1, returned)
-                    key = self._pair_key(who, gone, private[gone])
+                    if dropped not in recovered_keys:
+                        recovered_keys[dropped] = self._recovered(dropped, _MASK_KEY, returned)
+                    key = self._pair_key(who, dropped, recovered_keys[dropped])
                 if key is None:
                     return None
-                pairs[who, gone] = key
+                pairs[who, dropped] = key
         return pairs
 
     def _revealed(self, who: int, reveals: Mapping[int, Reveal]) -> Reveal | None:
@@ -418,7 +451,13 @@ class Secrets:
         return reveal
 
     def _recovered(self, who: int, part: int, returned: Mapping[int, ReturnedShares]) -> bytes | None:
-        """Return a member's seed (part 0) or private mask key (part 1) from its shares; None if too few are valid."""
+        """Return a member's secret from its shares; None if too few are valid, or they give a false secret.
+
+        Args:
+            who: the member.
+            part: which of its secrets, `_SEED` or `_MASK_KEY`.
+            returned: by holder, the shares that it has returned.
+        """
         shares: dict[PeerId, Share] = {}
         for holder, given in returned.items():
             data = dict(zip(given.owners, given.shares, strict=False)).get(who)
@@ -434,8 +473,8 @@ class Secrets:
         if deal is None or len(shares) < needed:
             return None
         places = {self._roster[member]: index + 1 for index, member in enumerate(self._members)}
-        about = self._about(who) + (b"key" if part else b"seed")
-        commitments = deal.of_key if part else deal.of_seed
+        about = self._about(who) + (b"key" if part == _MASK_KEY else b"seed")
+        commitments = deal.of_key if part == _MASK_KEY else deal.of_seed
         good, _ = verified_shares(self._terms.suite, about, shares, places, commitments)
         # False shares: only those that match the dealer's commitments may go into its secret.
         if len(good) < needed:
@@ -452,7 +491,7 @@ class Secrets:
         """Return a recovered secret if it matches the member's advert."""
         suite = self._terms.suite
         advertised = self._others[who]
-        if part == 0:
+        if part == _SEED:
             self.setting.verify_seed(who, secret, advertised.commitment)
             return secret
         return secret if suite.agreement.public_key(secret) == advertised.mask_key else None

@@ -31,6 +31,7 @@ class Statements:
 
     def __init__(self) -> None:
         self.session = b""
+        # The statements, and their contents alone, by the two parts of `_place_of`.
         self._held: dict[tuple[int, bytes | int], dict[int, Statement]] = {}
         self._contents: dict[tuple[int, bytes | int], dict[int, Any]] = {}
         self._counts: dict[tuple[int, int], int] = {}
@@ -77,8 +78,8 @@ class Statements:
     def contradicts(self, statement: Statement) -> bool:
         """Return whether the signer signed something else for the same place; False for results."""
         key, who = _place_of(statement)
-        known = None if isinstance(statement.content, Result) else self._held.get(key, {}).get(who)
-        return known is not None and known.body != statement.body
+        held = None if isinstance(statement.content, Result) else self._held.get(key, {}).get(who)
+        return held is not None and held.body != statement.body
 
     def _is_full(self, content: Content, who: int) -> bool:
         # Memory exhaustion: a member signs statements of ever new sessions.

@@ -1,6 +1,7 @@
 """Who survives in a session: what follows from the acknowledgements, and what is best proposed.
 
-An acknowledgement lists whose chunks an aggregator holds. Everything here is a pure function of such lists.
+An acknowledgement lists whose chunks an aggregator holds. Everything here is a pure function of such lists:
+`lists` has them by aggregator, and `live` are the aggregators whose lists count.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -24,11 +25,11 @@ def shared(
     If the acknowledgements of two aggregators or more are missing, none of those aggregators survives: one may have
     held the only copy of another one's chunk. Neither does a member whose update too few others would hide.
     """
-    named = [who for who in members if all(who in each for each in lists.values())]
+    in_all_lists = [who for who in members if all(who in each for each in lists.values())]
     if len(aggregators) - len(lists) >= 2:
-        named = [who for who in named if who in lists]
+        in_all_lists = [who for who in in_all_lists if who in lists]
     # Known summands: an update is not hidden by members that may have uploaded known models.
-    return alike.hidden(named)
+    return alike.hidden(in_all_lists)
 
 
 def largest(
@@ -59,6 +60,7 @@ def largest(
     """
 
     def value(live: Sequence[int]) -> tuple[bool, int, int, int, int, int]:
+        """Return how good a choice is, as a key to compare by; the docstring above has the order."""
         survivors = shared({who: lists[who] for who in live}, members, aggregators, alike)
         chunks = range(len(aggregators))
         kept = sum(is_summable(chunk, survivors, lists, aggregators, here) for chunk in chunks)

@@ -30,7 +30,8 @@ class Traffic:
         is_fed: whether a payload began to come in, or arrived, since the last `advance`.
         coming: by sender, the payload that was accepted and has not arrived.
         answered: when each request, whose first part is the member that made it, was last answered.
-        sent: the payloads that were sent since the last `advance`, as requests.
+        sent: the payloads that were sent since the last `advance`, each as the request that it would answer: receiver,
+            part and chunk.
         signed_at: by chunk, since when a signed result has been missing.
         asked: how often others than a result's signer were asked for it; each time another member is asked.
     """

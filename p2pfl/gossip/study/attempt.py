@@ -66,6 +66,7 @@ class Attempt:
         self._member = member
         self._study = study
         self._asked = np.zeros(0)
+        """This member's values in the last sum, after whose pattern the total is read."""
 
     def advance(self, total: Array | None) -> Masked | Ended:
         """Give the study the words of its last total, and mask its next part. This may run in a thread."""
@@ -79,7 +80,8 @@ class Attempt:
                 ask = self._study.send(ask.values)
         except StopIteration as end:
             return Ended(self._suite.hash(canonical([self._chain, last])), end.value)
-        self._asked, words = ask.values, to_words(ask.values, self._member.entropy)
+        self._asked = ask.values
+        words = to_words(ask.values, self._member.entropy)
         self._chain = self._suite.hash(canonical([self._chain, last, ask.label, *words.shape]))
         is_direct = words.nbytes * len(self._secrets) <= DIRECT_BYTES or len(words) < self._member.members
         pieces = [words] if is_direct else np.array_split(words, self._member.members)
@@ -89,6 +91,7 @@ class Attempt:
         }
 
         def masks(number: int, *, are_added: bool) -> Iterator[Array]:
+            """Yield the masks of a piece that this member adds, or subtracts. Of two members, the lower id adds."""
             mask = np.empty_like(pieces[number])
             for peer, stream in streams.items():
                 if (self._me < peer) == are_added:

@@ -3,6 +3,10 @@
 Unlike a round of training, a sum does not survive the loss of a member: two sums over the same rows that differ by one
 member would be that member's numbers. Each process draws a key pair, which stays in memory. When a member shows a new
 key, all begin again at the first sum, with new masks.
+
+A small sum takes one exchange: each member uploads its masked words to all others. A large one is cut into a piece for
+each member, and takes two: each member adds up the uploads of its own piece, and sends that result to all. An upload or
+a result is called a *part*. After the last sum, members compare their chains, the hashes over all that they have seen.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -121,26 +125,36 @@ class StudyMachine:
         self._keys = {me: (party.start, self._pair.public)}
         """By member, the number of its start and its public key."""
         self._secrets: dict[PeerId, bytes] = {}
+        """By other member, the secret on which the two key pairs agree."""
         self._attempt: Attempt | None = None
         self._id = b""
+        """The attempt's id; empty until all keys are here."""
         self._tag = b""
         """The attempt's id and the chain so far. Members that have seen the same sums have the same tag."""
         self._step = 0
         """The number of the sum that is under way."""
         self._awaited: Topic | None = Topic.KEY
-        """None while this member computes or writes."""
+        """What this member waits for from the others; None while it computes or writes."""
         self._pieces: list[Array] = []
+        """The own masked words of this sum, whole or in pieces. Once it is added up, the own piece is the result."""
         self._inbox: dict[tuple[PeerId, int, int], tuple[bytes, m.Block]] = {}
         """By sender, number of the sum and topic: the tag and the payload of a part that has come."""
         self._postponed: set[PeerId] = set()
         """Whose part of the next sum was refused, because it came early and was large."""
         self._sent: dict[tuple[PeerId, int, int], m.SendBulk] = {}
+        """By receiver, number of the sum and topic: a part that may be asked for again."""
         self._answers = {each.chain: each for each in earlier}
+        """The answers that this member has reached, by their chains."""
         self._ends: dict[PeerId, bytes] = {}
+        """By member, the tag with which it has ended."""
         self._done: set[PeerId] = set()
+        """The members that have said `AGREED`."""
         self._heard: dict[PeerId, float] = {}
+        """By member, when it was last heard."""
         self._moved_at = 0.0
+        """When the present wait began."""
         self._asked_after = 0.0
+        """After how many seconds of that wait missing parts are asked for next."""
         self._has_failed = False
 
     def handle(self, input: m.Input, now: Seconds) -> list[m.Effect]:
@@ -204,6 +218,7 @@ class StudyMachine:
             return [] if again is None else [again]
         if message.topic == Topic.END and body[:ID_BYTES] == self._id:
             self._ends[peer] = body
+            # A member that ends without a sum that this one is still making has seen something else.
             is_early = self._awaited in (Topic.UPLOAD, Topic.RESULT) and message.round <= self._step
             return self._differ(peer) if is_early else self._compare_ends(now)
         if message.topic == Topic.STOP:
@@ -215,7 +230,8 @@ class StudyMachine:
     # Keys
 
     def _take_key(self, peer: PeerId, start: int, public: bytes, now: float) -> list[m.Effect]:
-        if start <= self._keys.get(peer, (-1,))[0]:
+        last_start, _ = self._keys.get(peer, (-1, b""))
+        if start <= last_start:
             return []  # Never return to an old key: its masks have served.
         if start >= MAX_STARTS:
             return self._fail(RoundFailed(f"{self._party.names[peer]} has started {start + 1} times; propose it anew"))
@@ -236,7 +252,7 @@ class StudyMachine:
         self._step = 0
         self._sent = {}
         self._ends = {}
-        self._inbox = {key: held for key, held in self._inbox.items() if held[0][:ID_BYTES] == self._id}
+        self._inbox = {key: (tag, part) for key, (tag, part) in self._inbox.items() if tag[:ID_BYTES] == self._id}
         return [*effects, *self._compute(None, now)]
 
     # Sums
@@ -316,6 +332,7 @@ class StudyMachine:
         return effect
 
     def _missing(self) -> list[PeerId]:
+        """Return the members from which this one lacks what it waits for: a key, an end, or a part of this attempt."""
         if self._awaited is None:
             return []
         if self._awaited in (Topic.KEY, Topic.END):
@@ -325,6 +342,7 @@ class StudyMachine:
         return [peer for peer, part in held.items() if part is None or part[0][:ID_BYTES] != self._id]
 
     def _add_up(self, now: float) -> list[m.Effect]:
+        """Once all awaited parts are here, add up the uploads, or join the results; then go on with the total."""
         topic = self._awaited
         me = self._party.me
         if topic is None or topic not in (Topic.UPLOAD, Topic.RESULT) or self._missing():
@@ -340,12 +358,13 @@ class StudyMachine:
             total = np.concatenate([parts.get(peer, self._piece(me)) for peer in self._roster])
         else:
             total = add_words(self._piece(me), parts.values())
-            if len(self._pieces) > 1:
+            if len(self._pieces) > 1:  # This is the total of the own piece only, so the second exchange follows.
                 self._pieces[self._member.place] = total
                 self._wait_for(Topic.RESULT, now)
                 return [*(self._send(peer, Topic.RESULT, total) for peer in self._others), *self._add_up(now)]
         self._step += 1
         # A slower member may still ask for the last sum. Parts of sum 0 may belong to the next attempt.
+        # The second item of a key is the number of its sum.
         self._sent = {key: each for key, each in self._sent.items() if key[1] >= self._step - 1}
         self._inbox = {key: each for key, each in self._inbox.items() if key[1] >= self._step or key[1] == 0}
         return self._compute(total, now)

@@ -124,7 +124,14 @@ _Key = tuple[tuple[int, int], ...]
 
 
 class Equations:
-    """All sums of a round as linear equations, by who reads them."""
+    """All sums of a round as linear equations, by who reads them.
+
+    Peers are *twins* if swapping them changes no sum. A class of twins is named by its first member.
+
+    Attributes:
+        sums: the different sums, each with all its readers. The methods name a sum by its index here.
+        peers: all that are in a sum or read one, ascending.
+    """
 
     def __init__(self, sums: Sequence[Sum]) -> None:
         merged: dict[tuple[tuple[int, Fraction], ...], frozenset[int] | None] = {}
@@ -135,6 +142,7 @@ class Equations:
         self._rows = [row_of(each) for each in self.sums]
         self._public = {number for number, each in enumerate(self.sums) if each.readers is None}
         self._read: dict[int, set[int]] = {}
+        """By peer, the sums that it reads beside the published ones."""
         for number, each in enumerate(self.sums):
             for reader in each.readers or ():
                 self._read.setdefault(reader, set()).add(number)
@@ -168,6 +176,7 @@ class Equations:
             return None, 0.0
         matrix = np.array([[row.get(peer, 0.0) for peer in columns] for row in rows])
         _, scales, directions = np.linalg.svd(matrix, full_matrices=False)
+        # `kept` is an orthonormal basis of the rows' span, so `squares` is the diagonal of P in `best_estimate`.
         kept = directions[scales > 1e-9 * max(1.0, scales[0])]
         squares = np.square(kept).sum(axis=0)
         place = int(np.argmax(squares.round(12)))
@@ -176,10 +185,9 @@ class Equations:
     def grown(self, colluders: frozenset[int]) -> list[frozenset[int]]:
         """Return the sets with one more colluder who reads a sum that shares a summand with one of theirs.
 
-        Peers are twins if swapping them does not change the sums. Of each class of twins the first members are chosen
-        first, so equivalent sets occur only once.
+        Of each class of twins the first members are chosen first, so equivalent sets occur only once.
         """
-        counts: dict[int, int] = {}
+        counts: dict[int, int] = {}  # by class of twins, how many of the colluders are in it
         for peer in colluders:
             counts[self._twins[peer][0]] = counts.get(self._twins[peer][0], 0) + 1
         nobody: set[int] = set()
@@ -217,6 +225,8 @@ class Equations:
 
         Rows are also connected through published sums.
         """
+        # Peers that published sums connect form one part. Each peer touches its own part and those of the sums that it
+        # reads. Two classes reach each other if they touch the same part.
         joined = nx.Graph()
         joined.add_nodes_from(self.peers)
         for number in self._public:
@@ -329,15 +339,15 @@ def isolating_set(sums: Sequence[Sum], sets: int = MAX_SETS) -> Isolation | None
     Returns:
         None if there is no sum to solve.
     """
-    known = Equations(sums)
-    best = _bound(known)
+    equations = Equations(sums)
+    best = _bound(equations)
     if best is None:
         return None
-    for size, level in enumerate(colluder_sets(known, len(best.colluders) - 1, sets)):
+    for size, level in enumerate(colluder_sets(equations, len(best.colluders) - 1, sets)):
         if level is None:
             return Isolation(best.colluders, best.victim, size)
         for colluders in level:
-            victim = known.isolated(colluders)
+            victim = equations.isolated(colluders)
             if victim is not None:
                 return Isolation(colluders, victim, size)
     return Isolation(best.colluders, best.victim, len(best.colluders))
@@ -358,13 +368,13 @@ def best_estimate(sums: Sequence[Sum], colluders: int, sets: int = MAX_SETS) -> 
     Returns:
         None if no sum contains an honest peer's update.
     """
-    known = Equations(sums)
+    equations = Equations(sums)
     best: Estimate | None = None
-    for level in colluder_sets(known, colluders, sets):
+    for level in colluder_sets(equations, colluders, sets):
         if level is None:
             return None if best is None else Estimate(best.colluders, best.victim, best.cosine, exact=False)
         for together in level:
-            victim, cosine = known.sharpest(together)
+            victim, cosine = equations.sharpest(together)
             if victim is not None and (best is None or cosine > best.cosine + 1e-12):
                 best = Estimate(together, victim, cosine, exact=True)
     return best
@@ -427,25 +437,25 @@ def rounds_until_isolated(
     return None
 
 
-def _bound(known: Equations) -> Isolation | None:
+def _bound(equations: Equations) -> Isolation | None:
     """Return a set that isolates: the best obvious one, or a smaller one that a greedy search finds."""
-    obvious = [isolation for each in known.sums if (isolation := _obvious(each)) is not None]
+    obvious = [isolation for each in equations.sums if (isolation := _obvious(each)) is not None]
     if not obvious:
         return None
     best = min(obvious, key=lambda isolation: (len(isolation.colluders), sorted(isolation.colluders)))
     guesses = MAX_GUESSES
-    for start in sorted(known.grown(frozenset()), key=lambda some: (_shortest(known, some), sorted(some))):
+    for start in sorted(equations.grown(frozenset()), key=lambda some: (_shortest(equations, some), sorted(some))):
         colluders = start
         while guesses > 0 and len(colluders) < len(best.colluders):
-            victim = known.isolated(colluders)
+            victim = equations.isolated(colluders)
             if victim is not None:
                 best = Isolation(colluders, victim, 0)
                 break
-            larger = known.grown(colluders)
+            larger = equations.grown(colluders)
             guesses -= len(larger)
             if not larger:
                 break
-            colluders = min(larger, key=lambda some: (_shortest(known, some), sorted(some)))
+            colluders = min(larger, key=lambda some: (_shortest(equations, some), sorted(some)))
     return best
 
 
@@ -461,6 +471,6 @@ def _obvious(each: Sum) -> Isolation | None:
     return None
 
 
-def _shortest(known: Equations, colluders: frozenset[int]) -> int:
+def _shortest(equations: Equations, colluders: frozenset[int]) -> int:
     """Return the fewest honest summands in a row that the colluders know."""
-    return min((len(row) for row in known.basis(colluders).values()), default=len(known.peers))
+    return min((len(row) for row in equations.basis(colluders).values()), default=len(equations.peers))

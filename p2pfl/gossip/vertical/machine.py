@@ -56,14 +56,18 @@ FAILED = 2
 INCARNATION_BYTES = 16
 _STATUS = struct.Struct(">16s16sBQQQ")
 """Incarnation, attempt, state; bytes written, bytes received, and the limit for more."""
+_STATE_AT = 32
+"""The place of the state in a status, in bytes."""
 _DATA = struct.Struct(">16sQ")
 """Attempt and offset."""
 TICK = 2.0
+"""Seconds after which a status is sent again, and deadlines are looked at."""
 RESEND = 60.0
 """Seconds without a confirmation after which pieces count as lost, although the link seems to be up."""
 FAREWELL = 10.0
 """Seconds for which a member that has failed stays, so that the others hear of it."""
 MAX_INCARNATIONS = 10
+"""How many processes of one member may take part before the job fails."""
 MAX_WORK = 16
 """Most tasks that are given to the driver at once. A new attempt waits for them."""
 
@@ -127,15 +131,23 @@ class ScriptMachine:
         self._others = {peer: _Other(name) for peer, name in others.items()}
         self._by_name = {other.name: other for other in self._others.values()}
         self._attempt = bytes(16)
+        """The attempt's name; zeros until the incarnations of all members are known."""
         self._state = RUNNING
         self._script: Script[Any] | None = None
+        """This attempt's script; None before it has begun, and after it has ended."""
         self._step: Step | None = None
+        """What the script has last yielded, and waits for."""
         self._results: dict[int, Any] = {}
+        """By index, the results of that step's tasks."""
         self._begun = 0
+        """How many of its tasks were given to the driver."""
         self._working = 0
+        """How many tasks the driver has not answered, those of earlier attempts included."""
         self._last_sender = ""
+        """The member whose bytes the script has read last. It is named if the script finds the protocol broken."""
         self.error: P2pflError | None = None
         self._leave_at = float("inf")
+        """When this member finishes without waiting for the others any longer."""
         self._is_finished = False
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
@@ -152,7 +164,8 @@ class ScriptMachine:
             self._fail(error, now)
         effects += self._messages(now)
         states = {other.state if other.attempt == self._attempt else RUNNING for other in self._others.values()}
-        if (self._state != RUNNING and RUNNING not in states) or now >= self._leave_at:
+        have_all_ended = self._state != RUNNING and RUNNING not in states
+        if have_all_ended or now >= self._leave_at:
             self._is_finished = True
             effects.append(Finish(self.error))
         return effects
@@ -169,7 +182,7 @@ class ScriptMachine:
                 other.told = b""
                 other.outgoing.rewind()
             case Received(peer, JobMessage(topic=topic, body=body)):
-                if topic != STATUS or len(body) != _STATUS.size or body[32] > FAILED:
+                if topic != STATUS or len(body) != _STATUS.size or body[_STATE_AT] > FAILED:
                     return [Disconnect(peer, Malformed("sent a message that is no status", peer))]
                 self._note_status(self._others[peer], body, now)
             case BulkReceived(peer, message, payload) if self._takes(peer, message):
@@ -188,7 +201,7 @@ class ScriptMachine:
 
     def _note_status(self, other: _Other, body: bytes, now: float) -> None:
         incarnation, attempt, state, written, received, limit = _STATUS.unpack(body)
-        if incarnation in other.incarnations[:-1]:
+        if incarnation in other.incarnations[:-1]:  # a late status of a process that has crashed since
             return
         other.heard = now
         if incarnation not in other.incarnations and self._state != FAILED:
@@ -227,7 +240,8 @@ class ScriptMachine:
                 other.outgoing.rewind()
             if not other.is_linked:
                 self._progress(f"waiting for {other.name}", 0, 0)
-            if now - other.heard > self._patience and not (other.state == DONE and other.attempt == self._attempt):
+            is_done = other.state == DONE and other.attempt == self._attempt
+            if now - other.heard > self._patience and not is_done:
                 self._leave_at = now
                 raise Unreachable(
                     f"{other.name} has left: nothing came from it for {elapsed_text(self._patience)}; "
@@ -244,9 +258,11 @@ class ScriptMachine:
 
     def _advance(self) -> list[Effect]:
         """Run the script as far as it can go."""
-        if self._state == RUNNING and self._script is None and any(self._attempt) and not self._working:
+        has_attempt = any(self._attempt)
+        if self._state == RUNNING and self._script is None and has_attempt and not self._working:
             self._script = self._new_script()
             self._resume(None)
+        # The loop ends when the script does, or when it has to wait for bytes or for tasks.
         while self._script is not None:
             match self._step:
                 case Write(member, data):
@@ -284,6 +300,7 @@ class ScriptMachine:
         places = range(self._begun, min(len(step.tasks), self._begun + MAX_WORK - self._working))
         self._begun = places.stop
         self._working += len(places)
+        # The size is so large that the driver always takes a thread.
         return [Compute(WorkKey("work", chunk=at), partial(_caught, step.tasks[at]), 1 << 30) for at in places]
 
     def _verify_others(self) -> None:
@@ -293,7 +310,9 @@ class ScriptMachine:
             if other.attempt != self._attempt or other.state == RUNNING:
                 continue
             is_drained = other.incoming.received >= other.written or (other.state == FAILED and not other.is_linked)
-            if (other.name == awaited and is_drained) or (other.state == FAILED and self._state == DONE):
+            is_awaited_in_vain = other.name == awaited and is_drained
+            has_failed_though_done = other.state == FAILED and self._state == DONE
+            if is_awaited_in_vain or has_failed_though_done:
                 raise RoundFailed(f"{other.name} has given up the job; its operator sees why")
 
     def _messages(self, now: float) -> list[Effect]:

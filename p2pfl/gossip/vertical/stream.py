@@ -17,6 +17,7 @@ class Outgoing:
         self.written = 0
         self.confirmed = 0
         self._limit = AHEAD
+        # Pieces with their offsets: those that are still to be sent, and those that are sent and not confirmed.
         self._waiting: deque[tuple[int, memoryview]] = deque()
         self._sent: deque[tuple[int, memoryview]] = deque()
 

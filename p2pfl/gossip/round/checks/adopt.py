@@ -42,6 +42,7 @@ class Adoption:
         if not lacking or not self.context.is_checked or self.context.lacks_base(self.enrolled):
             return
         signed = self.context.statements.of(Adopted, self.enrolled.id)
+        # Here a result is a chunk with a digest. Count who stands for each.
         backed = {(who, result) for who, said in signed.items() for result in self._checked_by(who, said)}
         # Only who adopts a sum vouches for the length of the updates in it.
         if self.context.is_recounted and not self.context.terms.max_update:
@@ -88,6 +89,7 @@ class Adoption:
             challenge = self.context.statements.of(kind, self.enrolled.id).get(who)
             if challenge is not None and results_digest(challenge.digests) == said.results:
                 named = enumerate(challenge.digests)
+                # Zeros stand for a missing result, and `unchecked` has a bit for each that was adopted without a check.
                 return [(chunk, digest) for chunk, digest in named if any(digest) and not said.unchecked & (1 << chunk)]
         return []
 

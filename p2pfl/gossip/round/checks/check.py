@@ -2,6 +2,10 @@
 
 `p2pfl.gossip.round.audit` explains the method. There are two runs. The first checks all results. If one is refuted, or
 another result of the same chunk is signed, the chunk's deputy sums it again, and the second run checks what it made.
+
+A run waits until the results are here. Then it takes four steps: each survivor signs a nonce (`_challenge`); the nonces
+give the random words, with which it computes its checksums (`_multiply`); it signs these (`_tell_checksums`); and it
+compares everybody's (`_judge`). A chunk ends with a verdict, as refuted, or in `Check.doubts`, for a recount.
 """
 
 import hashlib
@@ -28,6 +32,9 @@ from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.audit import (
     CHALLENGES,
     CHECKSUMS,
+    OF_OWN,
+    OF_RESULT,
+    OF_SIGNER,
     RECOUNTS,
     Own,
     Refuted,
@@ -41,7 +48,7 @@ from p2pfl.gossip.round.audit import (
     verdict_of,
 )
 from p2pfl.gossip.round.context import Context, Step
-from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.statement_store import said_as
@@ -65,6 +72,7 @@ class Check:
         self._is_in_sum = False
         """Whether the own vector is in the sum; else this peer only looks on."""
         self._run = 0
+        """0 in the first run, 1 in the second."""
         self._began_at: float | None = None
         """When this peer began to wait for the results of this run."""
         self._pending: set[int] | None = None
@@ -149,7 +157,7 @@ class Check:
             held = context.statements.signed(Result, session).get(chunk)
             if held is None or not self._is_rival(said, said_as(Result, held)):
                 continue
-            aggregator = self.enrolled.holders(chunk)[0]
+            aggregator, _ = self.enrolled.holders(chunk)
             if rival.signer == aggregator and held.signer != aggregator:  # The deputy's result is here already.
                 self._note(chunk, Refuted(rival.signer, said.digest, held.signer), rival)
                 continue
@@ -172,13 +180,13 @@ class Check:
         for who, challenge in context.statements.of(CHALLENGES[0], session).items():
             if challenge.digests == digests and not self._evidence:
                 continue
-            known = [*results.values(), *(each for evidence in self._evidence.values() for each in evidence)]
-            unknown = [each for each in known if not is_named(challenge.digests, said_as(Result, each))]
+            held = [*results.values(), *(each for evidence in self._evidence.values() for each in evidence)]
+            not_named = [each for each in held if not is_named(challenge.digests, said_as(Result, each))]
             now = context.deadlines.now
             stage = context.deadlines.stage
             # Equivocation: a holder signs different results for different members, so that their challenges differ.
-            if who != context.terms.me and unknown and context.traffic.may_answer((who, "rivals"), now, stage):
-                effects += context.pass_on(unknown, [who])
+            if who != context.terms.me and not_named and context.traffic.may_answer((who, "rivals"), now, stage):
+                effects += context.pass_on(not_named, [who])
         return effects
 
     # One run
@@ -209,7 +217,7 @@ class Check:
         if self._began_at is None:
             self._began_at = deadlines.now
         effects = [*self._take_rivals(), *self._show_rivals()]
-        if self._pending is None:
+        if self._pending is None:  # This run has not begun.
             due = set(holdings.chunks) - holdings.verdicts.keys() - self.doubts.keys()
             if self._run == 0:  # What replaces a refuted result is checked in the second run.
                 due -= holdings.refuted.keys()
@@ -221,9 +229,13 @@ class Check:
                 return effects
             self._pending = due & holdings.unchecked.keys()
             # Others may get the results as much later as these took to arrive here.
-            others = deadlines.now - self._began_at
-            context.set_for_transfer(Wait.CHECKSUMS, self.enrolled, others + 6 * deadlines.stage, 0.5, self._run)
-            context.set_for_transfer(Wait.VERDICTS, self.enrolled, others + 9 * deadlines.stage, 0.5, self._run)
+            delay = deadlines.now - self._began_at
+            context.set_for_transfer(
+                Wait.CHECKSUMS, self.enrolled, delay + 6 * deadlines.stage, vectors=0.5, run=self._run
+            )
+            context.set_for_transfer(
+                Wait.VERDICTS, self.enrolled, delay + VERDICT_STAGES * deadlines.stage, vectors=0.5, run=self._run
+            )
         effects += [*self._challenge(), *self._multiply(), *self._tell_checksums(), *self._judge()]
         if not self.pending:
             self._end_run()
@@ -267,6 +279,7 @@ class Check:
         if not self._is_in_sum or self._has_signed(kind):
             return []
         signed = context.statements.signed(Result, session)
+        # A bit for each chunk whose result here is not signed by its aggregator.
         by_deputy = sum(1 << chunk for chunk, each in signed.items() if each.signer != self.enrolled.holders(chunk)[0])
         challenge = kind(context.terms.round, session, self.holdings.result_digests(), bytes(DIGEST_BYTES), by_deputy)
         if context.masks is None:  # There is no source of entropy, but nobody can predict a signature that is not sent.
@@ -282,7 +295,7 @@ class Check:
         effects: list[Effect] = []
         for chunk in sorted(self.pending - self._signers.keys()):
             drawn = self._drawn(chunk, self._run)
-            if drawn is None and not self._is_in_sum:
+            if drawn is None and not self._is_in_sum:  # The others may be in their second run; see `_of_second_run`.
                 drawn = self._drawn(chunk, len(CHALLENGES) - 1)
                 if drawn is not None:
                     self._of_second_run.add(chunk)
@@ -358,7 +371,7 @@ class Check:
         """Take the checksums of a chunk, unless the run that needed them is over."""
         if step == MULTIPLY[self._run] and chunk in self.pending:
             self._checksums[chunk] = checksums
-            self._of_results[self._run, chunk] = checksums[2]
+            self._of_results[self._run, chunk] = checksums[OF_RESULT]
 
     def _tell_checksums(self) -> list[Effect]:
         """Sign the checksums once all are computed, or those that are when the time is over."""
@@ -372,7 +385,8 @@ class Check:
         if not self._checksums.keys() >= self.pending and not is_late:
             return []
         made = [self._checksums.get(chunk, (b"", b"", b"")) for chunk in chunks]
-        own, vouched = tuple(each[0] for each in made), tuple(each[1] for each in made)
+        own = tuple(each[OF_OWN] for each in made)
+        vouched = tuple(each[OF_SIGNER] for each in made)
         return self.context.state(kind(self.context.terms.round, self.enrolled.id, own, vouched))
 
     def _are_silent_gone(self, wait: Wait, kind: type[Content]) -> bool:
@@ -427,21 +441,25 @@ class Check:
         )
 
     def _judge_chunk(self, chunk: int, *, is_over: bool) -> list[Effect]:
+        """Decide on one chunk, unless checksums are missing and the time for them is not over."""
         context = self.context
         session = self.enrolled.id
         signer = self._signers.get(chunk, context.statements.signed(Result, session)[chunk].signer)
         kind = CHECKSUMS[-1] if chunk in self._of_second_run else CHECKSUMS[self._run]
         said: Mapping[int, Products] = context.statements.of(kind, session)
-        checksum = self._checksums[chunk][2] if chunk in self._checksums else None
+        checksum = self._checksums[chunk][OF_RESULT] if chunk in self._checksums else None
         other = self.holdings.other_holder(chunk, signer)
         judged = verdict_of(self._bits, chunk, signer, other, self._survivors, said, checksum)
+        # A checksum has not come, or a survivor has said that it cannot tell one.
         if judged is None or judged == (Verdict.INCOMPLETE, True):
             # The other holder may still say that it does not have the signer's upload.
             awaits_other = other in self._survivors and other not in said
             if not is_over and (judged is None or awaits_other):
                 return []
-            is_own = is_own_part_missing(chunk, signer, other, self._survivors, said)
-            return self._leave_open(chunk, is_signers_fault=is_own and not self._is_excused(signer, other))
+            lacks_only_signers_part = is_own_part_missing(chunk, signer, other, self._survivors, said)
+            return self._leave_open(
+                chunk, is_signers_fault=lacks_only_signers_part and not self._is_excused(signer, other)
+            )
         verdict, is_right = judged
         if is_right and verdict is Verdict.UNBOUND and context.is_recounted:
             self.doubts[chunk] = signer, self._run  # The signer could have hidden an error in its own checksum.
@@ -526,6 +544,7 @@ class Check:
             holdings.arrived[chunk] = (holdings.unchecked.pop(chunk), self.holdings.result_digests()[chunk])
 
     def _note(self, chunk: int, refuted: Refuted, evidence: Statement) -> None:
+        """Record that a result is refuted, and end its check."""
         self.holdings.refuted.setdefault(chunk, refuted)
         self.doubts.pop(chunk, None)
         self.holdings.rejected.add((chunk, refuted.signer))
@@ -556,8 +575,9 @@ class Check:
         holdings.arrived.pop(chunk, None)
         holdings.unchecked.pop(chunk, None)
         holdings.summing.discard(chunk)
-        has_other = signer == aggregator or (context.is_recounted and aggregator in context.linked)
-        if (self._run > 0 and not is_first) or not has_other or aggregator == deputy:
+        can_other_sum = signer == aggregator or (context.is_recounted and aggregator in context.linked)
+        was_last_run = self._run > 0 and not is_first
+        if was_last_run or not can_other_sum or aggregator == deputy:
             self.close(chunk, Verdict.LOST)
             return []
         context.deadlines.restart(Wait.DEPUTY)
@@ -574,13 +594,14 @@ class Check:
         holdings.settled[chunk] = digest
         held = context.statements.of(Result, session).get(chunk)
         if held is not None and chunk in self.doubts and chunk in self.contradicted:
-            holdings.refuted.setdefault(chunk, Refuted(self.doubts[chunk][0], held.digest))
+            signer, _ = self.doubts[chunk]
+            holdings.refuted.setdefault(chunk, Refuted(signer, held.digest))
         if held is None or held.digest != digest:
             context.statements.forget(Result, session, chunk)
             holdings.unchecked.pop(chunk, None)
             holdings.arrived.pop(chunk, None)
-            known = (each for each in self.results_of(chunk) if said_as(Result, each).digest == digest)
-            for each in known:
+            with_digest = (each for each in self.results_of(chunk) if said_as(Result, each).digest == digest)
+            for each in with_digest:
                 context.statements.add(each)
         is_here = chunk in holdings.unchecked
         self.close(chunk, Verdict.SETTLED)

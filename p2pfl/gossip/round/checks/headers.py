@@ -40,6 +40,7 @@ class HeaderCheck:
         self.enrolled = certificate.enrolled
         self.are_right = False
         self._are_summed = False
+        """Whether `are_right` is computed; that happens once."""
         self._masks = secrets.terms_of(certificate.enrolled.base)
         self._secrets = secrets
 
@@ -115,6 +116,7 @@ class HeaderCheck:
         others = {who: [other for other in self.enrolled.members if other != who] for who in survivors}
         if None in seeds.values() or any((who, other) not in opened for who in survivors for other in others[who]):
             return []
+        # All masks are known. Accuse each survivor whose headers are impossible without them.
         for who in survivors:
             keys = {other: opened[who, other][0] for other in others[who]}
             seed = seeds[who]

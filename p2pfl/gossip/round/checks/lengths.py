@@ -84,11 +84,13 @@ class Lengths:
         self._layout = Layout(context.terms.parameters, len(holdings.chunks), masks.bits)
         self._longest = longest_projection(masks, self.enrolled)
         self._key = b""
+        """The key of the random numbers; empty before `_begin`."""
         self._base: MaskedVector | None = None
+        """The common base, to be read as words without masks; None before `_begin`."""
         self._kept: tuple[int, ...] | None = None
         """The chunks that can be adopted; None while others may still come."""
         self._sums: dict[int, tuple[bytes, Words | None]] = {}
-        """By chunk, the result that is being projected, and its projection without the base."""
+        """By chunk, the digest of its result, and its projection without the base; None while that is computed."""
 
     def advance(self, masked: MaskedVector | None, *, are_unmasked: bool, are_final: bool) -> list[Effect]:
         """Tell the own projection, and compare those of all with that of the sum.
@@ -104,6 +106,7 @@ class Lengths:
         signed = list(self.context.statements.of(Mismatch, self.enrolled.id).values())
         if signed.count(mismatch) > self.context.terms.colluders:
             return [*self.context.state(mismatch), *self._fail()]  # one of those who found a lie is honest
+        # Measuring takes the secrets, the common base, and the seeds that are revealed to unmask the sum.
         if self._secrets is None or self.context.named is None or (are_final and not are_unmasked):
             return self._rely_on_members(are_final=are_final)
         if not are_unmasked:
@@ -122,6 +125,7 @@ class Lengths:
     # The own projection
 
     def _begin(self, secrets: Secrets, base: Vector, masked: MaskedVector | None) -> list[Effect]:
+        """Derive the key of the random numbers, and have the own update projected if it is in the sum."""
         context = self.context
         masks = self._masks
         suite = self._masks.suite
@@ -157,7 +161,7 @@ class Lengths:
         context = self.context
         session = self.enrolled.id
         holdings = self.holdings
-        if not isinstance(projections, list):
+        if not isinstance(projections, list):  # It is of a result, and counts if that is still the chunk's result.
             if chunk is not None and self._sums.get(chunk, (b"",))[0] == digest:
                 self._sums[chunk] = digest, projections
             return []
@@ -190,12 +194,13 @@ class Lengths:
     # The verdict
 
     def _judge(self, kept: Sequence[int]) -> list[Effect]:
+        """Compare the survivors' projections with that of the sum, over the chunks that can be adopted."""
         context = self.context
         deadlines = self.context.deadlines
         session = self.enrolled.id
         if not kept:
             return self._fail()
-        told: dict[int, Words] = {}
+        signed_projections: dict[int, Words] = {}
         for who, said in context.statements.of(Projection, session).items():
             if who not in self.survivors or len(said.projections) != len(self.holdings.chunks):
                 continue
@@ -206,20 +211,20 @@ class Lengths:
                     signed = context.statements.signed(Projection, session)[who]
                     context.accuse((signed, context.enrollment_of(self.enrolled)))
                 return self._fail()
-            own = add_up([projections[chunk] for chunk in kept])
-            if length(own) <= self._longest:
-                told[who] = own
+            of_kept = add_up([projections[chunk] for chunk in kept])
+            if length(of_kept) <= self._longest:
+                signed_projections[who] = of_kept
         sums = [self._sums.get(chunk, (b"", None))[1] for chunk in kept]
-        known = [projection for projection in sums if projection is not None]
-        if len(known) < len(sums):
+        computed = [projection for projection in sums if projection is not None]
+        if len(computed) < len(sums):
             return []
-        silent = [who for who in self.survivors if who not in told]
-        context.set_for_transfer(Wait.LENGTHS, self.enrolled, 3 * deadlines.stage, 0.0)
+        silent = [who for who in self.survivors if who not in signed_projections]
+        context.set_for_transfer(Wait.LENGTHS, self.enrolled, 3 * deadlines.stage, vectors=0.0)
         if silent and not deadlines.is_due(Wait.LENGTHS) and not context.are_gone(silent, Wait.MEASURED_GONE):
             return []
-        left = add_up(known) - add_up(list(told.values()))
+        unexplained = add_up(computed) - add_up(list(signed_projections.values()))
         # Hidden poisoning: a member tells a short projection, or none, and uploads a long update.
-        if length(left) <= len(silent) * self._longest:
+        if length(unexplained) <= len(silent) * self._longest:
             self._pass(kept)
             return []
         # If somebody has told the others another projection, that convicts it.
@@ -239,7 +244,7 @@ class Lengths:
         if kept and sum(adopted) > context.terms.colluders:
             self._pass(kept)
         elif are_final or len(self.holdings.verdicts) == len(self.holdings.chunks):
-            context.set_for_transfer(Wait.LENGTHS, self.enrolled, 9 * context.deadlines.stage, 0.0)
+            context.set_for_transfer(Wait.LENGTHS, self.enrolled, 9 * context.deadlines.stage, vectors=0.0)
             return self._fail() if context.deadlines.is_due(Wait.LENGTHS) else []
         return []
 

@@ -63,10 +63,10 @@ class Recount:
             if not signers or not self._check.is_judged(run):
                 continue
             stage = self.context.deadlines.stage
-            self.context.set_for_transfer(Wait.RECOUNT, self.enrolled, 4 * stage, 2, run)
+            self.context.set_for_transfer(Wait.RECOUNT, self.enrolled, 4 * stage, vectors=2, run=run)
             # A silent liar can seem gone to this peer alone. The others compare only when their check has timed out.
             ahead = self.context.deadlines.left(Wait.VERDICTS, run) if self.context.terms.guards.keeps_step else 0.0
-            self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, ahead + 6 * stage, 2, run)
+            self.context.set_for_transfer(Wait.RECOUNTED, self.enrolled, ahead + 6 * stage, vectors=2, run=run)
             key = self.context.terms.me, "checksums"
             # A liar may have told members different checksums, which convicts it once somebody holds both.
             if self._check.contradicted and self.context.traffic.may_answer(key, self.context.deadlines.now, stage):
@@ -101,8 +101,8 @@ class Recount:
         result = statements.of(Result, session)[chunk]
         said = statements.of(CHECKSUMS[run], session)
         challenges = statements.of(CHALLENGES[run], session).items()
-        told = {who for who, each in challenges if who in said and is_named(each.digests, result)}
-        return set(self.survivors) - told - {signer}
+        took_part = {who for who, each in challenges if who in said and is_named(each.digests, result)}
+        return set(self.survivors) - took_part - {signer}
 
     def _recounters(self, chunk: int, run: int) -> tuple[int, ...]:
         """Return who compares a result: the next survivors after its signer that are there.
@@ -117,9 +117,9 @@ class Recount:
         place = self.enrolled.members.index(signer)
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
-        told = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
+        with_checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
         count = 2 * self._needed
-        if not self.context.terms.guards.keeps_step and not silent <= told:
+        if not self.context.terms.guards.keeps_step and not silent <= with_checksums:
             count -= 1
         return tuple(following[:count])
 
@@ -152,7 +152,7 @@ class Recount:
         if (run, chunk) not in self._false or context.terms.me in context.statements.of(FalseSum, session):
             return []
         # Framing: an uploader that gave members different chunks would make an honest sum look false.
-        if not (named := said_as(Result, signed).summands) or named != self.holdings.summands(chunk):
+        if not (summands := said_as(Result, signed).summands) or summands != self.holdings.summands(chunk):
             return []
         return context.state(FalseSum(context.terms.round, session, signed.digest()))
 
@@ -187,7 +187,8 @@ class Recount:
             return []
         committed = context.statements.of(Commitments, enrolled.id)
         if len(missing) > 1 or not missing <= committed.keys():  # Only one upload can be inferred from the others.
-            if self._check.doubts[chunk][0] not in missing:
+            signer, _ = self._check.doubts[chunk]
+            if signer not in missing:
                 self._unchecked.add((run, chunk))
             self._end(chunk, run, is_right=False)
             return []
@@ -270,7 +271,8 @@ class Recount:
         unsure = {who for who, each in others.items() if each.unchecked & (1 << chunk)}
         witnesses = self._witnesses(chunk)
         is_over = context.deadlines.is_over(Wait.RECOUNTED, run)
-        is_unknown = len(agree | unsure) >= self._needed
+        # Enough members have answered, if those count that could not compare the result.
+        have_enough_tried = len(agree | unsure) >= self._needed
         is_suspect = run > 0 or chunk in self._check.contradicted | self._check.withheld
         # Framing: colluders alone are too few witnesses to convict a signer.
         if len(witnesses) >= witnesses_needed(context.terms):
@@ -288,6 +290,8 @@ class Recount:
             return context.pass_on([signed[who] for who in sorted(agree - {context.terms.me})], self.survivors)
         if chunk not in self._check.contradicted and self._check.passes_late(chunk):
             self._check.close(chunk, Verdict.PASSED)
-        elif is_over or (is_unknown and not (is_suspect or witnesses) and self._are_two_dead(chunk, run)):
+            return []
+        is_undisputed = not (is_suspect or witnesses)
+        if is_over or (have_enough_tried and is_undisputed and self._are_two_dead(chunk, run)):
             return self._check.give_up(chunk)
         return []

@@ -20,7 +20,7 @@ from p2pfl.gossip.round.audit import Verdict
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.context import Context, Step
 from p2pfl.gossip.round.conviction import witnesses_needed
-from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.rules import Certificate
@@ -43,7 +43,9 @@ class StarRecount:
         self._center = self.enrolled.aggregators[CHUNK]
         self._others = [who for who in certificate.survivors if who != context.terms.me]
         self._has_compared = False
+        """Whether all uploads were shown, so that this peer requests and compares no more."""
         self._is_right: bool | None = None
+        """What the comparison found; None before, and once `_tell` has taken it."""
 
     def advance(self, masks: tuple[Mask, ...] | None, _own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
         """Compare the result with the uploads, or as the center wait until the leaves have."""
@@ -56,6 +58,7 @@ class StarRecount:
         if masks is not None and not is_center and not self._has_compared:
             effects += self._compare(masks)
         effects += self._tell() + self._show_checksums()
+        # Leaves agree with the result if they have found it right, or have adopted it.
         agree = {who for who, each in statements.of(Recount, session).items() if each.digests == digests}
         agree |= {each.signer for each in adopters(statements, session, results_digest(digests))}
         false = statements.signed(FalseSum, session).items()
@@ -78,6 +81,7 @@ class StarRecount:
             is_waiting = self._awaits_leaves(agree) if is_center else self._awaits_center()
             if is_waiting:
                 return effects
+        # The center is convicted, or the time is over.
         return effects + self._check.give_up(CHUNK)
 
     def compared(self, _chunk: int, _run: int, *, is_right: bool) -> None:
@@ -107,8 +111,8 @@ class StarRecount:
         context = self.context
         deadlines = self.context.deadlines
         shown = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)
-        # Only the center sees that a leaf is gone. The others first wait 9 stages for its checksums.
-        deadlines.set(Wait.RECOUNTED, (9 + 4) * deadlines.stage + usual_seconds(shown))
+        # Only the center sees that a leaf is gone. The others first wait for its checksums.
+        deadlines.set(Wait.RECOUNTED, (VERDICT_STAGES + 4) * deadlines.stage + usual_seconds(shown))
         busy = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
         is_over = deadlines.is_due(Wait.RECOUNTED) or context.are_gone(busy - agree, Wait.RECOUNTERS_GONE)
         are_needed = not self._are_enough(agree) and self._are_enough(agree | busy)

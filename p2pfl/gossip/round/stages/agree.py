@@ -3,6 +3,8 @@
 Each aggregator acknowledges whose chunks it holds. A leader proposes who survives; if it stays silent, the next one in
 the order does. Each member checks a proposal against the signed acknowledgements, and votes once. T equal votes are a
 `Certificate`. A leader can waste time, but it can neither forge a proposal nor learn anything by one.
+
+`lists` are the acknowledgements: by aggregator, whose chunks it holds. A proposal names in `live` those that count.
 """
 
 from collections import Counter
@@ -53,12 +55,13 @@ class Agree:
                 missing.add(who)
         self.holdings.is_closed = True
         # Wait until all others can have acknowledged, whatever they measured: whoever gives up early is a vote less.
-        others = deadlines.latest(Wait.COLLECT)
-        deadlines.set(Wait.PROPOSE_ANYWAY, others + 2 * deadlines.longest_stage)
+        others_done_in = deadlines.latest(Wait.COLLECT)
+        deadlines.set(Wait.PROPOSE_ANYWAY, others_done_in + 2 * deadlines.longest_stage)
         if context.terms.forwards:
             self.holdings.withholders |= missing - {context.terms.me}
-            others += forwarding_seconds(self.enrolled.format.size(0))
-        deadlines.set(Wait.CERTIFY, others + (min(len(members), 4) + 3) * deadlines.longest_stage)
+            others_done_in += forwarding_seconds(self.enrolled.format.size(0))
+        # A stage for each of up to four leaders, and three more.
+        deadlines.set(Wait.CERTIFY, others_done_in + (min(len(members), 4) + 3) * deadlines.longest_stage)
         if context.terms.forwards:
             # After a request to forward, a member awaits acknowledgements and a better proposal for two stages each.
             deadlines.put_off(Wait.CERTIFY, self.holdings.answered_at + 5 * deadlines.longest_stage)
@@ -96,15 +99,17 @@ class Agree:
         live, survivors = self._largest(lists)
         # What others voted for already has the best chance to be certified. A liar votes for its own proposal, too.
         voted = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
-        is_drawn = terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
+        does_lot_choose = terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
         for proposal in proposals.values():
             votes = voted[proposal.survivors]
-            is_small = len(proposal.survivors) < len(survivors)
+            is_worse = len(proposal.survivors) < len(survivors)
             # Of two sets that are equally large the lot chooses, and not whoever votes first.
-            is_small |= is_drawn and len(proposal.survivors) == len(survivors) and proposal.survivors != survivors
-            is_small |= self._is_unfair(proposal.survivors, survivors)
+            is_worse |= (
+                does_lot_choose and len(proposal.survivors) == len(survivors) and proposal.survivors != survivors
+            )
+            is_worse |= self._is_unfair(proposal.survivors, survivors)
             # A worse proposal is taken up only if an honest member is among its voters.
-            least_votes = terms.colluders + 1 if is_small else 1
+            least_votes = terms.colluders + 1 if is_worse else 1
             if votes >= least_votes and self._is_justified(proposal):
                 return context.state(proposal)
         if len(survivors) < self.enrolled.min_survivors:
@@ -139,7 +144,7 @@ class Agree:
         """
         if self.voted is not None or not self.context.deadlines.is_due(Wait.LARGER):
             return False
-        best = self._largest(lists)[1]
+        _, best = self._largest(lists)
         return self._is_unfair(self._choice(self._justified(), best), best)
 
     def _is_unfair(self, survivors: tuple[int, ...], best: tuple[int, ...]) -> bool:
@@ -204,14 +209,14 @@ class Agree:
         if not justified:
             return []
         lists = acknowledged(context.statements, session)
-        best = self._largest(lists)[1]
+        _, best = self._largest(lists)
         voted = self._choice(justified, best)
-        is_small = self._is_awaiting(lists) or (voted != best and len(voted) <= len(best))
-        is_early = terms.guards.awaits_slow and self._is_awaiting(lists)
-        is_early = is_early and not context.deadlines.is_due(Wait.PROPOSE_ANYWAY)
-        is_over = context.deadlines.lasts(Wait.LARGER, not is_early, 2 * context.deadlines.stage)
+        may_get_better = self._is_awaiting(lists) or (voted != best and len(voted) <= len(best))
+        is_too_early = terms.guards.awaits_slow and self._is_awaiting(lists)
+        is_too_early = is_too_early and not context.deadlines.is_due(Wait.PROPOSE_ANYWAY)
+        is_over = context.deadlines.lasts(Wait.LARGER, not is_too_early, 2 * context.deadlines.stage)
         # Censorship: a lying leader leaves out a member that is here. Wait for the next leader's proposal.
-        if is_small and not is_over and len(voted) < len(self.enrolled.members):
+        if may_get_better and not is_over and len(voted) < len(self.enrolled.members):
             return []
         self.voted = voted
         return [Persist(context.key(Step.VOTED), Voted(terms.round, session, voted))]

@@ -27,7 +27,9 @@ class CommonBase:
         self.context = context
         self.digest: bytes | None = None
         self._is_signed = False
+        """Whether this peer has signed that it adopts the base."""
         self._is_given_up = False
+        """Whether a base was found and not released in time. Then the round makes a sum after all."""
 
     def advance(self, expected: frozenset[int]) -> list[Effect]:
         """Look for a common base, and sign that this peer adopts it.
@@ -44,8 +46,10 @@ class CommonBase:
         if self.digest is None:
             count = Counter(bases.values())
             # False last model: colluders alone cannot name the base that all end with.
-            named = (base for base in count if count[base] >= self._needed or len(self._signed(base)) > terms.colluders)
-            self.digest = next(named, None)
+            common = (
+                base for base in count if count[base] >= self._needed or len(self._signed(base)) > terms.colluders
+            )
+            self.digest = next(common, None)
         if self.digest is None:
             return []
         deadlines.set(Wait.ADOPTED, 3 * deadlines.stage)
@@ -73,6 +77,7 @@ class CommonBase:
         return {who: advert.base for each in adverts for who, advert in each.items() if advert.base}
 
     def _signed(self, base: bytes) -> tuple[Statement, ...]:
+        """Return the statements of the members that have adopted a base."""
         signed = adopters(self.context.statements, base, NO_RESULTS)
         return tuple(each for each in signed if not said_as(Adopted, each).unchecked)
 

@@ -5,6 +5,13 @@ one in the order does. Under masks each member then deals shares of its secrets.
 ready, and hold the same deals, the session has begun (`Began`). If a member does not get ready, the others enroll anew
 without it, at most `MAX_ATTEMPTS` times; nothing of anybody's vector has left by then.
 
+A member is left out of a session for one of these reasons:
+
+    suspect     it broke the protocol in this round (`Context.suspects`)
+    suspended   because of earlier rounds (`Context.suspended`), or for another base than most have; see `_unfit`
+    outvoted    it proposed to leave out members that the others began with
+    silent      it did not get ready in an earlier attempt; it is left out only of the last one
+
 `Enroll` has first what a peer signs and sends. From "Who is awaited" on, it only judges what others have signed.
 """
 
@@ -68,11 +75,15 @@ class Enroll:
         """Who did not get ready in an earlier attempt. Such members are left out of the last one."""
         self.given_up: list[tuple[Enrolled, Secrets | None]] = []
         """The sessions of earlier attempts that this peer had joined. Others may begin them all the same."""
-        self._are_deals_shown = self._is_enrollment_shown = False
+        # Each of these is passed on at most once in an attempt.
+        self._are_deals_shown = False
+        self._is_enrollment_shown = False
         self._shown: set[tuple[int, int]] = set()
         """Attempt and signer of the adverts that this peer has passed on."""
         self._joined_at: float | None = None
+        """When this peer joined its session; `measure` counts from then."""
         self._is_hashing = False
+        """Whether the digest of the base has been asked for."""
         self._overdue: dict[bytes, set[int]] = {}
         """By session, whose deals were missing two stages after this peer had joined."""
         context.deadlines.set(Wait.LATE, context.terms.patience)
@@ -121,7 +132,8 @@ class Enroll:
         # The others stay in the attempt before for up to five stages, as they measure them.
         again = 4 * deadlines.stage + (5 * deadlines.longest_stage if terms.guards.keeps_step else 0.0)
         deadlines.set(Wait.ALONE, longest if self.attempt == 0 else again)
-        if (context.suspended.for_standstill is not None or context.suspended.follows_failure) and self.attempt == 0:
+        have_rounds_failed = context.suspended.for_standstill is not None or context.suspended.follows_failure
+        if have_rounds_failed and self.attempt == 0:
             deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
         return effects
 
@@ -196,6 +208,7 @@ class Enroll:
             deadlines.set(Wait.CLOSE, 2 * deadlines.stage)
         # In a star only the center knows whom to wait for.
         are_all_here = expected - self._suspended() <= set(adverts) and terms.center in (None, terms.me)
+        # Go on once all adverts are here or the wait for them is over, and they are enough for a sum.
         if not (are_all_here or self._is_closed) or not self._are_enough or self._awaits_more:
             return []
         if self._gathered_at is None:
@@ -211,14 +224,15 @@ class Enroll:
         if deadlines.is_due(Wait.ENROLLMENT):
             return self._try_again()
         proposed = context.statements.of(Enrollment, self.attempt)
+        # Propose only in turn, only once, and only if no enrollment counts yet.
         if not deadlines.is_due(Wait.LEAD) or terms.me in proposed or any(starmap(self._counts, proposed.items())):
             return []
         members = tuple(sorted(self._to_propose(adverts)))
         # Small session: in a sum of few members, colluders subtract their own updates and see the rest.
         if terms.me not in members or not terms.may_begin(members) or self._leaves_many_behind(members):
             return []
-        named = tuple(adverts[member].digest() for member in members)
-        return context.state(Enrollment(terms.round, self.attempt, members, named, self._common_base(members)))
+        advert_digests = tuple(adverts[member].digest() for member in members)
+        return context.state(Enrollment(terms.round, self.attempt, members, advert_digests, self._common_base(members)))
 
     def _await_leaders(self, leaders: int) -> None:
         """Set the time by which each of so many leaders has had its turn."""
@@ -251,6 +265,7 @@ class Enroll:
         return False
 
     def _go_to(self, attempt: int) -> None:
+        """Give up this attempt, and begin a later one."""
         self._note_failures()
         if self.context.terms.guards.enrolls_all and self.enrolled is not None and self.is_member:
             self.given_up.append((self.enrolled, self.secrets))
@@ -269,6 +284,7 @@ class Enroll:
         self.context.deadlines.keep_only(Wait.SKIP)
 
     def _try_again(self) -> list[Effect]:
+        """Give up this attempt and advert in the next one; after the last, let the round fail."""
         deadlines = self.context.deadlines
         deadlines.patience = deadlines.patience.in_vain()
         if self.attempt + 1 == MAX_ATTEMPTS:
@@ -292,7 +308,7 @@ class Enroll:
             if self.enrolled is None and context.terms.me not in statements.of(Ready, enrolled.id):
                 # Otherwise the others would blame this peer for a deal that came late.
                 current = self.secrets
-                self.secrets = secrets
+                self.secrets = secrets  # The deals are checked with the secrets of their own attempt.
                 deals = self._take_deals(enrolled)
                 self.secrets = current
                 if deals is not None:
@@ -303,6 +319,7 @@ class Enroll:
             if self.is_member or uploaders <= later:  # Then the uploads may all be a lure by liars.
                 needed += 1
             if len(uploaders) >= needed and self._find_began(enrolled) is not None:
+                # `follow` returns to that attempt; then this peer takes its place as a member again.
                 self.follow(enrolled)
                 self.is_member = True
                 self.secrets = secrets
@@ -339,6 +356,7 @@ class Enroll:
         return []
 
     def _join(self, enrolled: Enrolled) -> list[Effect]:
+        """Join a session: deal under masks, and set the deadlines for getting ready."""
         context = self.context
         deadlines = self.context.deadlines
         effects: list[Effect] = []
@@ -386,8 +404,8 @@ class Enroll:
         if not context.terms.guards.proves_lies or self.secrets is None:
             return False
         complaint = context.sign(self.secrets.complain(deal.digest()))
-        named = adverts[deal.signer], adverts[context.terms.me]
-        context.accuse((context.enrollment_of(enrolled), *named, deal, complaint))
+        their_adverts = adverts[deal.signer], adverts[context.terms.me]
+        context.accuse((context.enrollment_of(enrolled), *their_adverts, deal, complaint))
         return True
 
     def _show_deals(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> list[Effect]:
@@ -435,6 +453,7 @@ class Enroll:
         return Began.find(enrolled, ready)
 
     def _await_ready(self, enrolled: Enrolled) -> list[Effect]:
+        """Sign `Ready` once all deals are here. Then begin if all members are ready, wait, or give the attempt up."""
         context = self.context
         terms = self.context.terms
         deadlines = self.context.deadlines
@@ -455,7 +474,8 @@ class Enroll:
         others_began = bool(context.statements.signed(Commitments, enrolled.id))
         # A liar can claim an upload, to keep this peer out of the next attempt.
         uploaders = context.statements.signed(Commitments, enrolled.id).keys() & ready.keys() & set(enrolled.members)
-        if not any(ready[who] == ready.get(terms.me) for who in uploaders) and self._follow_attempts():
+        has_credible_upload = any(ready[who] == ready.get(terms.me) for who in uploaders)
+        if not has_credible_upload and self._follow_attempts():
             return effects
         if not others_began and self._is_hopeless(enrolled, ready):
             return effects + self._try_again()
@@ -527,6 +547,7 @@ class Enroll:
             return False
         if self.attempt > 0:
             came = context.linked.intersection(context.statements.signed(Advert, 0))
+            # Those live that gave a sign of life just now, or are in a later round, for which `heard_at` is -inf.
             there = {who for who in came if context.is_here(who) or context.heard_at(who) == -math.inf}
         elif context.suspended.follows_failure and not context.deadlines.is_due(Wait.HELD_BACK):
             there = set(self._expected)
@@ -561,11 +582,8 @@ class Enroll:
         if not self._is_closed:
             here |= self._expected
         suspended = unfit | {context.suspended.for_standstill}
-        return (
-            suspended
-            if self._awaits_held_back or context.terms.may_begin(here - context.suspects - suspended)
-            else unfit
-        )
+        can_spare_it = self._awaits_held_back or context.terms.may_begin(here - context.suspects - suspended)
+        return suspended if can_spare_it else unfit
 
     def _unfit(self, for_mismatch: frozenset[int]) -> frozenset[int]:
         """Return who is here and must not be in the session: who is suspended, or has another base than most.
@@ -637,8 +655,8 @@ class Enroll:
         if self.context.base is None:
             return b""
         adverts = self.context.statements.of(Advert, self.attempt)
-        named = {adverts[member].base for member in members}
-        return named.pop() if len(named) == 1 else b""
+        bases = {adverts[member].base for member in members}
+        return bases.pop() if len(bases) == 1 else b""
 
     def _backers(self, enrollment: Enrollment) -> set[int]:
         """Return which of the proposed members have found nothing wrong with an enrollment."""
@@ -766,6 +784,7 @@ class Enroll:
         terms = self.context.terms
         stage = self.context.deadlines.stage
         came = sorted(at for (kind, _), at in self._came_at.items() if kind == Advert.kind)
+        # Its wait begins once it has signed its own advert, and holds those of more members than may collude.
         began = max(self._came_at[Advert.kind, leader], came[min(terms.colluders, len(came) - 1)])
         if self.attempt > 0:
             return began + stage
@@ -786,6 +805,7 @@ class Enroll:
         ):
             return  # The suspect explains the failure: some had joined a session with it before they knew.
         joined = {leader: self._joined(enrollment) for leader, enrollment in proposed.items()}
+        # `first` is the leader whose session most members have joined. Unless one of them is honest, nothing follows.
         first = max(joined, key=lambda leader: (len(joined[leader]), leader), default=None)
         if first is None or len(joined[first]) <= self._most_liars:
             return
@@ -801,6 +821,7 @@ class Enroll:
         # A late deal excuses the others: they may have given up before it came.
         overdue = self._overdue.get(session, set())
         unready = overdue if 0 < len(overdue) <= self._most_liars else self._unready(session, members)
+        # Who joined no session, who did not deal, and who was not ready. Each counts only if all of them can be liars.
         causes = members.difference(*joined.values()), members - dealers, unready
         silent = {who for each in causes if len(each) <= self._most_liars for who in each} - blameless
         self._silent |= silent
@@ -817,12 +838,11 @@ class Enroll:
         proposed = self.context.statements.of(Enrollment, self.attempt)
         blameless: set[int] = set()
         may_excuse = self.attempt == 0 or self._most_liars == 1  # Two liars could excuse each other in every attempt.
+        is_small = len(first.members) <= min(self._most_liars + 2, len(self.context.terms.group) - 1)
         for leader, enrollment in proposed.items():
             if enrollment != first and may_excuse:
                 blameless |= self._joined(enrollment) - {leader}
-            elif enrollment == first and len(first.members) <= min(
-                self._most_liars + 2, len(self.context.terms.group) - 1
-            ):
+            elif enrollment == first and is_small:
                 blameless.add(leader)  # It had to wait for all others; see `_may_be_refused`.
         return blameless
 

@@ -62,6 +62,7 @@ class Forward:
     # What this peer lacks
 
     def _ask(self, *, is_repeated: bool) -> list[Effect]:
+        """Ask the third members for each upload that is overdue here; again if `is_repeated`, at regular intervals."""
         context = self.context
         holdings = self.holdings
         deadlines = self.context.deadlines
@@ -141,6 +142,7 @@ class Forward:
         return []
 
     def _fetch(self, asker: int, chunk: int, uploader: int, *, is_repeated: bool) -> list[Effect]:
+        """Take the next step for one request: say that the upload is withheld, or ask its uploader, anew or again."""
         context = self.context
         holdings = self.holdings
         terms = self.context.terms

@@ -142,7 +142,7 @@ class Pull:
             return []
         theirs = dict(zip(terms.kinds, have.held, strict=False)).get(kind, 0)
         lacking = theirs & ~self._held(kind, attempt, session, None)
-        if lacking & self._lacked.pop(sender, 0):
+        if lacking & self._lacked.pop(sender, 0):  # This peer lacked one of them at its last `Have`, too.
             return [Send(terms.roster[sender], self._have(attempt, session, None))]
         self._lacked[sender] = lacking  # They may be on their way.
         return []

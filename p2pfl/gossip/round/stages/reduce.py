@@ -44,7 +44,7 @@ class Reduce:
         deadlines.cancel(Wait.CERTIFY)
         unmasking = 0 if context.masks is None else 2 * deadlines.stage
         deadlines.set(Wait.REVEALS, deadlines.stage)
-        context.set_for_transfer(Wait.DEPUTY, self.enrolled, unmasking + 2 * deadlines.stage, 0.5)
+        context.set_for_transfer(Wait.DEPUTY, self.enrolled, unmasking + 2 * deadlines.stage, vectors=0.5)
         context.await_results(self.enrolled)
 
     # Sums
@@ -66,7 +66,8 @@ class Reduce:
             return effects
         before = chunks[1]  # the chunk of the member before this one, whose deputy this peer is
         # An aggregator may also sign its result and then send it to nobody.
-        is_unlinked = self.enrolled.holders(before)[0] not in context.linked
+        aggregator, _ = self.enrolled.holders(before)
+        is_unlinked = aggregator not in context.linked
         is_gone = context.deadlines.lasts(Wait.ORPHANED, is_unlinked, context.deadlines.stage)
         is_orphaned = not holdings.has_result(before) and (is_gone or context.deadlines.is_over(Wait.DEPUTY))
         if is_orphaned and not holdings.is_deputy:
@@ -186,7 +187,8 @@ class Reduce:
             return holdings.is_lost(chunk)
         refuted = holdings.refuted.get(chunk)
         is_same = refuted is not None and refuted.digest == commitment and refuted.rival is None
-        if refuted is not None and is_same and refuted.signer == self.enrolled.holders(chunk)[0]:
+        aggregator, _ = self.enrolled.holders(chunk)
+        if refuted is not None and is_same and refuted.signer == aggregator:
             # The deputy got what the aggregator got, so the refutation came from a false checksum.
             holdings.verdicts.setdefault(chunk, Verdict.AGREED)
         if chunk in holdings.verdicts and not holdings.are_held_back:
@@ -293,7 +295,7 @@ class Reduce:
         context = self.context
         holdings = self.holdings
         deadlines = self.context.deadlines
-        if deadlines.now < context.traffic.quiet_at + deadlines.stage:
+        if deadlines.now < context.traffic.quiet_at + deadlines.stage:  # Payloads still come, so the wait begins anew.
             return deadlines.lasts(Wait.HOPELESS, False, 0.0)
         members = self.enrolled.members
         survivors = self.certificate.survivors
@@ -308,11 +310,11 @@ class Reduce:
             is_summable(chunk, survivors, lists, aggregators, context.reached if chunk in results else able)
             for chunk in missing
         )
-        if context.masks is not None:
+        if context.masks is not None:  # The masks stay on if a reveal is missing, and fewer than T can return shares.
             reveals = context.statements.signed(Reveal, session)
             givers = able.union(context.statements.signed(ReturnedShares, session)).intersection(members)
-            is_masked = not reveals.keys() >= set(survivors) and len(givers) < threshold(len(members))
-            is_lost = is_lost or is_masked
+            stays_masked = not reveals.keys() >= set(survivors) and len(givers) < threshold(len(members))
+            is_lost = is_lost or stays_masked
         # A link can come back, but an excluded member does not.
         rest = frozenset(members).difference(context.convictions)
         is_final = bool(missing) and len(rest) < len(members)

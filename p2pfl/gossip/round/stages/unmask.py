@@ -32,6 +32,7 @@ class Unmask:
         self.masks: tuple[Mask, ...] | None = None
         self._secrets = secrets
         self._has_returned = False
+        """Whether this peer has returned its shares; it does so once."""
         self._seen = (0, 0)
         """How many reveals and shares were here when the masks were last computed."""
 
@@ -58,11 +59,8 @@ class Unmask:
             return []
         if context.terms.me not in reveals:
             effects += context.state(self._secrets.reveal())
-        if (
-            not self._has_returned
-            and context.deadlines.is_due(Wait.REVEALS)
-            and (witness is None or witness in reveals)
-        ):
+        awaits_witness = witness is not None and witness not in reveals
+        if not self._has_returned and context.deadlines.is_due(Wait.REVEALS) and not awaits_witness:
             silent = self._secrets.silent(reveals)
             if silent:
                 self._has_returned = True

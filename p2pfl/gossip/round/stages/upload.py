@@ -4,6 +4,9 @@ Before the first byte leaves, it is on the disk that the update is spent: after 
 Chunk i goes to the i-th aggregator, and the chunk that this peer sums itself goes to its deputy. Under masks a chunk is
 masked when it is sent, and forgotten. If somebody needs it again, it is masked again, and leaves only if it is what was
 committed to: other values under the same masks would show the difference.
+
+Each step ends in a computation or a record, whose answer calls the next: `begin`, under masks `hide`, and then
+`cut_next` and `send` in turn, once for each chunk.
 """
 
 import numpy as np
@@ -109,18 +112,18 @@ class Upload:
             return [self._persist(enrolled.id)]
         base = context.base if enrolled.base else self._public_base
         chunks = len(enrolled.aggregators)
-        common = context.named
+        last_average = context.named
         longest = self.longest
-        if context.terms.may_stop and common is not None:
+        if context.terms.may_stop and last_average is not None:
             adverts = context.statements.of(Advert, enrolled.attempt)
             alike = [who for who in enrolled.members if adverts[who].base == context.base_digest]
             # Known summands: the others may upload models that the attacker knows, and subtracts.
             if len(alike) < context.terms.min_survivors:
-                vector = common.copy()
+                vector = last_average.copy()
                 self._metrics = Metrics()
 
         def hide() -> MaskedVector:
-            sent = shortened(vector, common, longest) if longest and common is not None else vector
+            sent = shortened(vector, last_average, longest) if longest and last_average is not None else vector
             return secrets.mask(sent, self._weight, self._metrics, chunks, enrolled.base, base)
 
         return [Compute(context.key(Step.MASK), hide, vector.nbytes)]
