@@ -130,20 +130,24 @@ class Driver:
         self._worker = worker
         self._hooks = hooks
         self._round = Round(0)
+        """The last round that this peer has named in a message, for the `Hello` on a new link."""
         directory = Directory(transport.identity, charter, addresses, moved, sequence)
         wanted = addresses.keys() if sought is None else sought
         self._links = Links(transport, directory, lambda: Hello(charter, self._round, versions), self, wanted, versions)
         self._refusals = Refusals()
         self._inputs: deque[Input] = deque()
         self._idle = trio.lowlevel.ParkingLot()
+        """Where `_run_inputs` sleeps until `_feed_soon` has an input."""
         self._handling = False
+        """Whether `_handle_inputs` runs. An input that its effects cause then only joins the queue."""
         self._accepted = False
+        """The machine's answer to the last `BulkOffered`, which `offer` returns."""
         self._timers: dict[str, Seconds] = {}
         self._sleep = trio.CancelScope()
         """Ends at the earliest timer, or before it: most timers are put off or cancelled long before they are due."""
         self._finished = trio.Event()
         self._error: BaseException | None = None
-        self._thread = trio.CapacityLimiter(1)
+        self._training = trio.CapacityLimiter(1)
         self._disk = trio.CapacityLimiter(1)
         self._computing = trio.CapacityLimiter(threads or THREADS)
         self._nursery: trio.Nursery
@@ -175,7 +179,7 @@ class Driver:
     @property
     def is_training(self) -> bool:
         """Whether a worker thread still makes local steps."""
-        return self._thread.borrowed_tokens > 0
+        return self._training.borrowed_tokens > 0
 
     def stop(self) -> None:
         """Ask the machine to leave the federation's rounds."""
@@ -201,6 +205,7 @@ class Driver:
             await self._idle.park()
 
     def _feed_soon(self, input: Input) -> None:
+        """Queue an input for `_run_inputs`."""
         self._inputs.append(input)
         if self._idle:
             self._idle.unpark_all()
@@ -222,6 +227,7 @@ class Driver:
             self._links.writer.flush()
 
     def _next_input(self) -> Input:
+        """Take the next input, marked `has_more` if a message or a computed result follows at once."""
         input = self._inputs.popleft()
         if self._inputs and isinstance(self._inputs[0], (Received, Computed)):
             match input:
@@ -288,7 +294,7 @@ class Driver:
                 effect.vector,
                 effect.seconds,
                 effect.mixed,
-                limiter=self._thread,
+                limiter=self._training,
                 abandon_on_cancel=True,  # type: ignore[call-arg]  # the stubs are older than trio
             )
         except P2pflError as error:

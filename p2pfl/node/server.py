@@ -75,6 +75,8 @@ def _first(error: BaseException) -> BaseException:
 
 
 class _StandingPeer:
+    """The switchboard, the scheduler and the metrics last as long as the process; the connections, for one version."""
+
     def __init__(self, file: LedgerFile, tell: Tell) -> None:
         self._file = file
         self._print = tell
@@ -85,8 +87,11 @@ class _StandingPeer:
         self._metrics = StandingMetrics(file, self._neighbors)
         self._refusals = Refusals()
         self._is_stopping = False
+        """Whether a signal has arrived."""
         self._version_ends = trio.Event()
+        """Set at a signal, or when the next version is in force."""
         self._between_versions = trio.CancelScope()
+        """Lets a signal interrupt the change to the next version."""
 
     def _tell(self, text: str, level: int = logging.INFO) -> None:
         logger.log(level, "%s", text, extra={"fields": {"event": "consortium"}})
@@ -100,13 +105,15 @@ class _StandingPeer:
 
     async def run(self, beside: Sequence[Beside]) -> None:
         home = self._file.home
-        watched = home.config.metrics
-        listeners = await listen(watched.address, watched.port) if watched.port else []
+        monitoring = home.config.metrics
+        listeners = await listen(monitoring.address, monitoring.port) if monitoring.port else []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._stop_on_signal, nursery.cancel_scope)
             await nursery.start(self._board.serve, home)
             if listeners:
-                nursery.start_soon(Endpoint(self._metrics.pages(), watched.address, watched.names).serve, listeners)
+                nursery.start_soon(
+                    Endpoint(self._metrics.pages(), monitoring.address, monitoring.names).serve, listeners
+                )
             nursery.start_soon(self._scheduler.keep)
             for task in beside:
                 nursery.start_soon(task, home, self._signer)
@@ -119,7 +126,7 @@ class _StandingPeer:
             nursery.cancel_scope.cancel()
 
     async def _take_up(self, absent: frozenset[str]) -> None:
-        """Change to the next version. Jobs go on, and see a short cut."""
+        """Change to the next version. Jobs go on; their connections break for a moment."""
         home = self._file.home
         following = partial(take_up_version, home.path / home.file, self._print, absent)
         while True:

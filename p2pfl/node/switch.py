@@ -53,11 +53,13 @@ def switch_to_next_charter(home: Home) -> Home:
 def _bring_models(home: Home, present: Charter, following: Home, charter: Charter) -> None:
     """Take this member's models along to the run folder of the next charter, if that goes on with them."""
     initial = following.charter_path.parent / charter.model.file
-    if charter.continues is not None and (charter.task, charter.model) == (present.task, present.model):
+    keeps_model = (charter.task, charter.model) == (present.task, present.model)
+    if charter.continues is not None and keeps_model:  # drafted by `p2pfl change`
         with suppress(InvalidConfig):  # a member with a new key cannot open its state, and takes the others' average
             save_last_average(home)
         carry_over(home.run_path, following.run_path, initial)
-    elif charter.task == present.task and metadata_in(initial).get("charter") == present.hash().hex():  # `charter next`
+    elif charter.task == present.task and metadata_in(initial).get("charter") == present.hash().hex():
+        # Drafted by `p2pfl charter next`: its initial model is an average under the present charter.
         carry_over(home.run_path, following.run_path, None)
         write_start(charter, initial, following.run_path)
 
@@ -70,6 +72,7 @@ def save_last_average(home: Home) -> None:
     """
     average = home.run_path / AVERAGE_FILE
     checkpoints = [path for _, path in checkpoint_paths(home.run_path / STATE_FOLDER)]
+    # The newest checkpoint comes first.
     if checkpoints and (not average.exists() or average.stat().st_mtime < checkpoints[0].stat().st_mtime):
         from p2pfl.node.jobs.training.last_average import write_from_state  # noqa: PLC0415
         from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415

@@ -52,10 +52,11 @@ def draft_change(
     gone = {*without, *invite}
     # Nobody keeps its commitment: each version needs new salts. The keys stay, so nobody can take another's name.
     members = [member.model_dump() | {"salt_commitment": None} for member in present.members if member.name not in gone]
-    known = drafts.all()
-    own = [change.charter.version + 1 for change in known if drafts.name in change.proposers]
-    lowest = max(drafts.highest_signed(staying - gone) + 1, unused_version(home, present.name), *own)
-    taken = {change.charter.version for change in known}
+    # The new version is the first free one above all that those who stay have signed, and this member has proposed.
+    existing = drafts.all()
+    above_own_drafts = [change.charter.version + 1 for change in existing if drafts.name in change.proposers]
+    lowest = max(drafts.highest_signed(staying - gone) + 1, unused_version(home, present.name), *above_own_drafts)
+    taken = {change.charter.version for change in existing}
     values = present.model_dump() | {
         "version": next(number for number in count(lowest) if number not in taken),
         "continues": present.hash().hex(),
@@ -80,7 +81,8 @@ def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_roun
         home: the member.
         draft: from `draft_change`.
         identity: the member's key.
-        any_rounds: whether the draft's rounds are only those that are left, so that an own earlier one may have others.
+        any_rounds: whether nobody chose the draft's rounds: they are those that are left, and fall while peers train.
+            An earlier draft of this member then counts as the same, whatever its rounds.
 
     Raises:
         InvalidConfig: the draft has another task, its members cannot average as it says, or a file cannot be written.
@@ -91,7 +93,7 @@ def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_roun
             "a change keeps the name, the task, the initial model and [security]; for another task, run p2pfl propose"
         )
     verify_enough(draft)
-    same = None
+    same = None  # the last open draft that says the same, and that this member can sign
     for change in drafts.open():
         is_own = drafts.name in change.proposers
         can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.store.path)
@@ -114,10 +116,11 @@ def is_too_late_to_move(home: Home, change: Change) -> bool:
 
 
 def _says_the_same(change: Change, draft: BaseCharter, present: BaseCharter, any_rounds: bool) -> bool:
-    same: dict[str, Any] = {"version": change.charter.version}
+    """Return whether two drafts differ only in their version, and with `any_rounds` in their rounds."""
+    ignored: dict[str, Any] = {"version": change.charter.version}
     if any_rounds and isinstance(draft, Charter) and isinstance(change.charter, Charter):
-        same["training"] = draft.training.model_copy(update={"rounds": change.charter.training.rounds})
-    return change.id == draft_id(draft.model_copy(update=same), kept_keys(draft, present)).hex()
+        ignored["training"] = draft.training.model_copy(update={"rounds": change.charter.training.rounds})
+    return change.id == draft_id(draft.model_copy(update=ignored), kept_keys(draft, present)).hex()
 
 
 def with_settings(

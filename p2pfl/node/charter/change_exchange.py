@@ -58,7 +58,8 @@ class ChangeExchange:
     def __init__(self, drafts: Callable[[], Drafts], tell: Callable[[str], None]) -> None:
         self._drafts, self._tell = drafts, tell
         self._allowances: dict[PeerId, Allowance] = {}
-        self._held: dict[PeerId, str] = {}
+        self._last_sent: dict[PeerId, str] = {}
+        """For each peer of release 0.1, the id of the draft that it has last sent."""
         self.states: dict[PeerId, set[bytes]] = {}
 
     def guests(self) -> set[PeerId]:
@@ -78,12 +79,12 @@ class ChangeExchange:
         changes = [*drafts.open(), *(change for change in binding if change.state == "in force")]
         if peer not in drafts.present.roster():
             changes = [change for change in changes if peer in _let_in(change)]
-        held = self._held.get(peer) if known != NOTHING else None
+        last_sent = self._last_sent.get(peer) if known != NOTHING else None
 
         def fit(change: Change) -> tuple[bool, bool, bool, int]:
             """Prefer the draft in the peer's state, then the one that it sent, then a signed one, then the newest."""
             is_same = state_of(change.charter) == known
-            return is_same, change.id == held, drafts.name in change.signed, change.record.arrived
+            return is_same, change.id == last_sent, drafts.name in change.signed, change.record.arrived
 
         best = max(changes, key=fit, default=None)
         return None if best is None else best.store
@@ -97,7 +98,7 @@ class ChangeExchange:
         drafts = self._drafts()
         if sender in drafts.present.roster():
             change = drafts.take(theirs, sender)
-            self._held[sender] = change.id
+            self._last_sent[sender] = change.id
             return change.charter
         store = self.store_for(sender)
         if store is None:
@@ -112,10 +113,10 @@ class ChangeExchange:
         while question := await next_question(stream, allowance, ChangesRequest, ChangeRequest, ChangeCopy):
             match question:
                 case ChangesRequest():
-                    states = tuple((key, _state(change)) for key, change in self._shown().items())
+                    states = tuple((key, _state(change)) for key, change in self._passed_on().items())
                     await send(stream, ChangeList(states))
                 case ChangeRequest(key):
-                    change = self._shown().get(key)
+                    change = self._passed_on().get(key)
                     await send(stream, ChangeCopy("", (), ()) if change is None else _copy(change))
                 case ChangeCopy():
                     await allowance.spend(OFFER_COST)
@@ -145,11 +146,11 @@ class ChangeExchange:
         for key, state in theirs.items():
             if ours.get(key) != state and (copy := await ask(stream, ChangeRequest(key), ChangeCopy)).text:
                 await self._take_copy(copy, stream.peer)
-        shown = self._shown()
-        for key, change in shown.items():
+        passed_on = self._passed_on()
+        for key, change in passed_on.items():
             if theirs.get(key) != _state(change):
                 await ask(stream, _copy(change), Verdict)
-        self.states[stream.peer] = {state_of(change.charter) for change in shown.values()}
+        self.states[stream.peer] = {state_of(change.charter) for change in passed_on.values()}
 
     async def _exchange_one(self, stream: DuplexStream) -> None:
         """Visit a peer of release 0.1. If it has no draft, it fetches one itself."""
@@ -171,8 +172,8 @@ class ChangeExchange:
         name = next((member.name for member in self._drafts().present.members if member.peer_id == sender), sender)
         self._tell(f"next charter of {name}: {error}")
 
-    def _shown(self) -> dict[bytes, Change]:
-        """Return what is passed on: closed drafts too, for the word that closes them."""
+    def _passed_on(self) -> dict[bytes, Change]:
+        """Return what is passed on: closed drafts too, so that others learn of the withdrawal or refusal."""
         drafts = self._drafts()
         continued = drafts.present.hash().hex()
         changes = [
@@ -190,6 +191,7 @@ def _let_in(change: Change) -> set[PeerId]:
 
 
 def _state(change: Change) -> bytes:
+    """Return a hash of a draft's state and of the responses to it. Copies with the same hash need no exchange."""
     said = [[response.member, response.verb] for response in change.record.stances]
     return hashlib.sha256(canonical([state_of(change.charter), said])).digest()
 

@@ -124,21 +124,21 @@ async def attend(
     """
     until = trio.current_time() + wait
     identity = None
-    told: Sequence[str] = ()
+    last_missing: Sequence[str] = ()  # as the user was last told
     while True:
         if not has_peer(home):
             identity = identity or home.identity()  # may ask for a passphrase, which the peer must not wait for
             with commands_turn(home) as is_free:
                 if is_free:
                     left = max(0.0, until - trio.current_time())
-                    told = awaited(await Meeting(home, identity, store, awaited, tell).hold(left))
+                    last_missing = awaited(await Meeting(home, identity, store, awaited, tell).hold(left))
         draft = store.read()
         missing = awaited(draft)
         if not missing or trio.current_time() >= until:
             return draft
-        if missing != told:
+        if missing != last_missing:
             tell(f"waiting for {', '.join(missing)}")
-            told = missing
+            last_missing = missing
         await trio.sleep(RETRY / 2)
 
 
@@ -238,6 +238,17 @@ class MissedSignatures:
         return is_complete
 
 
+def _channel_for(draft: BaseCharter, invitation: Invitation | None) -> ChannelTerms | None:
+    """Return the terms of the channel over which a draft is passed on; None for libp2p's own."""
+    security = draft.security
+    if draft.continues is not None:  # the others' peers run under the charter that it continues
+        return ChannelTerms(security.suite, bytes.fromhex(draft.continues)) if security.channel == "suite" else None
+    if invitation is not None:
+        return ChannelTerms(security.suite, invitation.channel)
+    # A first draft that was passed on by hand: the draft itself shows that the members belong together.
+    return ChannelTerms(security.suite, draft.hash())
+
+
 class Meeting:
     """Passes a draft on between this member and the others.
 
@@ -264,24 +275,21 @@ class Meeting:
         self._store = store = DraftStore(store.path, home.config.name)
         draft = store.read()
         self._invitation = store.invitation
-        # The others' peers run under the charter that the draft continues. Who got a first draft by hand has no
-        # invitation; then the draft itself shows that the members belong together.
-        if draft.continues is not None:
-            channel = bytes.fromhex(draft.continues)
-        elif self._invitation is not None:
-            channel = self._invitation.channel
-        else:
-            channel = draft.hash()
-        own_channel = draft.continues is None or draft.security.channel == "suite"
+        channel = _channel_for(draft, self._invitation)
+        self._own_channel = channel is not None
+        """Whether connections use p2pfl's channel, which is tied to one charter or invitation, and not libp2p's."""
         self._roster: set[PeerId] = set()
+        """Who may connect. The transport shares this set, and `_others` adds to it."""
         self._transport = Libp2pTransport(
             identity.seed(),
             self._roster,
-            ChannelTerms(draft.security.suite, channel) if own_channel else None,
+            channel,
             relay=home.config.relay,
             relays=relay_ids(draft.relays or ()),
             site=Site.of(home.config, home.path),
         )
+        # A member of a charter in force exchanges all drafts of the next version with that charter's members. For a
+        # first draft, and for a new member, these two stay empty.
         self._changes: ChangeExchange | None = None
         self._present: dict[PeerId, Member] = {}
         if draft.continues is not None and home.charter_path.exists():
@@ -291,8 +299,8 @@ class Meeting:
                 self._present = {PeerId(member.peer_id): member for member in drafts.present.members}
         self._server = DraftServer(self._changes or store)
         self._signatures = MissedSignatures(home, identity)
-        self._own_channel = own_channel
         self._told: dict[str, str] = {}
+        """The last line about each subject; see `_news`."""
 
     async def hold(self, wait: float) -> BaseCharter:
         """Pass the draft on until nobody is awaited, until the peer needs the port, or for `wait` seconds; return it.
@@ -338,7 +346,8 @@ class Meeting:
             scope.cancel()
 
     async def _pass_on(self) -> None:
-        done_at = None
+        """Visit all others again and again, until nobody is awaited, and they have the result or `LINGER` is over."""
+        done_at = None  # since when nobody is awaited
         while True:
             others = self._others(self._store.read())
             async with trio.open_nursery() as nursery:
@@ -357,13 +366,15 @@ class Meeting:
                 done_at = done_at or trio.current_time()
                 state = state_of(draft)
                 # Who has joined before a name was freed has another code, until it gets the corrected draft.
-                is_freed = bool(self._store.freed) and not draft.signatures and self._is_inviter()
+                has_freed_a_name = bool(self._store.freed) and not draft.signatures and self._is_inviter()
                 others = self._others(draft)
                 stale = [name for peer, (name, _) in others.items() if not self._has(peer, state)]
-                if not stale or (trio.current_time() > done_at + LINGER and not is_freed):
+                if not stale:
                     return
-                if is_freed:
+                if has_freed_a_name:
                     self._news("", f"waiting for {', '.join(stale)} to fetch the corrected draft, with p2pfl sign")
+                elif trio.current_time() > done_at + LINGER:
+                    return
             await trio.sleep(RETRY)
 
     def _is_inviter(self) -> bool:
@@ -371,11 +382,11 @@ class Meeting:
 
     def _has(self, peer: PeerId, state: bytes) -> bool:
         """Return whether somebody has the draft in this state, or does not need it."""
-        known = set() if self._changes is None else self._changes.states.get(peer, set())
+        its_states = set() if self._changes is None else self._changes.states.get(peer, set())
         is_left_out = peer in self._present and peer not in self._store.read().roster()
         return (
             self._server.states.get(peer) == state
-            or state in known
+            or state in its_states
             or (is_left_out and not self._transport.is_connected(peer))
         )
 

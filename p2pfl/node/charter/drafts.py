@@ -3,6 +3,9 @@
 `DraftStore` holds one draft. `Drafts` holds those of the next charter: one open draft from each member, so that none
 blocks another. Each has a folder `charter-VERSION`, with a record of what members have said about it.
 Keeping a draft binds nobody; `p2pfl.node.disk.home.is_binding` says which one a peer follows.
+
+A draft's *kept* members are those of the present charter who stay in it with their keys. A *stance* is a member's
+signed response to a draft: it proposes, withdraws or refuses it.
 """
 
 import fcntl
@@ -80,24 +83,25 @@ class DraftStore:
             InvalidConfig: the copy does not fit this draft.
         """
         with self.changing():
-            own = self.read()
+            stored = self.read()
             invitation = self.invitation
             freed = self.freed
-            mine = own
-            if invitation is not None and sender == invitation.peer and own.continues is None:
+            # Before merging, drop the entries whose names were freed: from our copy, or from theirs.
+            ours = stored
+            if invitation is not None and sender == invitation.peer and stored.continues is None:
                 # All join through the member who invites. So an entry that it lacks is one whose name it has freed.
-                gone = {member.peer_id for member in own.members if member.name != self.owner} - {*theirs.roster()}
-                if gone and self.owner and self.owner not in own.signatures:
-                    mine = self._forget(own, gone)
-            elif freed & {*theirs.roster()} - {*own.roster()}:
-                if sender not in own.roster():
+                gone = {member.peer_id for member in stored.members if member.name != self.owner} - {*theirs.roster()}
+                if gone and self.owner and self.owner not in stored.signatures:
+                    ours = self._forget(stored, gone)
+            elif (removed := freed - {*stored.roster()}) & {*theirs.roster()}:
+                if sender not in stored.roster():
                     raise InvalidConfig("this key has lost its name in the draft; join with a new folder")
-                theirs = _without(theirs, freed - {*own.roster()})
-            merged = merge_charters({str(self.path): mine, f"the copy of {sender}": theirs}, sender).charter
+                theirs = _without(theirs, removed)
+            merged = merge_charters({str(self.path): ours, f"the copy of {sender}": theirs}, sender).charter
             # Attack: a member changes its entry at one member only, and completes the signed copy at all others.
-            if own.continues and merged.hash() != own.hash() and self._has_signed(own):
+            if stored.continues and merged.hash() != stored.hash() and self._has_signed(stored):
                 raise InvalidConfig(f"{self.owner} has signed this draft, so its entries stay; propose a new change")
-            if merged != own:
+            if merged != stored:
                 save_charter(self.path, merged)
         return merged
 
@@ -257,7 +261,7 @@ class Change:
 
     @property
     def owners(self) -> tuple[str, ...]:
-        """Whose one open draft this is."""
+        """Whom it counts against, since each member has one open draft: its proposers, or else who has sent it."""
         return self.proposers or (f"via {self.record.source}",)
 
     @property
@@ -338,16 +342,16 @@ class Drafts:
             members = tuple(member.model_copy(update={"salt_commitment": None}) for member in copy.members)
             copy = copy.model_copy(update={"members": members, "signatures": {}, "salts": {}})
         with locked(self._home.path):
-            known = [change for change in self.all() if change.id == draft_id(copy, change.record.kept).hex()]
-            known = [change for change in known if kept is None or {*kept} == {*change.record.kept}]
-            if known:
-                store, record = known[0].store, known[0].record
+            copies = [change for change in self.all() if change.id == draft_id(copy, change.record.kept).hex()]
+            existing = next((change for change in copies if kept is None or {*kept} == {*change.record.kept}), None)
+            if existing is not None:
+                store, record = existing.store, existing.record
             else:
                 record = Record(kept=keys if kept is None else tuple(kept), source=source, arrived=time.time_ns())
                 store = self._create(copy, record)
             change = self._add(store, record, stances)
             self._prune(change)
-        if known:
+        if existing is not None:
             store.take(copy, sender)
         return self.find(change.id) or change
 
@@ -391,6 +395,7 @@ class Drafts:
         return max([self.present.version, *signed])
 
     def _read(self, path: Path) -> Change | None:
+        """Return the draft in a file, with its state; None if it is damaged, or no longer concerns this member."""
         try:
             draft, signed, is_complete = _parsed(read_text(path, "a draft"), str(path))
         except InvalidConfig:
@@ -400,7 +405,9 @@ class Drafts:
             record = Record.model_validate_json(path.with_name(RECORD_FILE).read_bytes())
         change = Change(draft_id(draft, record.kept).hex(), DraftStore(path, self.name), draft, record, signed, "open")
         is_current = continues(draft, self.present)
-        if not is_current and not (draft.continues and draft.version > self.present.version and self.name in signed):
+        # One that continues another version still matters if it is later, and this member has signed it.
+        is_later_and_signed = draft.continues and draft.version > self.present.version and self.name in signed
+        if not is_current and not is_later_and_signed:
             return None
         needed = {self.name, *record.kept}  # without one of these members, the draft cannot come into force
         withdrawn = {*change.who("withdraw")} & {*change.proposers}
@@ -408,7 +415,8 @@ class Drafts:
             return replace(change, state="in force")
         if not is_current:
             return replace(change, state="lapsed")
-        if withdrawn and (withdrawn & needed or withdrawn == {*change.proposers}):
+        all_have_withdrawn = bool(withdrawn) and withdrawn == {*change.proposers}
+        if all_have_withdrawn or withdrawn & needed:
             return replace(change, state="withdrawn")
         return replace(change, state="refused") if needed & {*change.who("refuse")} else change
 
@@ -444,12 +452,14 @@ class Drafts:
 
     def _prune(self, spared: Change) -> None:
         """Delete old drafts, or one member could fill the disk. What this member has signed or chosen stays."""
-        counts: dict[str, int] = {}
+        counts: dict[str, int] = {}  # each owner's drafts so far, from the newest
         chosen = self._home.path / self._home.config.next
         for change in reversed(self.all()):
             counts |= {owner: counts.get(owner, 0) + 1 for owner in change.owners}
-            is_own = self.name in change.signed & {*change.record.kept} or change.store.path == chosen
-            if min(counts[owner] for owner in change.owners) > KEPT and not is_own and change.id != spared.id:
+            is_surplus = all(counts[owner] > KEPT for owner in change.owners)
+            has_signed = self.name in change.signed and self.name in change.record.kept
+            must_stay = has_signed or change.store.path == chosen or change.id == spared.id
+            if is_surplus and not must_stay:
                 shutil.rmtree(change.store.path.parent, ignore_errors=True)
 
 

@@ -24,22 +24,22 @@ def join_charter(charter: AnyCharter, member: Member) -> AnyCharter:
         InvalidConfig: another member has the same name or key; or others have revealed their salts, and a member that
             knows them could choose its own salt to control the groups.
     """
-    others = [known for known in charter.members if known.peer_id != member.peer_id]
-    if any(known.name == member.name for known in others):
+    others = [entry for entry in charter.members if entry.peer_id != member.peer_id]
+    if any(entry.name == member.name for entry in others):
         raise InvalidConfig(
             f"{member.name} is in this draft with another key; if somebody took the name by mistake, the member who "
             f"invites runs p2pfl invite ITS-FOLDER --free {member.name}"
         )
-    before = next((known for known in charter.members if known.peer_id == member.peer_id), None)
-    early = [known.name for known in charter.members if has_revealed(charter, known)]
-    if early and (before is None or before.salt_commitment != member.salt_commitment):
+    before = next((entry for entry in charter.members if entry.peer_id == member.peer_id), None)
+    revealers = [entry.name for entry in charter.members if has_revealed(charter, entry)]
+    if revealers and (before is None or before.salt_commitment != member.salt_commitment):
         raise InvalidConfig(
-            f"{member.name} cannot join version {charter.version}: {early[0]} has revealed its salt, by which "
+            f"{member.name} cannot join version {charter.version}: {revealers[0]} has revealed its salt, by which "
             f"another could be chosen; write version = {charter.version + 1} into the draft, and all join again"
         )
     values = charter.model_dump()
-    values["members"] = [*(known.model_dump() for known in others), member.model_dump()]
-    salts = {known.name: charter.salts[known.name] for known in others if has_revealed(charter, known)}
+    values["members"] = [*(entry.model_dump() for entry in others), member.model_dump()]
+    salts = {entry.name: charter.salts[entry.name] for entry in others if has_revealed(charter, entry)}
     joined = validate(type(charter), {**values, "signatures": {}, "salts": salts}, "draft").grown(charter.size)
     return charter if joined.hash() == charter.hash() else joined
 
@@ -75,13 +75,13 @@ def reveal_salt(home: Home, charter: BaseCharter) -> None:
         InvalidConfig: the member has revealed its salt for this version under other commitments; or the record cannot
             be read or written.
     """
-    known = revealed(home)
+    digests = revealed(home)
     version = charter.version
     digest = drawn_from(charter)
-    before = known.get((charter.name, version))
+    before = digests.get((charter.name, version))
     if before is None:
-        known[charter.name, version] = digest
-        content = "".join(f"{name} {number} {each}\n" for (name, number), each in known.items())
+        digests[charter.name, version] = digest
+        content = "".join(f"{name} {number} {each}\n" for (name, number), each in digests.items())
         write_atomic(home.path / REVEALED_FILE, content.encode(), KEY_MODE)
     elif before != digest:
         raise InvalidConfig(
@@ -123,7 +123,7 @@ def own_membership(home: Home, charter: BaseCharter, identity: Identity) -> Memb
     """
     member = charter.member(home.config.name)
     if member is None:
-        names = ", ".join(known.name for known in charter.members)
+        names = ", ".join(entry.name for entry in charter.members)
         raise InvalidConfig(f"{home.charter_path}: {home.config.name} is not a member; the members are {names}")
     if member.peer_id != identity.peer_id:
         raise InvalidConfig(

@@ -151,8 +151,9 @@ def redraw_model(
     """
     loaded = load_agreed_task(charter, path.parent)
     task = loaded.task
-    is_here = task.starts_from is not None and Path(task.starts_from).expanduser().exists()
-    if start is not None or is_here or STARTED not in carried_by(task):
+    has_checkpoint = task.starts_from is not None and Path(task.starts_from).expanduser().exists()
+    # Otherwise the model came from a checkpoint that is not here, and keeps its weights.
+    if start is not None or has_checkpoint or STARTED not in carried_by(task):
         start_from(task, start)
     drawn = _with_model(path.parent, charter, loaded, seed, data, tell)
     return charter if drawn.hash() == charter.hash() else drawn.model_copy(update={"signatures": {}})
@@ -170,8 +171,11 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
     Raises:
         InvalidConfig: there is no such setting, or a value is wrong.
     """
-    is_drafted = isinstance(draft, Charter) and draft.task.table is not None and draft.training.patience == PATIENCE
-    result = with_settings(draft, values, changes, may_drop_patience=is_drafted)
+    # Patience that nobody has chosen may give way to the new settings.
+    has_usual_patience = (
+        isinstance(draft, Charter) and draft.task.table is not None and draft.training.patience == PATIENCE
+    )
+    result = with_settings(draft, values, changes, may_drop_patience=has_usual_patience)
     if not isinstance(result, Charter) or not isinstance(draft, Charter):
         return result
     changed: dict[str, Any] = {}
@@ -225,6 +229,7 @@ def _with_model(
 ) -> Charter:
     """Write an initial model into `folder`; return the draft with its size, hash and seed."""
     model = untrained(loaded.task, seed, tell)
+    # Where the terms name a seed, the weights follow from it alone, so that other members can draw them again.
     is_drawn = draft.task.source in BUILT_IN and not isinstance(loaded.task, Script) and start_of(loaded.task) is None
     named_seed = seed % SEEDS if is_drawn and (names_seed or draft.task.is_tabular_3) else None
     if named_seed is not None:

@@ -6,6 +6,7 @@ When a version binds this member, the peer stops at the end of its round, and go
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 
@@ -27,6 +28,14 @@ from p2pfl.node.network.transport import PeerTransport
 PERIOD = 5.0
 """Seconds between two looks at the drafts, and at the others' copies. A guess: each costs milliseconds."""
 MAX_NOTED = 1000
+
+
+class _Settings(NamedTuple):
+    """The content of `peer.toml` as it was last read, and what was made from it."""
+
+    content: bytes
+    home: Home
+    drafts: Drafts
 
 
 class NextCharterWatcher:
@@ -67,7 +76,7 @@ class NextCharterWatcher:
         self._exchange = ChangeExchange(self._drafts, self._tell)
         self._noted: set[str] = set()
         self._is_over = False
-        self._settings: tuple[bytes, Home, Drafts] | None = None
+        self._settings: _Settings | None = None
         self.has_next_charter = False
         self.absent: frozenset[str] = frozenset()
 
@@ -84,20 +93,21 @@ class NextCharterWatcher:
                 self._tell(f"next charter: {error}")
             await trio.sleep(PERIOD)
 
-    def _current(self) -> tuple[Home, Drafts]:
+    def _current(self) -> _Settings:
         """Return the member and its drafts as `peer.toml` has them now."""
         path = self._home.path / self._home.file
         # Each visit needs this at both ends, and checking the settings takes far longer than reading them.
         content = read_bytes(path, "this peer's settings")
-        if self._settings is None or content != self._settings[0]:
+        if self._settings is None or content != self._settings.content:
             home = open_home(path)
-            self._settings = content, home, Drafts(home, self._charter)
-        return self._settings[1:]
+            self._settings = _Settings(content, home, Drafts(home, self._charter))
+        return self._settings
 
     def _drafts(self) -> Drafts:
-        return self._current()[1]
+        return self._current().drafts
 
     async def _look(self) -> None:
+        """Exchange the drafts, do this member's part in each, and stop the peer if one binds it."""
         await self._visit_all()
         away = [peer for peer in self._sought if not self._transport.is_connected(peer)]
         for change in self._drafts().all():
@@ -129,7 +139,7 @@ class NextCharterWatcher:
 
     async def _attend(self, change: Change, away: Collection[PeerId]) -> None:
         """Fetch a draft's last signatures if this member has signed it; else put this member's commitment into it."""
-        home, _ = self._current()
+        home = self._current().home
         identity = self._signer.identity
         draft = change.charter
         which = f"version {draft.version} of the charter ({change.id[:SHORT_ID]})"
@@ -152,6 +162,7 @@ class NextCharterWatcher:
                     nursery.start_soon(self._exchange.visit, self._transport, peer)
 
     def _tell(self, line: str) -> None:
+        """Note a line only once, although each look finds it again."""
         if line not in self._noted:
             if len(self._noted) >= MAX_NOTED:
                 self._noted.clear()

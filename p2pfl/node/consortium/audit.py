@@ -84,7 +84,7 @@ class AuditFile:
 
 def ledger_text(file: LedgerFile, signer: Signer) -> bytes:
     """Return a member's whole ledger as a file."""
-    return _sealed(file, signer, _versions(file, 0), None, file.ledger.entries)
+    return _sealed(file, signer, _versions(file, first=0), passport=None, entries=file.ledger.entries)
 
 
 def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: Sequence[Path]) -> bytes:
@@ -167,13 +167,13 @@ def read_audit_file(text: bytes, where: str) -> AuditFile:
                 entries.append(read_entry(value if word == b"entry" else b""))  # any other word raises
         except (RemoteError, InvalidConfig, ValidationError, ValueError, RecursionError) as error:
             raise NotVerified(f"{where}: line {number} has been changed, or needs a later release") from error
-    name = seal[1].decode()
+    name, signature_hex = (group.decode() for group in seal.groups())
     member = versions[-1].member(name) if versions else None
     expected_passports = 1 if lines[0] == _PASSPORT_HEAD else 0
     try:
         if member is None or len(passports) != expected_passports:
             raise InvalidConfig(name)  # noqa: TRY301
-        signature = bytes.fromhex(seal[2].decode())
+        signature = bytes.fromhex(signature_hex)
         verify_statement(versions[-1].security.suite, member, _DOMAIN, hashlib.sha256(sealed).digest(), signature)
     except (RemoteError, InvalidConfig) as error:
         raise NotVerified(f"{where}: has been changed since {name} sealed it; ask for the file again") from error
@@ -329,13 +329,13 @@ def _broken_rules(ledger: Ledger, job: JobEntries) -> Iterator[str]:
     """Yield a line for each entry of a job that an honest member would not have written."""
     what = f"job {job.id[:8]}"
     valid = {participants.start: participants for participants in valid_starts(ledger, job)}
-    known = {entry.id for entry in job.entries}
+    entry_ids = {entry.id for entry in job.entries}
     signed_charters = {(entry.author, sign.charter) for entry, sign in job.of(Sign)}
     for name, count in sorted(Counter(author for author, _ in signed_charters).items()):
         if count > 1:
             yield f"{what}: {name} has signed it {count} times"
     for entry, start in job.of(Start):
-        if entry.id not in valid and known.issuperset(start.approvals):
+        if entry.id not in valid and entry_ids.issuperset(start.approvals):
             yield f"{what}: {entry.author} has written a start that the rules do not allow"
     for entry, sign in job.of(Sign):
         if sign.start in valid and entry.author not in valid[sign.start].signs:
@@ -393,18 +393,19 @@ def _check_files(report: Audit, passport: Passport, result: str, folder: Path, m
             report.files[path.name] = "is not beside the passport, and has not been checked; name it with --model"
             continue
         is_exported = sha256_in(path) in passport.files.values()
-        wanted = passport.tensors
+        tensor_names = passport.tensors
         if passport.files and not is_exported:
             raise InvalidConfig(f"{path} has been changed, or is not the model that the passport is for")
-        if wanted is None or path.suffix.lower() == ".onnx":
+        # The members' digest covers tensors. Of any other file, only the exporter's hash can be checked.
+        if tensor_names is None or path.suffix.lower() == ".onnx":
             if not is_exported:
                 raise InvalidConfig(f"names no file, so it says nothing about {path}")
             report.files[path.name] = (
                 f"is as {report.sealed_by} exported it; only that member says that it is the result"
             )
-        elif tensors_digest(path, wanted) == result:
+        elif tensors_digest(path, tensor_names) == result:
             report.files[path.name] = (
-                f"has the {len(wanted)} tensors that {', '.join(report.named_by)} name as the result"
+                f"has the {len(tensor_names)} tensors that {', '.join(report.named_by)} name as the result"
             )
         else:
             raise InvalidConfig(f"the tensors of {path} are not the result that the members name")

@@ -104,8 +104,8 @@ def spent_on(file: LedgerFile, dataset: str, but: str = "") -> list[Mapping[str,
 def names_of(file: LedgerFile, dataset: str) -> set[str]:
     """Return a data set's name, and all others that stand or have stood for one of its files."""
     tables = _known_tables(file)
-    own = tables.get(dataset, set())
-    return {dataset, *(name for name, others in tables.items() if own & others)}
+    its_files = tables.get(dataset, set())
+    return {dataset, *(name for name, files in tables.items() if its_files & files)}
 
 
 def remember_datasets(file: LedgerFile) -> None:
@@ -117,7 +117,9 @@ def remember_datasets(file: LedgerFile) -> None:
 
 
 def _known_tables(file: LedgerFile) -> dict[str, set[str]]:
-    tables, home = _remembered_tables(file), file.home
+    """Return, for each name of a data set, the digests of the files for which it stands or has stood."""
+    tables = _remembered_tables(file)
+    home = file.home
     settings = {DEFAULT_DATASET: home.data} | {name: home.dataset(name).data for name in home.config.datasets}
     for name, data in settings.items():
         if isinstance(path := data.get("path"), str):
@@ -151,12 +153,13 @@ def missing_spending(file: LedgerFile, dataset: str) -> Iterator[str]:
         return
     names = names_of(file, dataset)
     counted = {name for present in file.home.dataset_names() for name in names_of(file, present)} | names
-    lost: set[str] = set()
+    lost: set[str] = set()  # names that jobs were charged to, and that no present data set accounts for
     is_settled = False
     for approval, sign in _charged_jobs(file):
+        is_signed_after_persons_approval = approval.policy is None and sign is not None
         if approval.dataset not in counted:
             lost.add(approval.dataset)
-        elif approval.dataset in names and approval.policy is None and sign is not None:
+        elif approval.dataset in names and is_signed_after_persons_approval:
             lost.clear()
             is_settled = True
     advice = "lower its epsilon, and the training_epsilon of its policies, by what is spent"
@@ -200,7 +203,8 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
     """Return each data set's budget, what is spent of it, and the total of its policies, as plain values."""
     budgets = []
     for name in file.home.dataset_names():
-        total, policies = policy_total(file, name), None
+        total = policy_total(file, name)
+        policies = None
         if total is not None:
             policies = {"epsilon": total.epsilon, "used": total.used, "unbounded": total.unbounded}
         budgets.append({

@@ -80,6 +80,7 @@ class Consortium:
     @staticmethod
     def _present(config: Path) -> Home:
         home = open_home(config)
+        # A running peer changes to the next version itself. Without one, take the version under which it would start.
         return home if has_peer(home) else upcoming(home)
 
     @property
@@ -192,17 +193,17 @@ class Consortium:
         values, beside, where = _values_of(job)
         members = [members] if isinstance(members, str) else members
         invited = None if members is None else list(members)
-        named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
-        given = {key: value for key, value in named.items() if value is not None}
+        common = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
+        given = {key: value for key, value in common.items() if value is not None}
         values = merged(values, settings or {})
         values = merged(values, keys | given)
         if "invited" in values:  # as a charter calls them
             values.setdefault("members", values.pop("invited"))
         common_values = {key: values.pop(key) for key in _Common.model_fields if key in values}
-        common = validate(_Common, common_values, where)
+        checked = validate(_Common, common_values, where)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = decisions.JobRequest(
-            values=values, beside=beside, continues=earlier, options=options or {}, **dict(common)
+            values=values, beside=beside, continues=earlier, options=options or {}, **dict(checked)
         )
         return JobHandle(self, decisions.propose(self.file, self.signer, request, tell, confirm or _telling(tell)))
 
@@ -224,6 +225,8 @@ def _values_of(job: Any) -> tuple[dict[str, Any], Path, str]:
 
 
 def _telling(tell: Tell) -> decisions.Confirm:
+    """Return a `Confirm` that asks nobody, and passes on what the check found. Without `tell`, warnings still show."""
+
     def confirm(_: OwnJob[Any], checked: Checked) -> None:
         for line in checked.notes:
             tell(line)

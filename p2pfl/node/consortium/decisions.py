@@ -135,7 +135,7 @@ def propose(
         folder.keep_options(request.options)
         with file.locked():
             rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
-            _verify_allowance(file)
+            _verify_daily_entries(file)
             proposed = file.entry(proposal, signer, version)
             approved = file.entry(_approval(proposed.id, signer, dataset, checked, None), signer, version, proposed)
             folder.path.rename(JobFolder.of(home, proposed.id).path)
@@ -228,7 +228,7 @@ def approve(
         InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
     """
     folder = JobFolder.of(file.home, job.id)
-    before = job.first(Approve, file.me)
+    before = job.first(Approve, file.me)  # this member's earlier approval, if any
     _verify_may_approve(file, job)
     if missing := folder.missing(proposal_of(job)):
         raise InvalidConfig(
@@ -247,6 +247,7 @@ def approve(
     confirm(own, checked)
     approval = _approval(job.id, signer, own.dataset, checked, policy)
     with file.locked():
+        # Again, because the ledger may have changed during the check and the confirmation.
         _verify_may_approve(file, job)
         before = job.first(Approve, file.me)
         if before is not None and policy is not None:
@@ -284,11 +285,11 @@ def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
     if job.first(Sign, me) is not None:
         raise InvalidConfig(f"{what}: {me} has approved and signed it already")
     if job.first(Approve, me) is None:
-        _verify_allowance(file)
-        _verify_place(file)
+        _verify_daily_entries(file)
+        _verify_open_jobs(file)
 
 
-def _verify_place(file: LedgerFile) -> None:
+def _verify_open_jobs(file: LedgerFile) -> None:
     taken = rules.open_jobs(file.ledger, file.me)
     if len(taken) >= rules.MAX_OPEN_JOBS:
         raise InvalidConfig(
@@ -297,7 +298,7 @@ def _verify_place(file: LedgerFile) -> None:
         )
 
 
-def _verify_allowance(file: LedgerFile) -> None:
+def _verify_daily_entries(file: LedgerFile) -> None:
     if rules.allowance(file.ledger, file.ledger.present, file.me, time.time()) <= RESERVE:
         raise InvalidConfig(
             f"{file.me} has nearly reached the limit of {rules.ENTRIES_A_DAY} entries a day; go on tomorrow"
@@ -305,6 +306,7 @@ def _verify_allowance(file: LedgerFile) -> None:
 
 
 def _check(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False) -> Checked:
+    """Make all checks before an approval. For a policy they read no row."""
     kind = kind_named(job.kind)
     cost = kind.cost(job.charter)
     _verify_budget(file, job.dataset, cost)
@@ -366,7 +368,8 @@ def refuse(file: LedgerFile, signer: Signer, job: JobEntries, reason: str) -> No
             raise InvalidConfig(f"job {job.id[:8]}: {file.me} takes no part in it, so there is nothing to refuse")
         if job.first(Refuse, file.me) is not None:
             return
-        if not status.state.is_open and not (status.state is State.DONE and kind_named(proposal_of(job).kind).answers):
+        answers_requests = status.state is State.DONE and kind_named(proposal_of(job).kind).answers
+        if not status.state.is_open and not answers_requests:
             raise InvalidConfig(f"job {job.id[:8]}: its state is {status.state}, so there is nothing to refuse")
         _write(file, signer, job, validate(Refuse, {"job": job.id, "reason": reason}, "the refusal"))
 
@@ -398,13 +401,14 @@ def start(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
     with file.locked():
         state = _own_proposal(file, job, "start")
         if state is State.WAITING:
-            _verify_place(file)
+            _verify_open_jobs(file)
             _write(file, signer, job, rules.start_of(file.ledger, job))
         elif state not in (State.SIGNING, State.RUNNING, State.DONE):
             raise InvalidConfig(f"job {job.id[:8]} cannot start: its state is {state}; propose it again")
 
 
 def _own_proposal(file: LedgerFile, job: JobEntries, verb: str) -> State:
+    """Return the state of a job that this member has proposed; raise if it is another member's."""
     if job.proposer != file.me:
         raise InvalidConfig(f"job {job.id[:8]}: only {job.proposer}, who proposed it, can {verb} it")
     return job_status(file.ledger, job, file.me).state

@@ -292,12 +292,11 @@ def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
             continue
         if not (participants.is_in_force or status.state.is_open):
             continue  # it never came into force here, and never will, so it has revealed nothing
-            continue
         datasets = {name: approval.dataset for name, approval in participants.members.items()}
         results = Counter(end.result for name, end in job.firsts(End).items() if name in datasets and end.result)
-        own = job.first(End, file.me)
-        if own is not None and own.result:
-            result: str | None = own.result
+        own_end = job.first(End, file.me)
+        if own_end is not None and own_end.result:
+            result: str | None = own_end.result
         else:  # the one that most members name
             result = max(results, key=lambda digest: results[digest], default=None)
         is_own = job.first(Sign, file.me) is not None

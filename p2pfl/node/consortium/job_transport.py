@@ -14,6 +14,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -55,20 +56,29 @@ def socket_address(home: Home) -> Iterator[str]:
         os.close(folder)
 
 
+@dataclass
+class Traffic:
+    """The bytes on all lanes of one transport."""
+
+    received: int = 0
+    sent: int = 0
+
+
 class SocketLane:
     """A socket to the standing peer, as a `p2pfl.node.network.transport.DuplexStream`. A reset looks like a clean end.
 
     Attributes:
         peer: the member at the other end.
-        traffic: counts [received, sent] bytes.
+        traffic: where it counts its bytes.
     """
 
-    def __init__(self, sock: trio.socket.SocketType, traffic: list[int] | None = None) -> None:
+    def __init__(self, sock: trio.socket.SocketType, traffic: Traffic | None = None) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
         self.socket = sock
         self.peer = PeerId("")
-        self.traffic = traffic or [0, 0]
+        self.traffic = traffic or Traffic()
         self._ahead = memoryview(b"")
+        """What has been received and not yet read; see `READ_AHEAD`."""
 
     @property
     def is_closed(self) -> bool:
@@ -81,7 +91,7 @@ class SocketLane:
         try:
             while view:  # counted piece by piece: the links tell from `bytes_out` whether a write makes progress
                 sent = await self.socket.send(view)
-                self.traffic[1] += sent
+                self.traffic.sent += sent
                 view = view[sent:]
         except BaseException as error:
             self.socket.close()
@@ -108,7 +118,7 @@ class SocketLane:
             if filled:
                 self.socket.close()
             raise
-        self.traffic[0] += filled
+        self.traffic.received += filled
         if 0 < filled < len(view):
             raise self._broken()
         return filled > 0
@@ -162,20 +172,21 @@ class JobTransport:
         self.guests: set[PeerId] = set()
         self._home = home
         self._job = charter.hash().hex()
-        self._traffic = [0, 0]
+        self._traffic = Traffic()
         self._lanes: list[SocketLane] = []
         self._lost: set[PeerId] = set()
+        """The members to which the standing peer had no connection when it was last asked."""
         self._nursery: trio.Nursery | None = None
 
     @property
     def bytes_in(self) -> int:
         """Bytes received on this job's lanes so far."""
-        return self._traffic[0]
+        return self._traffic.received
 
     @property
     def bytes_out(self) -> int:
         """Bytes sent on this job's lanes so far."""
-        return self._traffic[1]
+        return self._traffic.sent
 
     @asynccontextmanager
     async def run(
@@ -218,7 +229,7 @@ class JobTransport:
         task_status.started()
         async with trio.open_nursery() as nursery:
             with suppress(TransportError):
-                while True:
+                while True:  # A socket waits until a member opens a lane, and becomes that lane. Then the next waits.
                     lane.peer = PeerId((await lane.hear())["peer"])
                     self._lost.discard(lane.peer)
                     nursery.start_soon(serve, lane)

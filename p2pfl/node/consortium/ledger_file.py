@@ -2,7 +2,8 @@
 
     ledger/entries          one line for each entry; it only grows
     ledger/versions/HASH    each version of the consortium's charter under which this member has taken part
-    ledger/not-restored     the marker that backups leave out
+    ledger/not-restored     the marker: the id of this member's newest entry, or empty. Backups leave it out, so a
+                            folder without it, or without that entry, may have been restored
 
 One file, not one for each entry: a reader finds what is new from its size, and a copy is always a beginning of it.
 """
@@ -59,6 +60,7 @@ class LedgerFile:
         self.is_sent = is_sent
         self._path = self.folder / ENTRIES_FILE
         self._offset = 0
+        """How many bytes of the file are in `ledger`."""
         self.take_up(home)
         self.refresh()
 

@@ -3,6 +3,9 @@
 A policy looks only at the terms, the ledger and the names of columns. A proposer sees each answer and its time, and
 could otherwise find a single value by asking again and again. A guard that needs the rows runs when the job starts. Its
 failure is an answer too, but one for which all members have signed, and after it the policies wait for a person.
+
+The private functions that return a text give a policy's objection, or an empty text if it has none. So `a() or b()` is
+the first objection.
 """
 
 import json
@@ -213,9 +216,11 @@ def _has_columns(home: Home, columns: Collection[str]) -> bool:
 
 def _too_many(file: LedgerFile, job: JobEntries, policy: Policy, number: int) -> str:
     since = time.time() - DAY
-    own = (entry.body for entry in file.ledger.entries if entry.author == file.me and entry.body.at > since)
-    approved = {body.content.job for body in own if isinstance(body.content, Approve) and body.content.policy == number}
-    failed = {other for other, (by, _) in _failed_checks(file).items() if by == number} - approved - {job.id}
+    recent = (entry.body.content for entry in file.ledger.entries if entry.author == file.me and entry.body.at > since)
+    approved = {content.job for content in recent if isinstance(content, Approve) and content.policy == number}
+    # A failed check is an answer too, so it counts towards `per_day`.
+    failed = {other for other, (by_policy, _) in _failed_checks(file).items() if by_policy == number}
+    failed -= {*approved, job.id}
     if len(approved) + len(failed) < policy.per_day:
         return ""
     reason = f"it has approved {len(approved)} jobs in the last 24 hours"

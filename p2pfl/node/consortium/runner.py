@@ -63,7 +63,7 @@ class Runner:
 
     async def run(self) -> End | None:
         """Return how the job has ended for this member; None if it was stopped."""
-        deaths = 0
+        deaths = 0  # how often its process has failed
         while True:
             if (result := self._folder.result) is not None:
                 return self._end("done", result)
@@ -81,15 +81,15 @@ class Runner:
                 return self._end("late")
             elif self._members.linked & self._others:  # else it would use up its starts while the others are away
                 code = await self._run_process(Work.RUN)
-                if code:
-                    deaths += 1
+                if code is None or code == 0:  # stopped or done, which the checks above see to
+                    continue
+                deaths += 1
                 if code == FINAL or (deaths > RESTARTS and self._agreed is None):
                     return self._end("failed" if code in (FAILED, FINAL) else "crashed")
-                if code:
-                    # Not the problem's text: it may quote data, and logs are often sent elsewhere.
-                    how = f"signal {-code} ended it" if code < 0 else "`p2pfl jobs` says why"
-                    self._tell(f"its process has failed: {how}; it is started again")
-                    await trio.sleep(deaths - 1)
+                # Not the problem's text: it may quote data, and logs are often sent elsewhere.
+                how = f"signal {-code} ended it" if code < 0 else "`p2pfl jobs` says why"
+                self._tell(f"its process has failed: {how}; it is started again")
+                await trio.sleep(deaths - 1)
                 continue
             await trio.sleep(LOOK)
 
@@ -120,9 +120,12 @@ class Runner:
 
     @property
     def _is_deserted(self) -> bool:
-        """Whether nobody is left to work with. Without a shared result, those who are done may have done their part."""
+        """Whether nobody is left to work with."""
         ends = {name: end.outcome for name, end in self._entries.firsts(End).items() if name in self._others}
-        return ends.keys() == self._others and (self._kind.shared_result is not None or "done" not in ends.values())
+        all_have_ended = ends.keys() == self._others
+        # Without a shared result, a member that is done may have sent all that this one needs to finish, too.
+        may_still_finish = self._kind.shared_result is None and "done" in ends.values()
+        return all_have_ended and not may_still_finish
 
     async def _fetch(self, end: End, holders: tuple[str, ...]) -> None:
         self._folder.progress(f"fetching the result from {' or '.join(holders)}")
@@ -140,6 +143,7 @@ class Runner:
         home = self._job.home
 
         async def watch() -> None:
+            """Stop the process if the peer stops, this member leaves, or the others have ended `GRACE` ago."""
             alone_since = float("inf")
             while not (self.stopping or self._has_left or trio.current_time() - alone_since > GRACE):
                 if work is Work.RUN and (self._agreed is not None or self._is_deserted):

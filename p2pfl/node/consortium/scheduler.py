@@ -1,4 +1,8 @@
-"""Does what the ledger asks of a standing peer: fetch files, apply policies, start, sign, run and end jobs."""
+"""Does what the ledger asks of a standing peer: fetch files, apply policies, start, sign, run and end jobs.
+
+`JobScheduler.keep` watches the ledger. Whenever something is new, and every few seconds, it makes a *review*: it takes
+the next step for each open job, in `_look_after`. A step that takes time runs in a task of its own.
+"""
 
 import logging
 import time
@@ -53,11 +57,12 @@ class JobScheduler:
         self._board = board
         self._tell = tell
         self._open: dict[str, State | None] = {}
-        """The jobs that may need something, each with the state that was last told."""
+        """The jobs that may need something, each with the state that the operator was last told; None for a new one."""
         self._put_off: defaultdict[str, list[str]] = defaultdict(list)
         """By proposer, its proposals beyond the limits. A review looks at one of them, however many there are."""
         self._entries_read = 0
         self._has_news = True
+        """Whether something has happened that calls for a review at once."""
         self._is_stopping = False
         self._busy: dict[str, trio.CancelScope] = {}
         """The jobs for which a task runs; see `_begin`."""
@@ -65,6 +70,7 @@ class JobScheduler:
         """By job, when a step that has failed is tried again."""
         self._runners: dict[str, Runner] = {}
         self._answering: dict[str, OwnJob[Any]] = {}
+        """The jobs that are done, and for which other members may still send requests."""
         self._checking = trio.Lock()
         self._settings = (file.home.path / file.home.file).read_bytes()
         self._is_restored = False
@@ -74,17 +80,18 @@ class JobScheduler:
 
     async def keep(self) -> None:
         """Look after the jobs until cancelled."""
-        reviewed = 0.0
+        reviewed_at = 0.0
         is_first = True
         async with trio.open_nursery() as self._nursery:
             while True:
                 self._file.refresh()
-                if self._take_new_entries(is_first) or self._has_news or trio.current_time() - reviewed > REVIEW:
+                has_new_entries = self._take_new_entries(is_first)
+                if has_new_entries or self._has_news or trio.current_time() - reviewed_at > REVIEW:
                     self._has_news = False
-                    reviewed = trio.current_time()
+                    reviewed_at = trio.current_time()
                     is_first = False
                     self._review()
-                    self._take_new_entries(is_first)
+                    self._take_new_entries(is_first=False)  # those that the review has written
                 self._write_state()
                 await trio.sleep(LOOK)
 
@@ -98,7 +105,10 @@ class JobScheduler:
         self._take_new_entries(is_first=False)
 
     def _take_new_entries(self, is_first: bool) -> bool:
-        """Open the jobs that new entries are about, and pass these on; return whether there were any."""
+        """Open the jobs that new entries are about, and pass these on; return whether there were any.
+
+        `is_first` says that they are those from before this peer's start, whose proposals are not announced.
+        """
         entries = self._file.ledger.entries
         new = entries[self._entries_read :]
         self._entries_read = len(entries)
@@ -108,8 +118,10 @@ class JobScheduler:
                 self._not_before.pop(entry.job, None)
             if job is not None and job.proposal is not None and job.id not in self._open:
                 # Only a proposal that has just arrived gets no state, by which `_look_after` announces it.
-                is_known = is_first or entry.id != job.id
-                self._open[job.id] = rules.job_status(self._file.ledger, job, self._file.me).state if is_known else None
+                if entry.id == job.id and not is_first:
+                    self._open[job.id] = None
+                else:
+                    self._open[job.id] = rules.job_status(self._file.ledger, job, self._file.me).state
         if new:
             self._neighbors.spread()
             self._has_news = True
@@ -165,13 +177,14 @@ class JobScheduler:
         self._tell(f"job {job.id[:8]}: {text}", level)
 
     def _look_after(self, job: JobEntries, proposals: dict[str, list[JobEntries]]) -> None:
-        """Take the next step that a job needs of this member."""
+        """Take the next step that a job needs of this member. See `_fetch` for `proposals`."""
         file, me = self._file, self._file.me
         status = rules.job_status(file.ledger, job, me)
         self._tell_state(job, status.state)
         has_signed = job.first(Sign, me) is not None
         has_approved = job.first(Approve, me) is not None
         if job.id in self._busy:
+            # Once this member has signed, only its own refusal ends a task.
             is_over = job.first(Refuse, me) is not None if has_signed else not status.state.is_open
             if is_over and job.id not in self._runners:  # a runner stops its process itself, at a good moment
                 self._busy[job.id].cancel()
@@ -182,13 +195,16 @@ class JobScheduler:
         folder = JobFolder.of(file.home, job.id)
         duty = rules.duty(file.ledger, job, me, time.time(), has_begun=folder.has_begun)
         is_in = me in (proposal_of(job).invited if status.participants is None else status.participants.members)
-        if is_in and (status.state.is_open or duty is Duty.RUN) and folder.missing(proposal_of(job)):
+        needs_files = is_in and (status.state.is_open or duty is Duty.RUN)
+        needs_approval = status.state is State.WAITING and me in status.waits_for and not has_approved
+        if needs_files and folder.missing(proposal_of(job)):
             self._fetch(job, proposals)
         elif duty is not None:
             # A copy of the folder with its marker cannot be told from the original, until a member has answered.
-            if not self._is_restored and self._neighbors.compared and is_due:
+            trusts_ledger = not self._is_restored and bool(self._neighbors.compared)
+            if trusts_ledger and is_due:
                 self._do(duty, job, status)
-        elif status.state is State.WAITING and me in status.waits_for and not has_approved:
+        elif needs_approval:
             if not self._is_restored and policy_for(file, job, reads_terms=False) is not None:
                 self._begin(job, partial(self._apply_policy, job))
         elif not status.state.is_open or not is_in:
@@ -325,7 +341,9 @@ class JobScheduler:
             self._begin(job, answer)
 
     def _write_state(self) -> None:
-        neighbors, before = self._neighbors, self._state
+        """Write the `PeerState` if it has changed, and tell who has come or gone."""
+        neighbors = self._neighbors
+        before = self._state
         received = {
             job: tuple(sorted({*before.received.get(job, ()), *neighbors.holders(job)}))
             for job, state in self._open.items()

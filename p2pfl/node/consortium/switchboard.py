@@ -124,6 +124,7 @@ class Switchboard:
                     self._remove(job)
 
     async def _answer(self, lane: SocketLane) -> None:
+        """Answer one request of a job's process. A socket that is to accept a lane stays open, and waits for it."""
         is_kept = False
         try:
             with suppress(TransportError, ValueError, KeyError, trio.WouldBlock):
@@ -148,7 +149,7 @@ class Switchboard:
     async def _call(
         self, job: str, route: _Route, lane: SocketLane, peer: PeerId, name: str | None, addresses: list[str] | None
     ) -> None:
-        """Dial a member if `addresses` are given; else open a lane to it, and copy that until it ends."""
+        """Open the lane `name` to a member, and copy it until it ends. Without a name, only dial `addresses`."""
         transport = self._transport
         if transport is None or peer not in route.members or not transport.admits(peer):
             await lane.say(error=f"{peer} is not connected", is_lost=True)
@@ -172,18 +173,20 @@ class Switchboard:
             with trio.CancelScope() as scope:
                 route.opened[key] = scope
                 await lane.say()
-                await _copy(lane, stream, has_written=True)
+                await _copy(lane, stream, carries_output=True)
         finally:
             if route.opened.get(key) is scope:
                 del route.opened[key]
             await stream.reset()
 
     def _listen(self, job: str, route: _Route, name: str) -> None:
+        """Accept members' lanes of this name from now on."""
         if name not in route.waiting:
             route.waiting[name] = trio.open_memory_channel(64)
             self._offer(job, route, name)
 
     def _offer(self, job: str, route: _Route, name: str) -> None:
+        """Register the lanes of this name with the present transport, if there is one."""
         if self._transport is not None:
             protocol = _protocol(job, route, name)
             at_once = 1 if name in _LANES else STREAMS_AT_ONCE
@@ -198,7 +201,7 @@ class Switchboard:
             with lane.socket:
                 if name == LaneKind.BULK:
                     stream.widen()
-                await _copy(lane, stream, has_written=name not in _LANES)
+                await _copy(lane, stream, carries_output=name not in _LANES)
 
 
 def _protocol(job: str, route: _Route, name: str) -> str:
@@ -208,7 +211,8 @@ def _protocol(job: str, route: _Route, name: str) -> str:
 async def _waiting(route: _Route, name: str, peer: PeerId) -> SocketLane | None:
     """Return a socket at which the job's process waits, and that has been told of `peer`; None if there is none."""
     _, receiver = route.waiting[name]
-    for _ in range(ANSWERER_SECONDS if name == ASK else ACCEPT_SECONDS):
+    seconds = ANSWERER_SECONDS if name == ASK else ACCEPT_SECONDS
+    for _ in range(seconds):  # second by second, because an answerer that is just ending must be woken again
         if name == ASK and route.wake is not None:
             route.wake()
         with trio.move_on_after(1):
@@ -220,8 +224,12 @@ async def _waiting(route: _Route, name: str, peer: PeerId) -> SocketLane | None:
     return None
 
 
-async def _copy(lane: SocketLane, stream: MuxedDuplexStream, *, has_written: bool) -> None:
-    """Copy both directions until one side ends. With `has_written`, the process's last data is delivered."""
+async def _copy(lane: SocketLane, stream: MuxedDuplexStream, *, carries_output: bool) -> None:
+    """Copy both directions until one side ends.
+
+    `carries_output` says that the process writes on this lane. If it ends first, the stream is then closed in order, so
+    that its last data is delivered.
+    """
 
     async def inward() -> None:
         view = memoryview(mmap.mmap(-1, PIECE))
@@ -237,13 +245,13 @@ async def _copy(lane: SocketLane, stream: MuxedDuplexStream, *, has_written: boo
         nursery.cancel_scope.cancel()
 
     view = memoryview(mmap.mmap(-1, PIECE))
-    is_over = False
+    outward_has_ended = False
     async with trio.open_nursery() as nursery:
         nursery.start_soon(inward)
         with suppress(StreamReset, *BROKEN):
             while size := await lane.socket.recv_into(view):
                 await stream.write(view[:size])
-        is_over = True
+        outward_has_ended = True
         nursery.cancel_scope.cancel()
-    if is_over and has_written:
+    if outward_has_ended and carries_output:
         await stream.close()

@@ -91,19 +91,19 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     proposal = proposal_of(job)
     status = job_status(file.ledger, job, me)
     members = () if status.participants is None else tuple(sorted(status.participants.members))
-    is_in = me in (members or proposal.invited)
+    takes_part = me in (members or proposal.invited)
     end = job.first(End, me)
     is_done = end is not None and end.outcome == "done"
     problem = ""
     step = None
-    if is_in and (status.state.is_open or status.state in (State.FAILED, State.DONE)):
+    if takes_part and (status.state.is_open or status.state in (State.FAILED, State.DONE)):
         folder = JobFolder.of(file.home, job.id)
         problem = folder.problem
         if status.state is State.RUNNING:
             step = folder.step
     needs_answer = status.state is State.WAITING and me in status.waits_for and job.first(Approve, me) is None
     failed_check = JobFolder.of(file.home, job.id).failed_check if needs_answer else ""
-    is_stuck = status.state is State.SIGNING and is_in and bool(problem) and job.first(Sign, me) is None
+    is_stuck = status.state is State.SIGNING and takes_part and bool(problem) and job.first(Sign, me) is None
     refused = {entry.author: each.reason for entry, each in job.of(Refuse) if entry.author in proposal.invited}
     holders = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
     return JobView(

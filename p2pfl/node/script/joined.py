@@ -120,12 +120,14 @@ class Joined:
         Numbers are skipped after an absence, and a round may come again after a restart.
         """
         self.disconnect()  # of a loop that was left: the peer then repeats its round
+        # One connection lasts until the peer ends, as at a change of the charter. There is none after the last round.
         while (channel := self._peer.connect()) is not None:
             self._channel = channel
             self._read_charter()  # the members may have gone on to the next one
             state = state_of_model(self._model)
-            own = {name: state[self._keys[name]] for name in self._own}
-            answer: dict[str, object] = {"own": own, "examples": self._examples, "evaluates": bool(self._evaluate)}
+            personal = {name: state[self._keys[name]] for name in self._personal}
+            # The script speaks first. Then it answers the peer's requests: to train in a round, or else to evaluate.
+            answer: dict[str, object] = {"own": personal, "examples": self._examples, "evaluates": bool(self._evaluate)}
             while (request := _exchange(channel, answer)) is not None:
                 self._load(request.pop("tensors"))
                 if "round" not in request:
@@ -148,7 +150,7 @@ class Joined:
     def _read_charter(self) -> None:
         path = self._peer.home().charter_path
         charter = load_charter(path)
-        self._keys, self._own = match(self._model, charter, path.parent / charter.model.file)
+        self._keys, self._personal = match(self._model, charter, path.parent / charter.model.file)
         terms = charter.training
         self.rounds = terms.rounds
         self.local_steps = terms.local_steps
@@ -188,6 +190,7 @@ class Joined:
         return fingerprints(model, frozen_parameters(model))
 
     def _trained(self, before: Mapping[str, int]) -> dict[str, object]:
+        """Return the answer after a round's training, given the `_fingerprints` from before it."""
         state, after = state_of_model(self._model), self._fingerprints()
         same = {key for key, value in before.items() if after.get(key) == value}
         states = [state_of(each) for each in self._keep]

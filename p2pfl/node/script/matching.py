@@ -26,12 +26,13 @@ def match(model: nn.Module, charter: Charter, initial: Path) -> tuple[dict[str, 
     except (OSError, SafetensorError) as error:
         raise InvalidConfig(f"{initial}: cannot read the charter's initial model; p2pfl doctor says why") from error
     state = state_of_model(model)
-    theirs = {bare(name): name for name in shapes}
-    keys = {theirs[bare(key)]: key for key in state if bare(key) in theirs}
+    # Names are compared in their `bare` form, in which wrappers around a model make no difference.
+    charter_names = {bare(name): name for name in shapes}
+    keys = {charter_names[bare(key)]: key for key in state if bare(key) in charter_names}
     covered = {id(state[key]) for key in keys.values()}  # one name stands for tied weights
-    own = []
+    other_shapes = []
     for key, tensor in state.items():
-        name = theirs.get(bare(key))
+        name = charter_names.get(bare(key))
         if nn.parameter.is_lazy(tensor):
             raise InvalidConfig(f"the model's {key} has no shape yet; call the model once before p2pfl.join")
         if id(tensor) not in covered:
@@ -40,11 +41,11 @@ def match(model: nn.Module, charter: Charter, initial: Path) -> tuple[dict[str, 
         if name is not None and list(tensor.shape) != shapes[name]:
             if charter.task.source != "script" or not is_personal(charter, name):
                 raise _differs(initial, f"has {key} of shape {list(tensor.shape)}, the charter's {shapes[name]}")
-            own.append(name)
+            other_shapes.append(name)
     for name, shape in shapes.items():
         if name not in keys:
             raise _differs(initial, f"lacks {name} {shape}")
-    return keys, own
+    return keys, other_shapes
 
 
 def state_of_model(model: nn.Module) -> dict[str, Tensor]:

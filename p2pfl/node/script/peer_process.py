@@ -36,6 +36,7 @@ class PeerProcess:
         self._child: subprocess.Popen[bytes] | None = None
         self._output = self.home().run_path / OUTPUT_FILE
         self._was_running = False
+        """Whether this script has been connected to a peer before."""
         charter = load_any_charter(self.home().charter_path)
         if not isinstance(charter, Charter):
             raise InvalidConfig(
@@ -89,11 +90,11 @@ class PeerProcess:
         return has_finished(home.run_path, load_charter(home.charter_path))
 
     def _begin(self) -> None:
-        """Start a peer, unless there has been one."""
+        """Start a peer. If there has been one, it has ended too early: then raise its error."""
         if self._child is not None:
             lines = self._output.read_text(errors="replace").strip().splitlines()
             last = next((line.removeprefix("error: ") for line in reversed(lines) if line.startswith("error: ")), None)
-            failure = InvalidConfig if self._child.returncode == 2 else RoundFailed
+            failure = InvalidConfig if self._child.returncode == InvalidConfig.exit_code else RoundFailed
             raise failure(last or f"the peer has ended before the last round; see {self._output}, and start again")
         if self._was_running:
             raise RoundFailed(f"the peer has ended before the last round; p2pfl status {self._folder} says why")

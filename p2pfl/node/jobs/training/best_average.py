@@ -49,7 +49,14 @@ WORSE_THAN_ALONE = (
 
 
 class Chosen(NamedTuple):
-    """The model that a member ends with, float32 [size]; its rounds if it is an earlier one; and what to warn of."""
+    """What a member ends a training with.
+
+    Attributes:
+        model: float32 [size].
+        earlier: None for the last average. Else the rounds of the earlier one that replaces it; 0 if that is from an
+            earlier version or job.
+        warnings: for the operator.
+    """
 
     model: Vector
     earlier: int | None
@@ -63,6 +70,7 @@ class OwnBest:
         self._peer = peer
         self._path = peer.home.run_path / BEST_FILE
         self._best: Losses | None = None
+        """The held-out losses of the best model so far."""
         self._rounds = 0
         """After how many rounds the best model was the average."""
         self._next = 0
@@ -72,12 +80,14 @@ class OwnBest:
         self._is_stale = False
         """Whether its losses are still those on the held-out data of that time."""
         self._failures: tuple[str, ...] = ()
+        """The warning about the last judgment that has failed, if any; see `_noting_failure`."""
         self.last_round = peer.plan.rounds - 1
         with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
             about = file.metadata() or {}
             if file.get_slice("model").get_shape() == [peer.trainer.size]:
                 # That of the earlier version counts too. Else removing a liar would bring its last average back.
-                self._is_carried = self._is_stale = about["charter"] != peer.started.charter
+                self._is_carried = about["charter"] != peer.started.charter
+                self._is_stale = self._is_carried
                 self._rounds = int(about["rounds"])
                 self._best = Losses(file.get_tensor("own"), file.get_tensor("blank"))
 
@@ -113,7 +123,9 @@ class OwnBest:
     def _keep_if_best(self, rounds: int, model: Vector, loss: float | None) -> None:
         self._judge_again()
         losses = self._losses(model, loss)
-        if losses is None or self._rejects(losses) or (self._best is not None and not losses.are_as_low_as(self._best)):
+        if losses is None or self._rejects(losses):
+            return
+        if self._best is not None and not losses.are_as_low_as(self._best):
             return
         self._best = losses
         self._rounds = rounds
@@ -122,6 +134,7 @@ class OwnBest:
         replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
 
     def _judged(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
+        """Return the last model, or the best if the last is clearly worse. Warn if training alone would beat it."""
         self._judge_again()
         chosen = Chosen(last, None, ())
         losses = self._losses(last, loss)
@@ -130,8 +143,10 @@ class OwnBest:
             warning = REPLACED.format(rounds=self._rounds, of=origin)
             chosen = Chosen(self._stored(), 0 if self._is_carried else self._rounds, (warning,))
             losses = self._best
-        alone = self._alone() if is_done and losses is not None else None
-        if losses is not None and alone is not None and losses.are_clearly_above(alone, counts_bias=False):
+        if not is_done or losses is None:
+            return chosen
+        alone = self._alone()
+        if alone is not None and losses.are_clearly_above(alone, counts_bias=False):
             return chosen._replace(warnings=(*chosen.warnings, WORSE_THAN_ALONE))
         return chosen
 
@@ -151,10 +166,13 @@ class OwnBest:
         return self._best is not None and losses.are_clearly_above(self._best, counts_bias=self._rounds >= SETTLED)
 
     def _losses(self, model: Vector, loss: float | None) -> Losses | None:
+        """Return a model's losses on the held-out rows. If the task gives none, use the mean `loss`; else None."""
         peer = self._peer
         assign(peer.trainer.model, model)
         losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
-        return losses if losses is not None or loss is None else losses_of_mean(loss, self._best)
+        if losses is None and loss is not None:
+            return losses_of_mean(loss, self._best)
+        return losses
 
     def _alone(self) -> Losses | None:
         """Return the losses of a model trained on this member's data alone; None if that is too costly, or diverges.

@@ -25,8 +25,10 @@ class Contributors:
         """
         # Noise hides the steps of a group. Gossip with neighbors records neither steps nor an outcome.
         has_steps = ended.steps if ended.group_steps is None else ended.group_steps
-        if ended.settling or (ended.outcome and not has_steps) or ended.outcome in ("skip", "void"):
+        is_known_to_lack_steps = ended.settling or (ended.outcome and not has_steps)
+        if is_known_to_lack_steps or ended.outcome in ("skip", "void"):
             return
+        # A peer that was late has taken over an average without its own update.
         members = ended.heard if ended.outcome == "late" else (*ended.heard, self._me)
         if new := set(members) - self._first.keys():
             self._first |= dict.fromkeys(new, ended.round)

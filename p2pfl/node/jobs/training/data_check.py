@@ -81,12 +81,15 @@ def _task_report(job: OwnJob[Charter]) -> DataReport:
 
 
 def _files(job: OwnJob[Charter]) -> list[Path]:
+    """Return the table to train on, and after it the held-out one if there is one."""
     test_path = job.dataset.data.get("test_path")
     return [job.dataset.table_path()] if test_path is None else [job.dataset.table_path(), Path(test_path)]
 
 
 def _training_rows(rows: list[int]) -> int:
-    return rows[0] if len(rows) > 1 else rows[0] - rows[0] // HELD_OUT
+    """Return about how many rows are trained on, given the number of rows in each of `_files`."""
+    has_test_file = len(rows) > 1
+    return rows[0] if has_test_file else rows[0] - rows[0] // HELD_OUT
 
 
 def _translated_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
@@ -97,14 +100,16 @@ def _translated_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
 
     dataset = job.dataset
     options = options_of(with_kept_answers(job.home.path, dataset.data))
-    notes, rows = [*notes_on_answers(job.home.path, dataset.data)], []
+    notes = [*notes_on_answers(job.home.path, dataset.data)]
+    rows = []
     for path in _files(job):
         try:
             translated = translate_table(path, table, options)
         except InvalidConfig as error:
             raise InvalidConfig(f"the data set {dataset.name} does not fit the job: {error}") from error
         rows.append(len(translated.targets))
-        notes += [note.after(path.name) for note in translated.notes] if len(rows) > 1 else translated.notes
+        is_test_file = len(rows) > 1
+        notes += [note.after(path.name) for note in translated.notes] if is_test_file else translated.notes
     warnings = [str(note) for note in notes if note.is_warning]
     if not rows[0]:
         warnings.append(f"no row has a usable {table.target.column}, so this member adds nothing to the model")
@@ -118,7 +123,8 @@ def _checked_report(job: OwnJob[Charter], table: TableTerms) -> DataReport:
     from p2pfl.tables.check import check_table  # noqa: PLC0415 - loads Arrow
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
-    dataset, rows = job.dataset, []
+    dataset = job.dataset
+    rows = []
     notes: list[str] = []
     for path in _files(job):
         checked = check_table(path, table, options_of(dataset.data), with_inputs=False)

@@ -222,6 +222,7 @@ def _epsilon(request: Request, given: _JobFile, source: str, version: str | None
 
 
 def _has_own_privacy(given: _JobFile) -> bool:
+    """Return whether the job's `privacy` is meant as the whole table, and not as single keys over a drafted one."""
     if given.privacy is None:
         return False
     with suppress(InvalidConfig):
@@ -251,7 +252,10 @@ def _table(request: Request, given: _JobFile, *, has_noise: bool) -> TableTerms 
         raise InvalidConfig("the job names columns, but not the one to predict; add --target")
     if given.target is None and written is None:
         return None
-    drafted, review = ({}, ()) if given.target is None else _drafted_table(request, given.target, given.columns)
+    drafted: dict[str, Any] = {}
+    review: tuple[Note, ...] = ()  # what the proposer should look at in the draft
+    if given.target is not None:
+        drafted, review = _drafted_table(request, given.target, given.columns)
     values = merged(drafted, written or {})
     if drafted and isinstance(values["target"], dict) and "classes" in values["target"]:
         # Classes that are numbers are drafted as one number if the proposer has few rows of some.
@@ -259,13 +263,15 @@ def _table(request: Request, given: _JobFile, *, has_noise: bool) -> TableTerms 
         values["target"] = {key: value for key, value in values["target"].items() if key not in range_keys}
     scaling = values.setdefault("scaling", "charter" if has_noise else "session")
     # A table that is written out with its scales takes nothing from the proposer's rows.
-    if scaling == "charter" and (given.target is not None or "scaling" not in (written or {})):
+    is_written_out = given.target is None and "scaling" in (written or {})
+    if scaling == "charter" and not is_written_out:
         unscaled = values
         values = with_scales(unscaled, _path_of(request), options_of(request.dataset.data))
         if values != unscaled:
             review = (*review, Note("review", SCALES_ARE_SEEN))
     table = validate(TableTerms, values, "the job: task.table")
-    # For these, the check of the proposer's data tells what is outside the range that holds.
+    # Where the job's file changes a drafted range, a note about cells outside the drafted one is out of date. The check
+    # of the proposer's data tells what is outside the new one.
     before, after = _ranges(drafted), _ranges(values)
     changed = {name for name in before if before[name] != after.get(name)}
     for note in review:
@@ -363,5 +369,5 @@ def _continued_terms(before: Charter, given: _JobFile) -> dict[str, Any]:
     examples = given.example_settings()
     if "samples_min" in examples and "rate" not in examples:
         values = merged(values, {"privacy": {"examples": {"rate": None}}})
-    follows = (asks_for_noise or has_least_noise(before)) and "noise" not in examples
-    return with_least_noise(values) if follows else values
+    noise_follows_from_terms = (asks_for_noise or has_least_noise(before)) and "noise" not in examples
+    return with_least_noise(values) if noise_follows_from_terms else values

@@ -18,7 +18,7 @@ from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, FETCHED, FINIS
 from p2pfl.node.disk.start_file import Start, write_over
 from p2pfl.node.disk.store import make_folder, write_atomic
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
-from p2pfl.node.jobs.training.start_model import PROOF_BYTES, named_by_enough, stream_to
+from p2pfl.node.jobs.training.start_model import NO_AVERAGE, PROOF_BYTES, named_by_enough, stream_to
 from p2pfl.node.monitoring.status_file import STATUS_FILE
 
 RECEIVED_FILE = "received.safetensors"
@@ -30,7 +30,7 @@ async def offer_result(
     """Answer members who ask for the result, for `wait` seconds. `tell` is called with each who has fetched it."""
     transport = transport_under(home, charter, identity)
     server = DraftServer(None, Averages(home, charter), charter)
-    told: set[PeerId] = set()
+    reported: set[PeerId] = set()
     async with transport.run(home.config.listen, ignore_lane, ignore_refusal), trio.open_nursery() as nursery:
         transport.set_stream_handler(PROTOCOL, server.serve)
         nursery.start_soon(transport.keep_reachable, home.config.announce)
@@ -38,8 +38,8 @@ async def offer_result(
         while True:
             await trio.sleep(RETRY)
             for member in charter.members:
-                if member.peer_id in server.were_sent - told:
-                    told.add(PeerId(member.peer_id))
+                if member.peer_id in server.were_sent - reported:
+                    reported.add(PeerId(member.peer_id))
                     tell(f"{member.name} has fetched the model")
 
 
@@ -47,7 +47,7 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
     """Ask the others for `wait` seconds, and save the result as this member's model.
 
     Returns:
-        The result, and who has named it; or `Start()`, and who has named any.
+        The result, and who has named it. If none was received, `NO_AVERAGE`, and who has named any average.
 
     Raises:
         P2pflError: a file cannot be written, or the network cannot be used at all.
@@ -55,19 +55,19 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
     others = {PeerId(member.peer_id): member for member in charter.members if member.peer_id != identity.peer_id}
     transport = transport_under(home, charter, identity)
     until = trio.current_time() + wait
-    named: dict[PeerId, Start] = {}
+    answers: dict[PeerId, Start] = {}
     received = home.run_path / RECEIVED_FILE
     initial = home.charter_path.parent / charter.model.file
 
     async def ask(peer: PeerId) -> None:
         with suppress(RemoteError, TransportError):  # it does not run
             async with stream_to(transport, others[peer]) as stream:
-                named[peer] = await fetch_result(stream)
+                answers[peer] = await fetch_result(stream)
 
     async def receive(chosen: Start) -> bool:
         """Fetch an average from one of the members who name it; return whether one has sent it."""
         largest = initial.stat().st_size + PROOF_BYTES
-        for peer in [peer for peer, start in named.items() if start == chosen]:
+        for peer in [peer for peer, start in answers.items() if start == chosen]:
             with suppress(RemoteError, TransportError, InvalidConfig):  # another one has it too
                 async with stream_to(transport, others[peer]) as stream:
                     await fetch_file(stream, AVERAGE_FILE, received, chosen.sha256, largest)
@@ -80,14 +80,14 @@ async def take_result(home: Home, charter: Charter, identity: Identity, wait: fl
             async with trio.open_nursery() as nursery:
                 for peer in others:
                     nursery.start_soon(ask, peer)
-            chosen = named_by_enough(charter, Start(), named)
-            is_received = chosen != Start() and await receive(chosen)
+            chosen = named_by_enough(charter, NO_AVERAGE, answers)
+            is_received = chosen != NO_AVERAGE and await receive(chosen)
             if is_received or trio.current_time() >= until:
                 break
             await trio.sleep(RETRY)
     if not is_received:
-        return Start(), sorted(others[peer].name for peer, start in named.items() if start != Start())
-    names = sorted(others[peer].name for peer, start in named.items() if start == chosen)
+        return NO_AVERAGE, sorted(others[peer].name for peer, start in answers.items() if start != NO_AVERAGE)
+    names = sorted(others[peer].name for peer, start in answers.items() if start == chosen)
     _finish_run(home, charter, chosen.rounds, names)
     return chosen, names
 
@@ -96,9 +96,10 @@ def _finish_run(home: Home, charter: Charter, rounds: int, names: list[str]) -> 
     """Leave the run folder as if the peer had ended with the average in `RECEIVED_FILE`, which `names` name."""
     run = home.run_path
     initial = home.charter_path.parent / charter.model.file
-    own = next(path for path in (run / MODEL_FILE, run / CARRIED_FILE, initial) if path.exists())
+    # The tensors that are never averaged come from this member's latest model.
+    latest_model = next(path for path in (run / MODEL_FILE, run / CARRIED_FILE, initial) if path.exists())
     about = {"charter": charter.hash().hex(), "member": home.config.name, "rounds": str(rounds)}
-    write_over(own, run / RECEIVED_FILE, run / MODEL_FILE, about)
+    write_over(latest_model, run / RECEIVED_FILE, run / MODEL_FILE, about)
     (run / RECEIVED_FILE).replace(run / AVERAGE_FILE)
     trace = TraceWriter(run / TRACE_FILE, lambda: (0, 0), home.config.logging.trace_bytes)
     trace.write(Note(f"fetched the result that {', '.join(names)} name"))

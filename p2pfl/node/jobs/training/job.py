@@ -134,14 +134,16 @@ class Training(Kind[Charter]):
             raise InvalidConfig(faults[0])
         if charter.contributions is not None:
             contributions.verify(job, charter.contributions)
-        return Checked(warnings=(*_small_weights(charter), *_unknown_start(job), *_start_without_noise(job)))
+        return Checked(
+            warnings=(*_small_weight_warnings(charter), *_initial_model_warnings(job), *_start_without_noise(job))
+        )
 
     def check(self, job: OwnJob[Charter]) -> Checked:
         """Check the terms, and read this member's data."""
         of_terms = self.check_terms(job)
         report = data_report(job)
-        warnings = (*report.warnings, *_full_batches(job.charter, report.examples), *of_terms.warnings)
-        warnings += _doubted_start(job)
+        warnings = (*report.warnings, *_full_batch_warnings(job.charter, report.examples), *of_terms.warnings)
+        warnings += _earlier_model_warnings(job)
         return Checked(report.notes, warnings)
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
@@ -250,11 +252,12 @@ def home_of(job: OwnJob[Charter]) -> Home:
         "approve": (),
         "data": data,
     }
-    own = config.model_copy(update=values)
-    for target, text in ((job.files / RESERVED_FILE, render_charter(job.charter)), (path, render_config(own))):
+    job_config = config.model_copy(update=values)
+    texts = {job.files / RESERVED_FILE: render_charter(job.charter), path: render_config(job_config)}
+    for target, text in texts.items():
         if not target.exists() or target.read_bytes() != text.encode():
             write_atomic(target, text.encode(), KEY_MODE)
-    return Home(job.folder, own, run=job.folder / RUN_FOLDER)
+    return Home(job.folder, job_config, run=job.folder / RUN_FOLDER)
 
 
 def _verify_files(job: Job[Charter]) -> None:
@@ -285,7 +288,7 @@ def _is_utf8(path: Path) -> bool:
     return False
 
 
-def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
+def _full_batch_warnings(charter: Charter, examples: int) -> tuple[str, ...]:
     if charter.privacy is not None or charter.training.batch_size < examples or not examples:
         return ()
     return (
@@ -295,7 +298,7 @@ def _full_batches(charter: Charter, examples: int) -> tuple[str, ...]:
     )
 
 
-def _small_weights(charter: Charter) -> tuple[str, ...]:
+def _small_weight_warnings(charter: Charter) -> tuple[str, ...]:
     averaging = charter.averaging
     if averaging.weights != "samples" or averaging.alpha_min >= AveragingTerms().alpha_min:
         return ()
@@ -315,7 +318,7 @@ def _carry_best(job: OwnJob[Charter], home: Home) -> None:
         ending.carry_best(earlier_run, home.run_path)
 
 
-def _doubted_start(job: OwnJob[Charter]) -> tuple[str, ...]:
+def _earlier_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
     """Repeat what this member was told about the model with which the job begins. That depends on its rows."""
     if job.continues is None or (earlier_run := _continued_run(job)) is None:
         return ()
@@ -323,7 +326,7 @@ def _doubted_start(job: OwnJob[Charter]) -> tuple[str, ...]:
     return (f"it begins with the last average of job {job.continues[:8]}, where {warning}",) if warning else ()
 
 
-def _unknown_start(job: OwnJob[Charter]) -> tuple[str, ...]:
+def _initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
     """Check that the initial model is the result of the job that the proposal names, and say who gets it anew."""
     if job.continues is None:
         return ()

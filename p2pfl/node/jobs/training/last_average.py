@@ -61,13 +61,14 @@ def write_from_state(peer: Peer) -> None:
     """
     charter = peer.federation.charter
     for checkpoint in _checkpoints(peer):
+        if checkpoint.released >= 0:  # the round whose average `base` is
+            save_average(peer, LastAverage(checkpoint.released + 1, checkpoint.base))
+            return
         # Peers on a fixed graph name no round of release. Their vector can be their own steps alone, unless it was
         # just mixed, or comes from stars.
         is_mixed = checkpoint.mixed or (charter.averaging.masks == "on" and checkpoint.round > charter.rounds)
-        is_gossiped = charter.averaging.topology != "groups" and is_mixed
-        if checkpoint.released >= 0 or is_gossiped:
-            rounds = checkpoint.released + 1 if checkpoint.released >= 0 else checkpoint.round
-            save_average(peer, LastAverage(rounds, checkpoint.base))
+        if charter.averaging.topology != "groups" and is_mixed:
+            save_average(peer, LastAverage(checkpoint.round, checkpoint.base))
             return
 
 
@@ -88,13 +89,14 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
         raise Malformed("sent the proof of an average, but this charter has none")
     round, average = verify_average(plan, Keyring(peer.signer, peer.federation.charter), masks, content)
     initial = peer.initial.take()
-    own = next(_checkpoints(peer), None)
+    checkpoint = next(_checkpoints(peer), None)
     bounds = Bounds(plan, initial, masks, peer.weight)
-    if own is not None:
-        bounds.steps.resume(initial, own)
+    if checkpoint is not None:
+        bounds.steps.resume(initial, checkpoint)
     # A liar can prove the far average that it has caused, and that all others have moved back.
-    carried = Carried(initial) if own is None else Carried.from_checkpoint(own)
-    if bounds.step(average, round, carried)[1] > 1:  # its distance, as a multiple of the bound
+    carried = Carried(initial) if checkpoint is None else Carried.from_checkpoint(checkpoint)
+    _, distance_in_bounds = bounds.step(average, round, carried)
+    if distance_in_bounds > 1:
         raise Malformed("sent an average that is farther from this member's last one than the norm bound allows")
     _write(peer, round + 1, average, path)
     return round + 1
@@ -106,10 +108,10 @@ def write_median(initial: Path, averages: Sequence[Path], path: Path) -> None:
     with ExitStack() as files:
         first, *others = (files.enter_context(safe_open(each, "pt")) for each in (initial, *averages))
         for name in first.keys():  # noqa: SIM118 - no dict
-            if (own := first.get_tensor(name)).is_floating_point():
+            if (initial_tensor := first.get_tensor(name)).is_floating_point():
                 ordered = torch.stack([each.get_tensor(name) for each in others]).sort(0).values
                 middle = ordered[(len(others) - 1) // 2] / 2 + ordered[len(others) // 2] / 2
-                medians[name] = torch.where(middle.isfinite(), middle, own)
+                medians[name] = torch.where(middle.isfinite(), middle, initial_tensor)
     replace_durably(path, [save(medians)])
 
 

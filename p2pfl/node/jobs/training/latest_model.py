@@ -1,5 +1,7 @@
 """The latest model of a running peer, and the copies of earlier ones that the consensus plot is drawn from."""
 
+import math
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -37,6 +39,7 @@ class LatestModel:
         Raises:
             StoreFailed: the history file cannot be written.
         """
+        # First the copies for the rounds in which the peer adopted nothing, which get the model that it had.
         self.rounds = round
         self._write_copies()
         self.vector, self.rounds = vector, round + 1
@@ -68,11 +71,11 @@ def open_history(path: Path, every: int, size: int, rounds: int) -> Iterator[Bin
     if not every:
         yield None
         return
-    kept = -(-rounds // every) if path.exists() else 0
-    if kept and path.stat().st_size >= kept * size:
+    kept_copies = math.ceil(rounds / every) if path.exists() else 0
+    if kept_copies and path.stat().st_size >= kept_copies * size:
         with path.open("r+b") as file:
-            file.truncate(kept * size)
-            file.seek(0, 2)
+            file.truncate(kept_copies * size)
+            file.seek(0, os.SEEK_END)
             yield file
         return
     path.unlink(missing_ok=True)  # a new file: another program may still read the one of the previous run

@@ -50,7 +50,10 @@ class LocalTraining:
         self._threads = threads
         self._best = best
         self._states: tuple[tuple[int, Callable[[], bytes | None]], ...] = ((-1, lambda: state),)
-        """The trainer's state after each of the last two rounds with training. It leaves a GPU while peers average."""
+        """The last two rounds with training, each with a function that returns the trainer's state after it.
+
+        A function, because the state leaves a GPU while peers average. Round -1 has the state that the run began with.
+        """
         self._trainer = trainer
         self._evaluate_every = evaluate_every
         self._pay = pay
@@ -68,8 +71,9 @@ class LocalTraining:
 
     def _train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
         events: list[Event] = []
-        is_due = not round % self._evaluate_every
-        if is_due or (self._best is not None and round == self._best.last_round):
+        is_due = round % self._evaluate_every == 0
+        is_last_to_judge = self._best is not None and round == self._best.last_round
+        if is_due or is_last_to_judge:
             model = self._trainer.model_after(vector, mixed)
             metrics = self._trainer.evaluate(model)
             if is_due:
@@ -96,8 +100,8 @@ class LocalTraining:
     def state_before(self, round: int) -> bytes | None:
         """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""
         states = self._states
-        for trained, fetch_state in reversed(states):
-            if trained < round:
+        for trained_round, fetch_state in reversed(states):
+            if trained_round < round:
                 return fetch_state()
         _, fetch_oldest = states[0]
         return fetch_oldest()

@@ -207,7 +207,7 @@ class _Run:
         if (finished := self.finished) is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
         chosen = Chosen(latest.vector, None, ())
-        if not is_training:
+        if not is_training:  # else a thread still uses the trainer's model
             metrics = peer.trainer.evaluate(latest.vector)
             chosen = self.best.choose(latest.vector, metrics.get("loss"), is_done=finished.outcome == "done")
             if chosen.earlier is not None:
@@ -290,20 +290,21 @@ class _Run:
             int(time.time()),
         )
         attendant = None
-        pages_at = config.metrics
+        monitoring = config.metrics
         if not peer.is_served:
             attendant = Attendant(
                 peer.home, peer.federation.charter, peer.signer, peer.transport, sought, driver.stop, self._note
             )
         failure: Exception | None = None
         stop_asked = trio.Event()
-        listeners = await listen(pages_at.address, pages_at.port) if pages_at.port and not peer.is_served else []
+        # Under `p2pfl serve`, the standing peer has the port for metrics, and reads this peer's from a file.
+        listeners = await listen(monitoring.address, monitoring.port) if monitoring.port and not peer.is_served else []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_stop_on_signal, driver, config.stop_seconds, stop_asked)
             if listeners:
-                endpoint = Endpoint(pages(self.metrics), pages_at.address, pages_at.names)
+                endpoint = Endpoint(pages(self.metrics), monitoring.address, monitoring.names)
                 nursery.start_soon(endpoint.serve, listeners)
-            elif pages_at.port:
+            elif monitoring.port:
                 nursery.start_soon(self._write_metrics)
 
             def ready(bound: Sequence[str]) -> None:
@@ -341,7 +342,8 @@ class _Run:
         progress = self.status.progress
         missing = tuple(name for name in self.peer.started.neighbors if progress.members.get(name) != "reachable")
         is_alone = len(missing) == len(self.peer.started.neighbors)
-        left = (plan.deadlines.start if is_alone else min(plan.deadlines.start, plan.gather)) - plan.deadlines.heartbeat
+        longest_wait = plan.deadlines.start if is_alone else min(plan.deadlines.start, plan.gather)
+        left = longest_wait - plan.deadlines.heartbeat
         if progress.state == State.LINKING and missing and left > 0:
             self.record(Waiting(self.resumed_at, missing, 0, left))
 

@@ -41,13 +41,13 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
         InvalidConfig: a script cannot train under this charter.
     """
     joined = JoinedScript(task)
-    parent = os.environ.get(SCRIPT)
+    script_pid = os.environ.get(SCRIPT)  # None unless a script has started this peer
     if not trains:
         if not (run / HELLO_FILE).exists():
             return task
         joined.take(decode(read_bytes(run / HELLO_FILE, "what the script has told")))
         return joined
-    if parent is None and not isinstance(task, Script):
+    if script_pid is None and not isinstance(task, Script):
         return task
     if type(task).measure is not Task.measure:
         raise InvalidConfig(
@@ -56,10 +56,10 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
     verify_terms(joined, charter.training, charter.averaging, charter.example_budget is not None)
     if is_held(run) or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
-    if parent is None:
+    if script_pid is None:
         sys.stderr.write("waiting for a script that calls p2pfl.join\n")
     else:
-        threading.Thread(target=_end_with, args=(int(parent),), daemon=True).start()
+        threading.Thread(target=_end_with, args=(int(script_pid),), daemon=True).start()
     make_folder(run)
     link = _Link(run)
     write_atomic(run / HELLO_FILE, encode(link.hello, "the script's model"), KEY_MODE)
@@ -124,13 +124,15 @@ class JoinedScript(LoopTask):
         # Copies of a task share the attributes with these names: its constants, and here the link.
         vars(self).update({name: value for name, value in vars(task).items() if name.startswith("_p2pfl")})
         self._p2pfl_task = task
-        self._own: dict[str, Tensor] = {}
+        self._personal: dict[str, Tensor] = {}
+        """The script's personal tensors whose shapes differ from those in the charter's model."""
         self._kept: dict[str, object] = {}
+        """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
 
     def take(self, hello: Mapping[str, Any], link: _Link | None = None) -> None:
         """Take what a script has told of itself, and the link to train over."""
-        self._own, self._examples = hello["own"], hello["examples"]
-        vars(self)[OWN_SHAPES] = frozenset(self._own)
+        self._personal, self._examples = hello["own"], hello["examples"]
+        vars(self)[OWN_SHAPES] = frozenset(self._personal)
         if link is not None:
             self._p2pfl_link = link
 
@@ -138,7 +140,7 @@ class JoinedScript(LoopTask):
         """Return the task's model, with the script's personal tensors where these have other shapes."""
         model = self._p2pfl_task.model()
         tensors = tensors_of(model)
-        for name, value in self._own.items():
+        for name, value in self._personal.items():
             tensors[name].data = value.clone()
         return model
 
@@ -178,5 +180,6 @@ class JoinedScript(LoopTask):
         self._kept = dict(state)
 
     def _tensors(self, model: nn.Module) -> dict[str, Tensor]:
-        known = () if self._p2pfl_link.is_new else constants_of(self)
-        return {name: tensor for name, tensor in tensors_of(model).items() if name not in known}
+        """Return the tensors to send. A script gets the constants only once."""
+        already_sent = () if self._p2pfl_link.is_new else constants_of(self)
+        return {name: tensor for name, tensor in tensors_of(model).items() if name not in already_sent}

@@ -145,12 +145,7 @@ class Peer:
         load_model(start if start.exists() else federation.model_path, trainer.model)
         initial = InitialVector(trainer.begin(flatten(trainer.model)))
         plan = _plan_of(charter, identity.peer_id, initial.size, trainer.fixed, largest_step(task, charter))
-        has_steps = vectors_of(charter.training, charter.averaging) > 1  # False ones would enter all later updates.
-        values = initial.size if has_steps else min(trainer.size, initial.size - trainer.fixed)
-        limit = NormBound.of(charter, honest_step(task, charter), values) or NormBound.by_own_steps(charter, values)
-        if limit is not None and isinstance(trainer, MaskedTrainer) and trainer.places is not None:
-            limit = replace(limit, statistics=Statistics(*trainer.places))
-        plan = replace(plan, norm_bound=limit)
+        plan = replace(plan, norm_bound=_norm_bound_of(charter, task, trainer, initial.size))
         if charter.continues is not None:
             plan = replace(plan, gather=GATHER_SECONDS)
         started = PeerStarted(
@@ -186,6 +181,7 @@ class Peer:
             keyring = Keyring(self.signer, self.federation.charter)
             if self.plan.graph is None:
                 return GroupMachine(self.plan, keyring, initial, resume, self.masks(), self.weight)
+            # Masks on a fixed graph. The rounds after the training follow the plan for plain gossip.
             settling = Plan.for_peer(self.federation.charter, PeerId(self.started.peer))
             settling = replace(settling, parameters=len(initial))
             return StarMachine(self.plan, settling, keyring, initial, resume, self.masks(), self.weight)
@@ -292,6 +288,18 @@ def _plan_of(charter: Charter, me: PeerId, parameters: int, fixed: int, max_step
             )
         return plan
     return replace(Plan.for_peer(charter, me), parameters=parameters, max_step=max_step)
+
+
+def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTrainer, size: int) -> NormBound | None:
+    """Return the bound on how far an average may move the model, for an averaged vector of `size` values."""
+    # Some algorithms average further vectors beside the model. False ones would enter all later updates.
+    has_further_vectors = vectors_of(charter.training, charter.averaging) > 1
+    bounded_values = size if has_further_vectors else min(trainer.size, size - trainer.fixed)
+    bound = NormBound.of(charter, honest_step(task, charter), bounded_values)
+    bound = bound or NormBound.by_own_steps(charter, bounded_values)
+    if bound is not None and isinstance(trainer, MaskedTrainer) and trainer.places is not None:
+        return replace(bound, statistics=Statistics(*trainer.places))
+    return bound
 
 
 def _neighbors_of(plan: Plan | GroupPlan) -> tuple[str, ...]:

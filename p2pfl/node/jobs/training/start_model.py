@@ -1,8 +1,12 @@
 """A peer finds the model to begin with under a charter that continues an earlier one.
 
-It keeps its own last average, unless there is a later one that comes with its proof, or that more members name than may
-collude. One member's claim never decides. A new member cannot check a proof. It takes what enough members name, or else
-the median of their averages. In groups it waits rather than bring the initial model to trained members.
+Members may have stopped in different rounds, so each asks the others for their last average. A member *names* an
+average by its rounds and its hash (a `Start`). One member's word never decides. The peer begins with:
+
+- its own last average, unless there is a later one that more members name than may collude, or that has a proof;
+- if it has none, as a new member, the one that enough members name. It cannot check a proof;
+- if no average is named by enough, the median of several members' averages;
+- else the model that it has brought along, or the initial one; see `_Handover._may_begin_without_average`.
 """
 
 import tempfile
@@ -40,6 +44,8 @@ LINGER = 5.0
 """How long to stay for members who have answered and not yet asked, in seconds. A guess: running peers never ask."""
 PROOF_BYTES = 1 << 20
 """What a proof may have beside twice the model's bytes."""
+NO_AVERAGE = Start()
+"""What a member names that has no average. It sorts before all averages."""
 
 
 def agreed_start(
@@ -70,14 +76,15 @@ def agreed_start(
 
 
 def named_by_enough(charter: Charter, own: Start, others: Mapping[PeerId, Start]) -> Start:
-    """Return the latest average that so many members name that an honest one is among them; `Start()` for none.
+    """Return the latest average that so many members name that an honest one is among them; `NO_AVERAGE` for none.
 
     Where only two members train, the other one has half of every average anyway, so its word is enough for a member
     without one.
     """
     votes = Counter([own, *others.values()])
-    colluders = 0 if len(charter.members) == 2 and own == Start() else max(1, charter.averaging.colluders)
-    return max([Start(), *(start for start, count in votes.items() if count > colluders)])
+    one_is_enough = len(charter.members) == 2 and own == NO_AVERAGE
+    colluders = 0 if one_is_enough else max(1, charter.averaging.colluders)
+    return max([NO_AVERAGE, *(start for start, count in votes.items() if count > colluders)])
 
 
 @asynccontextmanager
@@ -115,10 +122,17 @@ class _Handover:
         self._offered = home.run_path / OFFERED_FILE
         self._initial = home.charter_path.parent / charter.model.file
         self._own = start_in(self._offered)
+        """The latest average that this peer has. It is in the file `_offered`, from which others can fetch it."""
         self._starts: dict[PeerId, Start] = {}
-        self._tried: set[PeerId] = set()
+        """The average that each member has named, as far as it has answered."""
+        self._asked_for_proof: set[PeerId] = set()
+
+    @property
+    def _has_average(self) -> bool:
+        return self._own != NO_AVERAGE
 
     async def agree(self) -> None:
+        """Find the model and write it, and answer the others' questions meanwhile."""
         failure = None
         async with self._transport.run(self._home.config.listen, ignore_lane, ignore_refusal):
             server = DraftServer(None, Averages(self._home, self._charter), self._charter)
@@ -137,74 +151,104 @@ class _Handover:
             raise failure
 
     async def _settle(self) -> None:
-        """Ask the others until all have answered, or until there is a model and the rest takes too long."""
+        """Ask the others again and again, until this peer knows with which model it begins.
+
+        Raises:
+            TransportError: it has none at the charter's deadline for the start.
+        """
         began = trio.current_time()
         has_told = False
         while True:
             async with trio.open_nursery() as nursery:
                 for peer in self._others:
                     nursery.start_soon(self._ask, peer)
-            is_latest = await self._take_named()
-            if self._own != Start():
+            is_up_to_date = await self._take_named()
+            if self._has_average:
                 await self._take_proven()
-            has_model = self._own != Start()
+
             waited = trio.current_time() - began
-            missing = self._awaited - self._starts.keys() - (self._absent if has_model else set())
-            # Members that stopped in different rounds name the same average once they have checked its proof.
-            is_open = not has_model and len({*self._starts.values()} - {Start()}) > 1
-            is_open = is_open and self._charter.averaging.topology == "groups"  # on a graph all averages differ
-            is_late = waited > self._charter.deadlines.start
-            is_due = is_latest and (not (missing or is_open) or waited > PATIENCE or is_late)
-            if has_model and (is_due or is_late):
-                return
-            if is_due and (await self._take_median() or (not missing and self._may_go_on())):
-                return
-            if is_late:
-                answering = ", ".join(sorted(self._others[peer].name for peer in self._offers()))
-                only = f": only {answering}" if answering else ""
-                raise TransportError(
-                    f"too few members with the trained model answer{only}; start the peer when "
-                    "more of them run, or p2pfl fetch if their training has ended; if no other member has the model, "
-                    "p2pfl charter next passes it on"
-                )
+            is_past_deadline = waited > self._charter.deadlines.start
+            missing = self._missing()
+            expects_news = bool(missing) or self._others_may_still_agree()
+            has_waited_enough = not expects_news or waited > PATIENCE or is_past_deadline
+            can_decide = is_up_to_date and has_waited_enough
+            if self._has_average:
+                if can_decide or is_past_deadline:
+                    return
+            elif can_decide:
+                if await self._take_median():
+                    return
+                if not missing and self._may_begin_without_average():
+                    return
+
+            if is_past_deadline:
+                raise self._too_few_answer()
             if missing and not has_told:
                 has_told = True
-                names = sorted(self._others[peer].name for peer in missing)
-                patience = PATIENCE if has_model else self._charter.deadlines.start
-                who = f"version {self._charter.version}: waits at most {patience:g} s for {', '.join(names)}"
-                self._tell(f"{who}, to agree on the model to begin with")
-                self._note(waiting=tuple(names), waits_until=time.time() + patience)
+                self._tell_waiting_for(missing)
             await trio.sleep(RETRY)
 
+    def _missing(self) -> set[PeerId]:
+        """Return whose answer this peer still waits for. Once it has an average, it does without the absent."""
+        silent = self._awaited - self._starts.keys()
+        return silent - self._absent if self._has_average else silent
+
+    def _others_may_still_agree(self) -> bool:
+        """Return whether a peer without an average should wait until the others name the same one.
+
+        Members that stopped in different rounds do so once they have checked its proof. On a graph all averages differ.
+        """
+        if self._has_average or self._charter.averaging.topology != "groups":
+            return False
+        return len(set(self._offers().values())) > 1
+
+    def _too_few_answer(self) -> TransportError:
+        answering = ", ".join(sorted(self._others[peer].name for peer in self._offers()))
+        only = f": only {answering}" if answering else ""
+        return TransportError(
+            f"too few members with the trained model answer{only}; start the peer when "
+            "more of them run, or p2pfl fetch if their training has ended; if no other member has the model, "
+            "p2pfl charter next passes it on"
+        )
+
+    def _tell_waiting_for(self, missing: Collection[PeerId]) -> None:
+        names = sorted(self._others[peer].name for peer in missing)
+        patience = PATIENCE if self._has_average else self._charter.deadlines.start
+        who = f"version {self._charter.version}: waits at most {patience:g} s for {', '.join(names)}"
+        self._tell(f"{who}, to agree on the model to begin with")
+        self._note(waiting=tuple(names), waits_until=time.time() + patience)
+
     async def _ask(self, peer: PeerId) -> None:
-        # Who has a model asks once. It still runs under the earlier charter, or not at all, if it does not answer.
-        if peer not in self._starts or self._own == Start():
+        """Ask a member for its last average. A peer that has one itself needs only one answer of each member."""
+        if peer not in self._starts or not self._has_average:
+            # A member that does not answer still runs under the earlier charter, or not at all.
             with suppress(RemoteError, TransportError):
                 async with stream_to(self._transport, self._others[peer]) as stream:
                     self._starts[peer] = await fetch_start(stream)
 
     async def _take_named(self) -> bool:
         """Take a later average that enough members name; return False if there is one that nobody has sent."""
-        named = named_by_enough(self._charter, self._own, self._starts)
-        if named.rounds <= self._own.rounds:
+        agreed = named_by_enough(self._charter, self._own, self._starts)
+        if agreed.rounds <= self._own.rounds:
             return True
         largest = self._initial.stat().st_size + PROOF_BYTES
-        for peer in [peer for peer, start in self._starts.items() if start == named]:
+        for peer in [peer for peer, start in self._starts.items() if start == agreed]:
             try:
                 async with stream_to(self._transport, self._others[peer]) as stream:
-                    await fetch_file(stream, START_FILE, self._offered, named.sha256, largest)
+                    await fetch_file(stream, START_FILE, self._offered, agreed.sha256, largest)
             except (RemoteError, TransportError, InvalidConfig):
                 # It may be starting its peer, which closes its connections for a moment, or have a later one by now.
                 del self._starts[peer]
             else:
-                self._own = named
+                self._own = agreed
                 return True
         return False
 
     def _offers(self) -> dict[PeerId, Start]:
-        return {peer: start for peer, start in self._starts.items() if start != Start()}
+        """Return the answers of the members that have an average."""
+        return {peer: start for peer, start in self._starts.items() if start != NO_AVERAGE}
 
-    def _may_go_on(self) -> bool:
+    def _may_begin_without_average(self) -> bool:
         """Return whether this peer may begin without an average: with its own trained model, or if nobody has one.
 
         Beside trained models, the initial one would spoil the first sum, and a table's statistics would be alone in it.
@@ -215,9 +259,11 @@ class _Handover:
             return True
         offers = self._offers()
         colluders = max(1, self._charter.averaging.colluders)
+        could_all_be_lies = len(offers) <= colluders
         if self._charter.averaging.topology != "groups":
-            return len(offers) <= colluders
-        return not offers or len(offers) <= colluders < len(self._starts) - len(offers)
+            return could_all_be_lies
+        members_without_average = len(self._starts) - len(offers)
+        return not offers or (could_all_be_lies and members_without_average > colluders)
 
     async def _take_median(self) -> bool:
         """Begin with the median of the members' averages, where no two are equal; return False if too few send one."""
@@ -249,8 +295,8 @@ class _Handover:
         """Take a later average with its proof. Each member gets one try, so a false claim costs seconds."""
         proof = self._offered.with_name("received.proof")
         for peer, start in sorted(self._starts.items(), key=lambda item: item[1], reverse=True):
-            if start.rounds > self._own.rounds and peer not in self._tried:
-                self._tried.add(peer)
+            if start.rounds > self._own.rounds and peer not in self._asked_for_proof:
+                self._asked_for_proof.add(peer)
                 try:
                     with trio.fail_after(self._charter.deadlines.start):
                         async with stream_to(self._transport, self._others[peer]) as stream:
@@ -264,6 +310,7 @@ class _Handover:
                     proof.unlink(missing_ok=True)
 
     def _verify(self, proof: Path) -> None:
+        """Check a proof under the earlier charter, and take its average if that is later than this peer's."""
         from p2pfl.node.jobs.training.last_average import write_proven  # noqa: PLC0415 - loads torch
         from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415
 
@@ -279,9 +326,9 @@ class _Handover:
     def _begin(self) -> None:
         """Write the model to begin with, unless it is there already or is the initial one."""
         carried = self._offered.with_name(CARRIED_FILE)
-        if self._own != Start():
+        if self._has_average:
             write_start(self._charter, self._offered, self._home.run_path)
-        elif carried.with_name(START_FILE).exists():  # a median
+        elif carried.with_name(START_FILE).exists():  # `_take_median` has written it
             return
         elif start_in(carried).rounds > 0:  # no average is left, as when release 0.1 had begun this change
             link(carried, carried.with_name(START_FILE))
@@ -291,10 +338,11 @@ class _Handover:
     async def _linger(self, server: DraftServer) -> None:
         """Stay until the others have asked too. Else they wait while this peer loads its data, and miss rounds."""
         with trio.move_on_after(LINGER):
-            is_known = False
-            while not is_known:
+            all_are_served = False
+            while not all_are_served:
                 behind = {peer for peer, start in self._starts.items() if start.rounds < self._own.rounds}
-                is_known = self._starts.keys() <= server.know_start and behind <= server.were_sent
+                all_have_asked = self._starts.keys() <= server.know_start
+                all_are_served = all_have_asked and behind <= server.were_sent
                 await trio.sleep(RETRY)  # also for the last answer to arrive
 
     def _note(self, **values: object) -> None:

@@ -49,8 +49,8 @@ class VerticalKind(Kind[VerticalCharter]):
 
     def draft(self, request: Request) -> tuple[str, Values]:
         """Make the proposer the label holder, and leave it room for a tenth more ids than it has."""
-        own = {"holder": request.home.config.name, "id_parts": max(1, len(request.options.id))}
-        terms = validate(VerticalTerms, {"most_ids": MAX_IDS, **own, **request.values}, "the job")
+        defaults = {"holder": request.home.config.name, "id_parts": max(1, len(request.options.id))}
+        terms = validate(VerticalTerms, {"most_ids": MAX_IDS, **defaults, **request.values}, "the job")
         if "most_ids" not in request.values:
             ids = len(_people(request.dataset, terms, request.options, is_holder=True).ids)
             terms = terms.model_copy(update={"most_ids": _most_ids_for(ids)})
@@ -138,10 +138,11 @@ class VerticalKind(Kind[VerticalCharter]):
         try:
             run_machine(job, runtime, machine, threads=os.cpu_count() or 1)
         except P2pflError as error:
-            if error is not machine.error:  # Another start may mend it.
+            if error is not machine.error:  # It is not the protocol's, so another start may mend it.
                 raise
             # After a crash at the very end, the others are done and gone, and what this member has kept is the result.
-            if not isinstance(error, Unreachable) or files.kept_run(job.folder) is None:
+            had_finished = isinstance(error, Unreachable) and files.kept_run(job.folder) is not None
+            if not had_finished:
                 raise JobFailed(str(error)) from error
         return Result(hashlib.sha256(files.kept_run(job.folder) or b"").hexdigest())
 

@@ -111,6 +111,7 @@ class Asker:
 
     def __call__(self, ids: Sequence[bytes]) -> dict[str, Answers | str]:
         """See `p2pfl.vertical.scoring.Lookup`."""
+        # By partner, its answers or why there are none; empty until it has been asked.
         answers: dict[str, Answers | str] = dict.fromkeys(self._model.widths, "")
 
         async def ask_one(partner: str) -> None:

@@ -1,4 +1,9 @@
-"""Finds a member's value, before the training begins. Needs torch."""
+"""Finds a member's value, before the training begins. Needs torch.
+
+Each member trains a model on its own rows alone. Then all compute the *basis* in masked sums: the hashes of these
+models, and the pooled products of their held-out rows. Each makes up rows from those products. Its *value* is how much
+better than guessing its own model is on them.
+"""
 
 import hashlib
 import json
@@ -40,7 +45,7 @@ def estimate(job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) 
     torch.set_num_threads(1)
     task = open_federation(home.charter_path).of_member(home.data).task.task
     data = read_data(task, home.data)
-    if not record.rows:
+    if not record.rows:  # `_train_alone` notes their digest when it is done
         _train_alone(job, task, data, runtime)
     try:
         if not (folder / BASIS_FILE).exists():

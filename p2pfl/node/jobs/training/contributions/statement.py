@@ -88,7 +88,7 @@ def statement_of(job: OwnJob[Charter], run: Path, ends: Mapping[str, End]) -> St
         warnings.append(f"Provisional until {', '.join(waits_for)} has ended.")
     warnings += _doubts(job, record, members, ends)
 
-    metric = {0: "r2", 2: "auc"}.get(classes, "accuracy")
+    metric = {0: "r2", 2: "auc"}.get(classes, "accuracy")  # a target without classes is a number
     progress = read_progress(run / STATUS_FILE)
     together = progress.metrics.get(metric) if progress is not None and progress.outcome == "done" else None
     alone = record.alone.get(metric)

@@ -60,7 +60,10 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
         )
     if job.continues is not None:
         raise InvalidConfig("contributions do not apply with --continue: all members would begin with a good model")
-    width = 0 if table is None else InputLayout.of(table).width + (len(table.target.classes or ()) or 2)
+    width = 0
+    if table is not None:
+        target_columns = len(table.target.classes) if table.target.classes else 2
+        width = InputLayout.of(table).width + target_columns
     pairs = width * (width + 1) // 2
     if width > MAX_WIDTH or pairs * len(names) * (terms.min_rows - 1) > MAX_TESTS:
         raise InvalidConfig(
@@ -70,12 +73,14 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
         raise InvalidConfig(f"the data set {job.dataset.name} needs contributions.min_rows = {floor}; propose it so")
     if strangers := terms.fees.keys() - {*names}:
         raise InvalidConfig(f"contributions.fees: {min(strangers)} is not invited; the invited are {', '.join(names)}")
-    most = terms.price * charter.rounds
+    largest_cost = terms.price * charter.rounds
     # The worst case for each possible number of members is that those with the lowest fees take part.
-    spare = sorted(hundredths(fee) - hundredths(most) for fee in terms.fees_of(names).values())
-    if min([*accumulate(spare)][job.min_members - 1 :]) < 0:
+    surpluses = sorted(hundredths(fee) - hundredths(largest_cost) for fee in terms.fees_of(names).values())
+    worst_totals = list(accumulate(surpluses))  # for 1, 2, ... members
+    if min(worst_totals[job.min_members - 1 :]) < 0:
         raise InvalidConfig(
-            f"the fees may not cover the costs of {most:,.2f} for each member; raise the fees, or lower the price"
+            f"the fees may not cover the costs of {largest_cost:,.2f} for each member; "
+            "raise the fees, or lower the price"
         )
 
 
