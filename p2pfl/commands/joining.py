@@ -289,8 +289,8 @@ def _close(home: "Home", own: "Change | None", refuse: str | None, reason: str, 
 
 def _open_changes(home: "Home") -> "list[Change]":
     """Return the open drafts, also those begun a moment ago or while this member's peer did not run."""
+    from p2pfl.node.charter.change_watcher import PERIOD
     from p2pfl.node.charter.drafts import Drafts
-    from p2pfl.node.charter.next_charter import PERIOD
     from p2pfl.node.disk.port_lock import has_peer
 
     drafts = Drafts(home)

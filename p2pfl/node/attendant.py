@@ -18,7 +18,7 @@ from p2pfl.node.network.transport import PeerTransport
 class Attendant:
     """Answers doctors, stays reachable at relays and on the local network, and takes part in changes of the charter.
 
-    The arguments are those of `p2pfl.node.charter.next_charter.NextCharterWatcher`.
+    The arguments are those of `p2pfl.node.charter.change_watcher.NextCharterWatcher`.
 
     Attributes:
         watcher: says in the end whether a next charter is in force.
@@ -34,7 +34,7 @@ class Attendant:
         stop: Callable[[], None],
         note: Callable[[str], None],
     ) -> None:
-        from p2pfl.node.charter.next_charter import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
+        from p2pfl.node.charter.change_watcher import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
 
         self._home = home
         self._charter = charter.hash()

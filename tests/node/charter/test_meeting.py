@@ -17,6 +17,7 @@ from p2pfl.core.invitation import Invitation
 from p2pfl.crypto.charter import charter_faults
 from p2pfl.demo.launcher import free_ports
 from p2pfl.node.charter import draft_exchange as module
+from p2pfl.node.charter.change_watcher import NextCharterWatcher
 from p2pfl.node.charter.draft_exchange import (
     Meeting,
     ask_inviter,
@@ -31,7 +32,6 @@ from p2pfl.node.charter.draft_exchange import (
 from p2pfl.node.charter.drafts import Drafts, DraftStore
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import INITIAL_FILE, draft_charter
-from p2pfl.node.charter.next_charter import NextCharterWatcher
 from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, exchange, fetch_draft, fetch_file
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import parse_charter, save_charter

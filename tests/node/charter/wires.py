@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from p2pfl.core.errors import P2pflError, Unreachable
-from p2pfl.node.charter.next_charter import NextCharterWatcher
+from p2pfl.node.charter.change_watcher import NextCharterWatcher
 from p2pfl.node.disk.charter_file import load_any_charter
 
 
