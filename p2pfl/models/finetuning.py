@@ -75,11 +75,12 @@ def finetune(
     output = trained.peer.home.run_path / FINETUNED_FILE
     with privately():
         save_model(output, model, metadata_of(trained) | {"finetuned": str(rounds)})
-    if (own := load_own_model(trained)) is None:
+    alone = load_own_model(trained)
+    if alone is None:
         train_own(path, trained.peer.name, watch)
-        own = load_own_model(trained)
-    if own is not None:
-        figures["alone"] = metrics_of(trained, own, data.test)
+        alone = load_own_model(trained)
+    if alone is not None:
+        figures["alone"] = metrics_of(trained, alone, data.test)
     return FineTuned(trained.peer.name, output, rounds, figures, trained.task.lower_is_better)
 
 

@@ -48,7 +48,8 @@ def train_own(path: Path, member: str | None, watch: Callable[[int, int], None])
     rounds = run.all_rounds
     data = read_data(task, peer.home.data)
     model = initial_model(run, peer)
-    initial = vector = flatten(model)
+    initial = flatten(model)
+    vector = initial  # After the loop, it is the model of the last round.
     for number, vector in enumerate(alone_models(task, data, initial, rounds, training_of(run, peer))):  # noqa: B007
         watch(number + 1, rounds)
     assign(model, vector)

@@ -126,11 +126,8 @@ class StudyModel:
         from p2pfl.node.jobs.study import table_path  # noqa: PLC0415 - a model from a file needs no jobs
 
         study = self.job.charter.study
-        if set(study.made_columns()) & {
-            *columns_in(parse_filter(study.where)),
-            *self.fitted.about.columns,
-            self.target,
-        }:
+        needed = {*columns_in(parse_filter(study.where)), *self.fitted.about.columns, self.target}
+        if not needed.isdisjoint(study.made_columns()):
             raise NoOwnRows("the study used propensity scores, which the data set lacks; name a table with the target")
         unread = (*study.all_needs().keys, *study.made_columns())
         columns = {name: terms for name, terms in self.job.charter.columns.items() if name not in unread}

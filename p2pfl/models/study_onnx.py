@@ -95,10 +95,11 @@ def _spline(graph: Graph, spline: Spline, values: str) -> str:
     """Return `Spline.of` the values, double [rows, 1]."""
     is_reached = graph.add("GreaterOrEqual", values, graph.double([spline.knots]))
     piece = graph.add("ReduceSum", graph.add("Cast", is_reached, to=TensorProto.INT64), graph.int64([1]))
-    t = graph.add("Sub", values, graph.add("Gather", graph.double(spline.origins), piece))
+    offset = graph.add("Sub", values, graph.add("Gather", graph.double(spline.origins), piece))
+    # Horner's rule for the polynomial of each row's piece.
     *lower_factors, total = (graph.add("Gather", graph.double(each), piece) for each in np.array(spline.pieces).T)
     for factor in reversed(lower_factors):
-        total = graph.add("Add", graph.add("Mul", total, t), factor)
+        total = graph.add("Add", graph.add("Mul", total, offset), factor)
     return total
 
 

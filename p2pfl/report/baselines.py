@@ -171,11 +171,11 @@ def _train(run: Run, shares: Mapping[str, Data], progress: Progress) -> Baseline
 
     alone_results = {}
     for peer in run.peers:
-        own = shares[peer.name]
+        share = shares[peer.name]
         initial = flatten(initial_model(run, peer))
-        train = partial(alone, tasks[peer.name], own, initial, rounds, training_of(run, peer), progress.advance)
-        curve = _curve_of(train, measure(run, peer, own, initial))
-        alone_results[peer.name] = Share(len(own.train), len(_classes(own)) or None, curve)
+        train = partial(alone, tasks[peer.name], share, initial, rounds, training_of(run, peer), progress.advance)
+        curve = _curve_of(train, measure(run, peer, share, initial))
+        alone_results[peer.name] = Share(len(share.train), len(_classes(share)) or None, curve)
 
     # Data is pooled only if all peers have one task, so they all have the `initial` model of the last.
     data = list(shares.values())

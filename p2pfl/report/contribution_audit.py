@@ -41,15 +41,15 @@ def write_evidence(job: JobHandle, folder: Path) -> None:
         InvalidConfig: this member has no value, or the folder is not empty.
     """
     job.contributions()  # Raises if the job has none.
-    own = job.finished().folder
-    if read_record(own).value is None:
+    job_folder = job.finished().folder
+    if read_record(job_folder).value is None:
         raise InvalidConfig(f"job {job.id[:8]}: this member has no value, so there is nothing to check")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise InvalidConfig(f"{folder}: is not an empty folder; name a new one")
     make_folder(folder)
     with privately():
         for name in (MODEL_FILE, BASIS_FILE):
-            shutil.copyfile(own / FOLDER / name, folder / name)
+            shutil.copyfile(job_folder / FOLDER / name, folder / name)
     job.passport(folder / PASSPORT_FILE)
 
 

@@ -91,5 +91,6 @@ def line_width(graph: nx.Graph) -> float:
 
 def legend_below(figure: Figure) -> None:
     """Put the legend under the axes, where it hides no curve."""
-    if figure.axes[0].get_legend_handles_labels()[1]:
+    _, labels = figure.axes[0].get_legend_handles_labels()
+    if labels:
         figure.legend(loc="outside lower center", ncols=2, fontsize=11, frameon=False)

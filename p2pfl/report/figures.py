@@ -298,7 +298,8 @@ def _rounds_axis(axes: Axes, rounds: int, end: int) -> None:
 
 
 def _legend(axes: Axes, place: Literal["lower left", "upper left"]) -> None:
-    if axes.get_legend_handles_labels()[1]:
+    _, labels = axes.get_legend_handles_labels()
+    if labels:
         axes.legend(loc=place, fontsize=11, framealpha=0.92, edgecolor="none")
 
 

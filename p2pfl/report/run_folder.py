@@ -153,16 +153,16 @@ def open_run(path: Path) -> Run:
     Raises:
         InvalidConfig: `path` is none of these, or a file in it cannot be used.
     """
-    if (path / PEERS_FOLDER).is_dir() and (path / CHARTER_FILE).is_file():
+    if (path / PEERS_FOLDER).is_dir() and (path / CHARTER_FILE).is_file():  # a whole federation, as of a demo
         folders = sorted((file.parent for file in (path / PEERS_FOLDER).glob(f"*/{CONFIG_FILE}")), key=_natural)
         if not folders:
             raise InvalidConfig(f"{path / PEERS_FOLDER}: contains no member's folder with a {CONFIG_FILE}")
         federation = open_federation(path / CHARTER_FILE)
         peers = tuple(_read_peer(open_home(folder), federation) for folder in folders)
         return Run(path, federation, _read_settings(path / SETTINGS_FILE), peers)
-    if (path / CONFIG_FILE).is_file():
+    if (path / CONFIG_FILE).is_file():  # a member's folder
         return _members_run(open_home(path))
-    if (path.resolve().parent / CONFIG_FILE).is_file() and owner_of(path):
+    if (path.resolve().parent / CONFIG_FILE).is_file() and owner_of(path):  # a run folder in a member's folder
         member = open_home(path.resolve().parent)
         home = member if member.run_path == path.resolve() else home_of_run(member, path.resolve())
         if home is None:

@@ -222,7 +222,7 @@ def summarize(run: Run, baselines: Baselines, shares: Mapping[str, Data] | None)
         consensus_peers=len(models),
         tolerance=charter.averaging.tolerance,
         seconds_per_round=seconds_per_round(run.peers),
-        bytes_sent=sum(peer.traffic()[1] for peer in run.peers),
+        bytes_sent=sum(sent for _, sent in map(PeerRun.traffic, run.peers)),
         bytes_per_value=bytes_per_value(run),
         classes=baselines.classes,
         masked=run.charter.averaging.masks == "on",
@@ -242,7 +242,8 @@ def metric_of(run: Run, baselines: Baselines) -> str:
     for curve in curves:
         for metrics in curve.values():
             if (main := main_metric(metrics)) is not None:
-                return main[0]
+                name, _ = main
+                return name
     return "accuracy"
 
 
@@ -326,13 +327,13 @@ def _further(baselines: Baselines, together: Sequence[Mapping[str, float]], metr
     names = dict.fromkeys(name for metrics in together for name in metrics if name not in (metric, "loss"))
     alone = [share.curve for share in baselines.shares.values()]
 
-    def known(values: Iterable[float | None]) -> tuple[float, ...]:
+    def without_none(values: Iterable[float | None]) -> tuple[float, ...]:
         return tuple(value for value in values if value is not None)
 
     return {
         name: FurtherMetric(
-            known(last_value(curve, name) for curve in alone),
-            known(finite(metrics.get(name)) for metrics in together),
+            without_none(last_value(curve, name) for curve in alone),
+            without_none(finite(metrics.get(name)) for metrics in together),
             last_value(baselines.central, name),
         )
         for name in names
@@ -380,10 +381,11 @@ def bytes_per_value(run: Run) -> float | None:
 
     None for stars: their few sums are small beside the rounds of settling that follow.
     """
-    if run.charter.averaging.masks == "on" and run.charter.averaging.topology != "groups":
-        return None
     in_groups = run.charter.averaging.topology == "groups"
+    in_stars = run.charter.averaging.masks == "on" and not in_groups
+    if in_stars:
+        return None
     heard = [event.heard for peer in run.peers for _, event in peer.rounds_ended() if event.heard]
     updates = len(heard) if in_groups else sum(map(len, heard))
-    received = sum(peer.traffic()[0] for peer in run.peers)
+    received = sum(bytes_in for bytes_in, _ in map(PeerRun.traffic, run.peers))
     return received / (updates * run.charter.model.parameters) if updates else None

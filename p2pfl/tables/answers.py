@@ -24,7 +24,7 @@ class TextAnswers(Settings):
         quotes: whether quotes enclose cells.
         line_breaks: whether a quoted cell may go on in the next line.
         row_names: whether each row begins with a cell that the header lacks.
-        spare: how many more separators rows have at their end than the header.
+        spare: 1 if only the rows end with a separator, -1 if only the header does, else 0.
     """
 
     delimiter: Annotated[str, Field(min_length=1, max_length=1)]

@@ -32,7 +32,8 @@ def read_codes(
     try:
         column = columns.text(name, values=values)
     except NoText as error:
-        return np.full(len(columns), -1), np.zeros(len(columns), np.bool_), (Fault(error.problem, error.advice),), ()
+        fault = Fault(error.problem, error.advice)
+        return np.full(len(columns), MISSING_CODE), np.zeros(len(columns), np.bool_), (fault,), ()
     places, notes = places_among(columns, column, terms)
     missing = places == MISSING_CODE
     unknown = places == UNKNOWN_CODE
@@ -51,9 +52,10 @@ def places_among(columns: Columns, column: TextColumn, terms: ColumnTerms) -> tu
     """Return each row's position among a category's values, or one of the two codes above; and how cells were read."""
     values = terms.values or ()
     meant, same = _codes(column.values, terms)
-    notes = [Note("spelling", _told(same))] if same else []
+    notes = [Note("spelling", _spelling_text(same))] if same else []
     for code, text in enumerate(column.values):
-        if text in (terms.missing_codes or ()) or (text in MARKS and text not in values and text not in same):
+        is_unlisted_mark = text in MARKS and text not in values and text not in same
+        if text in (terms.missing_codes or ()) or is_unlisted_mark:
             how = "is read as missing" if meant[code] == MISSING_CODE else "counts as other"
             kind: NoteKind = "missing" if meant[code] == MISSING_CODE else "other"
             notes.append(Note(kind, f"{text!r} {how} in {columns.where(column.codes == code)}"))
@@ -98,7 +100,8 @@ def code_patterns(terms: ColumnTerms) -> dict[int, str]:
         exact.setdefault(code, set()).add(text)
     patterns = {code: exact_pattern(each) for code, each in exact.items() if code < len(values)}
     for text, value in ({value: value for value in values} | answers).items():
-        if alike[folded(text)] <= 1 and text not in codes:
+        has_no_lookalike = alike[folded(text)] <= 1  # among AA, Aa and aa, only the exact spelling counts
+        if has_no_lookalike and text not in codes:
             patterns[values.index(value)] += f"|{folded_pattern(text)}"
     return patterns
 
@@ -110,14 +113,14 @@ def _same_answers(texts: tuple[str, ...], values: tuple[str, ...]) -> dict[str, 
     if len(values) != 2 or not all(meant):
         return {}
     return {
-        text: mine[0]
-        for each, mine in zip(words, meant, strict=True)
+        text: charter_values[0]
+        for each, charter_values in zip(words, meant, strict=True)
         for text in texts
         if folded(text) in each and text not in values
     }
 
 
-def _told(same: dict[str, str]) -> str:
+def _spelling_text(same: dict[str, str]) -> str:
     pairs = list(same.items())[: 2 * QUOTED_VALUES]
     more = f" and {len(same) - len(pairs)} more" if len(same) > len(pairs) else ""
     read = f"{', '.join(quoted(text) for text, _ in pairs)}{more}"
@@ -133,9 +136,9 @@ def unknown_text(columns: Columns, column: TextColumn, unknown: NDArray[np.bool_
     codes, firsts, counts = np.unique(column.codes[unknown], return_index=True, return_counts=True)
     rows = columns.numbers_of_rows[unknown]
     order = sorted(range(len(codes)), key=lambda each: (-counts[each], firsts[each]))
-    told = [
+    descriptions = [
         f"{quoted(column.values[codes[each]])} in {counted(int(counts[each]), 'row')} (first row {rows[firsts[each]]})"
         for each in order[:QUOTED_VALUES]
     ]
-    more = len(codes) - len(told)
-    return f"unknown {', '.join(told)}" + (f" and {more} more" if more else "")
+    more = len(codes) - len(descriptions)
+    return f"unknown {', '.join(descriptions)}" + (f" and {more} more" if more else "")

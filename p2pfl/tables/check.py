@@ -80,6 +80,7 @@ def check_table(
     inputs = np.zeros((layout.width, len(columns)), np.float32).T if with_inputs else None
 
     def use(read: ReadColumn) -> tuple[ReadColumn, ColumnProfile]:
+        """Encode a column into `inputs`, and keep only its faults and notes. The target keeps its values."""
         profile = profile_of(read.name, read.column, is_target=read.name == target)
         if read.name == target:
             return read, profile
@@ -98,7 +99,7 @@ def check_table(
     if problems or inputs is None:
         lines = tuple(fault.line for fault in problems)
         return CheckedTable(len(columns), lines, unread, notes=notes, profiles=profiles, problems=problems)
-    targets = targets_of(read[-1].column, clips=clips_target) if with_target else None
+    targets = targets_of(read[-1].column, clips=clips_target) if with_target else None  # the target is read last
     return CheckedTable(len(columns), (), unread, np.ascontiguousarray(inputs), targets, notes, profiles)
 
 

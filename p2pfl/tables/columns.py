@@ -158,13 +158,13 @@ class Columns:
             span: the charter's range. It may decide what 1.234 is; without a notation also about dates and percent.
             terms: give the notation and the codes for missing values; by default the member's answers do.
         """
-        own = self.options.of(name)
-        notation = own.notation if terms is None else terms.notation
-        codes = own.missing if terms is None else terms.missing_codes or ()
-        answers = {"notation": notation, "missing": codes, "dates": own.dates or self.options.dates}
-        column = self._numbers(name, span, own.model_copy(update=answers))
-        if own.limits:
-            column = replace(column, values=column.values * limit_factors(self.cells(name), own.limits))
+        declared = self.options.of(name)
+        notation = declared.notation if terms is None else terms.notation
+        codes = declared.missing if terms is None else terms.missing_codes or ()
+        answers = {"notation": notation, "missing": codes, "dates": declared.dates or self.options.dates}
+        column = self._numbers(name, span, declared.model_copy(update=answers))
+        if declared.limits:
+            column = replace(column, values=column.values * limit_factors(self.cells(name), declared.limits))
         elif span is not None and column.doubt is None:  # A draft may still find that the column is a category.
             column = replace(
                 column, doubt=doubt_about_limits(name, self.cells(name), np.isnan(column.values) & ~column.empty)
@@ -173,7 +173,8 @@ class Columns:
             note = Note("missing", f"a code is read as missing in {self.where(coded)}")
             values = np.where(coded, np.nan, column.values)
             column = replace(column, values=values, empty=column.empty | coded, notes=(*column.notes, note))
-        if self.every_row and span is not None and column.notation is None and column.doubt is None:
+        has_bare_numbers = column.notation is None and column.doubt is None
+        if self.every_row and span is not None and has_bare_numbers:
             column = self._in_unit_of_model(name, column, span, notation)
 
         if column.notation == "date":  # A date as text is a year by now, also 9999-12-31.
@@ -196,6 +197,7 @@ class Columns:
         return column
 
     def _numbers(self, name: str, span: Span | None, options: ColumnOptions) -> NumberColumn:
+        """Parse a column in the quickest way that fits: as stored numbers, plain texts, or with `read_numbers`."""
         import pyarrow as pa  # noqa: PLC0415
         import pyarrow.compute as pc  # noqa: PLC0415
 
@@ -211,10 +213,11 @@ class Columns:
         empty = flags(missing)
         marked: tuple[Note, ...] = ()
         if empty.any():
-            marked = self._marked(cells, missing, options.missing)
+            marked = self._notes_on_marks(cells, missing, options.missing)
             cells = pc.if_else(missing, pa.scalar(None, cells.type), cells)
-        # The quick ways let any cell decide what 1.234 is.
-        if not ((self.every_row or options.decimal) and matches(cells, OPEN).any()):
+        # The quick ways let any cell decide what 1.234 is. In rows to score, or against the member's answer, none may.
+        needs_slow_way = (self.every_row or options.decimal) and matches(cells, OPEN).any()
+        if not needs_slow_way:
             with suppress(pa.ArrowException):
                 values = floats(cells)
                 if _has_plain_points(cells):
@@ -236,7 +239,8 @@ class Columns:
         if not labels:
             return cells
         texts = as_text(cells)
-        if span is None and options.kind != "number" and options.notation is None:  # for a draft
+        is_for_draft = span is None
+        if is_for_draft and options.kind != "number" and options.notation is None:
             codes, places = distinct(texts.filter(matches(texts, ".")))
             if is_category(labels, codes.to_pylist(), np.bincount(places, minlength=len(codes))):
                 return replaced(texts, labels)
@@ -299,7 +303,7 @@ class Columns:
             left_out=left_out,
         )
 
-    def _marked(self, cells: Any, missing: Any, codes: Collection[str]) -> tuple[Note, ...]:
+    def _notes_on_marks(self, cells: Any, missing: Any, codes: Collection[str]) -> tuple[Note, ...]:
         """Say which texts that may be meant as values are read as missing."""
         import pyarrow.compute as pc  # noqa: PLC0415
 

@@ -108,15 +108,20 @@ def is_of_years(span: tuple[float, float] | None) -> bool:
 def _with_number_of_month(text: str) -> str:
     """Return 14.3.2021 for 14 Mar 2021 or March 14, 2021, and a month's first day for it; other texts as they are."""
     if alone := _MONTH_ALONE.fullmatch(text):
-        return f"1.{alone[2] or alone[3]}.{alone[1]}"
-    named = _NAMED_MONTH.fullmatch(text)
-    if named is None or (named[1] and named[3]):
+        year, month_digits, chinese_month = alone.groups()
+        return f"1.{month_digits or chinese_month}.{year}"
+    date = _NAMED_MONTH.fullmatch(text)
+    if date is None:
         return text
-    day, name = named[1] or named[3], named[2].lower()
+    day_before, name, day_after, year = date.groups()
+    if day_before and day_after:
+        return text
+    day = day_before or day_after
+    name = name.lower()
     month = _MONTHS.get(name[:3] if day else name)  # "Market 2021" is no date
     if month is None:
         return text
-    return f"{day or 1}.{month}.{named[4]}"
+    return f"{day or 1}.{month}.{year}"
 
 
 def _year(year: int, month: int, day: int) -> float:
@@ -137,9 +142,11 @@ def are_dates(values: NDArray[np.float64], span: tuple[float, float] | None) -> 
     """
     present = values[~np.isnan(values)]
     has_years = is_of_years(span)
-    if not len(present) or (span is not None and not has_years) or present.min() <= LAST_YEAR:
+    has_other_range = span is not None and not has_years
+    if not len(present) or has_other_range or present.min() <= LAST_YEAR:
         return False
-    if present.min() > FIRST_YEAR * 10_000 and present.max() < (LAST_YEAR + 1) * 10_000:
+    are_like_20240702 = present.min() > FIRST_YEAR * 10_000 and present.max() < (LAST_YEAR + 1) * 10_000
+    if are_like_20240702:
         return (has_years or len(present) >= FEWEST) and not np.isnan(_from_digits(present)).any()
     return has_years and present.max() < _LAST_DAY
 
@@ -156,6 +163,7 @@ def as_years(values: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def _from_digits(values: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return numbers such as 20240702 as years with a fraction; nan where there is no such day."""
     digits = values.astype(np.int64)
     month, day = digits // 100 % 100, digits % 100
     months = ((digits // 10_000 - 1970) * 12 + month - 1).astype("datetime64[M]")

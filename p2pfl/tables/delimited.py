@@ -131,11 +131,11 @@ def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Lay
     width = Counter(map(len, below)).most_common(1)[0][0] if below else len(names)
     spare = 0
     row_names = False
-    if width == len(names) - 1 and not names[-1]:
+    if width == len(names) - 1 and not names[-1]:  # only the header ends with a separator
         names = names[:-1]
         spare = -1
     elif width == len(names) + 1 and not any(row[-1].strip() for row in below if len(row) == width):
-        spare = 1
+        spare = 1  # only the rows do
     elif width == len(names) + 1 and _has_row_names(text, end, delimiter, below):
         names = ("", *names)
         row_names = True
@@ -165,8 +165,9 @@ def _from_header(text: str, options: ReadOptions) -> tuple[str, int, str | None]
 
 def _has_row_names(text: str, header_lines: int, delimiter: str, rows: list[list[str]]) -> bool:
     """Return whether rows begin with a name. Decimal commas without quotes also make them longer than the header."""
-    is_marked = delimiter != "," or all(line.startswith('"') for line in text.splitlines()[: header_lines + 1][-2:])
-    return is_marked and len({row[0] for row in rows}) == len(rows)
+    header_and_first_row = text.splitlines()[: header_lines + 1][-2:]
+    rules_out_decimal_commas = delimiter != "," or all(line.startswith('"') for line in header_and_first_row)
+    return rules_out_decimal_commas and len({row[0] for row in rows}) == len(rows)
 
 
 def other_line(line: str, delimiter: str, cells: int) -> str:
@@ -204,8 +205,10 @@ def read_cells(path: Path, layout: Layout, places: Collection[int], options: Rea
     try:
         cells = _rows_alike(path, layout, read) or _rows_with_numbers(path, layout, read)
     except pa.ArrowInvalid as error:
-        if layout.encoding == "utf-8" and (whole := encoding_of(path, options.encoding))[0] != "utf-8":
-            return read_cells(path, read_layout(path, options, whole), places, options)  # beyond ASCII only far below
+        if layout.encoding == "utf-8":  # The layout knows only the file's start, which may be all ASCII.
+            encoding, notes = encoding_of(path, options.encoding)
+            if encoding != "utf-8":
+                return read_cells(path, read_layout(path, options, (encoding, notes)), places, options)
         if text.quotes:
             check_quotes()
         # Arrow has one class for all these errors, so only its words tell them apart.
@@ -329,15 +332,18 @@ def _delimiter(text: str) -> str:
     usual = max(DELIMITERS, key=first.count)
 
     def fit(delimiter: str) -> tuple[float, int]:
+        """Return the share of rows that have the most usual number of cells, and that number."""
         widths = Counter(len(row) for row, _ in _rows(text, delimiter)) or Counter([1])
         width, count = widths.most_common(1)[0]
         return (count / widths.total() if width > 1 else 0.0), width
 
     fits = {each: fit(each) for each in reversed(DELIMITERS) if each in first}  # commas are also in names and numbers
-    whole = [each for each, (share, width) in fits.items() if share > 0.5 and width == first.count(each) + 1]
-    if whole and '"' not in first:
-        return max(whole, key=fits.__getitem__)
-    if usual in first and fit(usual)[0] > 0.5:
+    like_first = [each for each, (share, width) in fits.items() if share > 0.5 and width == first.count(each) + 1]
+    if like_first and '"' not in first:
+        return max(like_first, key=fits.__getitem__)
+    usual_share, _ = fit(usual)
+    if usual in first and usual_share > 0.5:
         return usual
     best = max(DELIMITERS, key=fit)
-    return best if fit(best)[0] > 0.5 else usual
+    best_share, _ = fit(best)
+    return best if best_share > 0.5 else usual

@@ -25,6 +25,10 @@ Numbers = NDArray[np.float64]
 _WORDS = frozenset({"none", "nil", "无"})
 """Marks of a missing number that are values in a column of text: no pain."""
 _CHOICES = ("ifelse", "coalesce")
+"""The functions that return one of their arguments, and so give text if one of these does."""
+_NO_CODE = -1
+"""The code of a missing text. As an index it selects the last entry, so lookup tables end with one for it."""
+_FALSE, _TRUE = Constant(0.0), Constant(1.0)
 _ARITHMETIC: dict[str, Callable[..., Any]] = {
     "+": np.add,
     "-": np.subtract,
@@ -107,7 +111,15 @@ def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], l
 
 
 class _Evaluation:
-    """Evaluates expressions on all rows of a file."""
+    """Evaluates expressions on all rows of a file.
+
+    An expression gives numbers or texts; `_is_text` says which. `_numbers` and `_texts` evaluate it, and call each
+    other for its arguments. Only a column of the file can be read as either, so there the place of its use decides.
+
+    Attributes:
+        derived: the columns computed so far, by name. Later expressions may refer to them.
+        notes: how the file's columns were read.
+    """
 
     def __init__(self, file: File) -> None:
         self._file = file
@@ -116,6 +128,7 @@ class _Evaluation:
         self.notes: list[Note] = []
 
     def add(self, name: str, expression: Expression) -> None:
+        """Compute a derived column. The derived columns that it refers to must have been added."""
         if name in self._file.names:
             raise InvalidConfig("has the name of a column of the table; give it a new name")
         if self._is_text(expression) or self._is_text_in_file(expression):
@@ -146,6 +159,7 @@ class _Evaluation:
         return bool((np.isnan(column.values) & ~column.empty).any())
 
     def _source(self, name: str) -> str:
+        """Return the name, after checking that the file has exactly one such column."""
         if name not in self._file.names:
             raise InvalidConfig(f"needs a column {name!r}, which the table lacks; correct it, or put a text in quotes")
         if self._file.names.count(name) > 1:
@@ -153,6 +167,7 @@ class _Evaluation:
         return name
 
     def _numbers(self, expression: Expression) -> Numbers:
+        """Evaluate an expression as numbers, nan where missing. One that gives text is refused."""
         if self._is_text(expression):
             raise InvalidConfig("has a text where it needs a number; compare texts with ==, != or %in%")
         if isinstance(expression, Constant):
@@ -193,6 +208,7 @@ class _Evaluation:
         return self._numbers_read[name]
 
     def _texts(self, expression: Expression) -> Texts:
+        """Evaluate an expression as texts. One that gives numbers is written out, as by R's `as.character`."""
         if isinstance(expression, Reference) and expression.name not in self.derived:
             return self._column_texts(expression.name)
         if not self._is_text(expression):
@@ -201,25 +217,34 @@ class _Evaluation:
         if isinstance(expression, Constant):
             return Texts((str(expression.value),), np.zeros(len(self._file), np.int64))
         if isinstance(expression, Reference):
-            return Texts(*self.derived[expression.name])
+            return Texts(*self.derived[expression.name])  # a derived column of text
         if expression.function == "as.character":
             return self._texts(*expression.arguments)
         with np.errstate(all="ignore"):
             if expression.function == "cut":
-                return _cut(self._numbers(expression.arguments[0]), *expression.arguments[1:])
-            _verify_no_marks(each.value for each in _alternatives(expression) if isinstance(each, Constant))
-            values, codes = _on_one_list([self._texts(each) for each in _alternatives(expression)])
-            if expression.function == "ifelse":
-                return Texts(values, _chosen(self._numbers(expression.arguments[0]), codes[0], codes[1], -1))
+                column, *settings = expression.arguments
+                return _cut(self._numbers(column), *settings)
+            return self._chosen_texts(expression)
+
+    def _chosen_texts(self, choice: Call) -> Texts:
+        """Evaluate `ifelse` or `coalesce` with texts. On one list of values, choosing a text is choosing a code."""
+        alternatives = _alternatives(choice)
+        _verify_no_marks(each.value for each in alternatives if isinstance(each, Constant))
+        values, codes = _on_one_list([self._texts(each) for each in alternatives])
+        if choice.function == "ifelse":
+            test, _, _ = choice.arguments
+            yes, no = codes
+            return Texts(values, _chosen(self._numbers(test), yes, no, _NO_CODE))
         return Texts(values, reduce(lambda first, then: np.where(first < 0, then, first), codes))
 
     def _column_texts(self, name: str) -> Texts:
+        """Return a column of the file as texts, without the usual marks and the member's codes for missing values."""
         text = self._file.text(self._source(name))
-        own = self._file.options.of(name)
-        marks = {mark for mark in ALL_MISSING if mark.casefold() not in _WORDS} - set(own.values)
-        codes = {folded(code) for code in own.missing}
-        is_missing = np.array([*(value in marks or folded(value) in codes for value in text.values), True])
-        return Texts(text.values, np.where(is_missing[text.codes], -1, text.codes))
+        options = self._file.options.of(name)
+        marks = {mark for mark in ALL_MISSING if mark.casefold() not in _WORDS} - set(options.values)
+        missing_codes = {folded(code) for code in options.missing}
+        is_missing = np.array([*(value in marks or folded(value) in missing_codes for value in text.values), True])
+        return Texts(text.values, np.where(is_missing[text.codes], _NO_CODE, text.codes))
 
     def _is_missing(self, expression: Expression) -> NDArray[np.bool_]:
         if self._is_text(expression) or self._is_text_in_file(expression):
@@ -233,23 +258,26 @@ class _Evaluation:
             return _truth(_COMPARE[sign](x, y), np.isnan(x) | np.isnan(y))
         if sign not in ("==", "!="):
             raise InvalidConfig(f"cannot compare texts by {sign}; use ==, != or %in%")
-        texts = [self._texts(left), self._texts(right)]
-        self._note_absent(left, texts[0], [right])
-        _, (first, second) = _on_one_list([_folded(each) for each in texts])
+        left_texts = self._texts(left)
+        right_texts = self._texts(right)
+        self._note_absent(left, left_texts, [right])
+        # On one list of values, equal texts have equal codes.
+        _, (first, second) = _on_one_list([_folded(left_texts), _folded(right_texts)])
         return _truth(_COMPARE[sign](first, second), (first < 0) | (second < 0))
 
     def _is_among(self, left: Expression, right: Expression) -> Numbers:
         """Return `left %in% right`. As in R it is never missing, and a missing value is among a list with NA."""
         items = _constants(right, "constants after %in%, such as c('a', 'b')")
-        known = [item for item in items if item is not None]
-        if self._is_text(left) or any(isinstance(item, str) for item in known):
+        has_na = None in items
+        listed = [item for item in items if item is not None]
+        if self._is_text(left) or any(isinstance(item, str) for item in listed):
             texts = self._texts(left)
-            self._note_absent(left, texts, [Constant(item) for item in known])
-            wanted = {folded(_text_of(item)) for item in known}
-            is_wanted = [*(folded(value) in wanted for value in texts.values), None in items]
+            self._note_absent(left, texts, [Constant(item) for item in listed])
+            wanted = {folded(_text_of(item)) for item in listed}
+            is_wanted = [*(folded(value) in wanted for value in texts.values), has_na]
             return np.array(is_wanted, float)[texts.codes]
         numbers = self._numbers(left)
-        return np.where(np.isnan(numbers), None in items, np.isin(numbers, known)).astype(float)
+        return np.where(np.isnan(numbers), has_na, np.isin(numbers, listed)).astype(float)
 
     def _note_absent(self, column: Expression, texts: Texts, others: Sequence[Expression]) -> None:
         """Tell of a text that a column never has. It may be misspelled, or this member may use other codes."""
@@ -280,7 +308,7 @@ def _text_of(value: float | str) -> str:
 
 def _written(numbers: Numbers) -> Texts:
     distinct, codes = np.unique(numbers, return_inverse=True)
-    return Texts(tuple(map(_text_of, distinct.tolist())), np.where(np.isnan(numbers), -1, codes))
+    return Texts(tuple(map(_text_of, distinct.tolist())), np.where(np.isnan(numbers), _NO_CODE, codes))
 
 
 def _folded(texts: Texts) -> Texts:
@@ -291,12 +319,12 @@ def _on_one_list(columns: Sequence[Texts]) -> tuple[tuple[str, ...], list[NDArra
     """Return the values of all columns, each once, and each column's codes for that list."""
     values = tuple(dict.fromkeys(value for column in columns for value in column.values))
     places = {value: place for place, value in enumerate(values)}
-    return values, [np.array([*map(places.get, column.values), -1], np.int64)[column.codes] for column in columns]
+    return values, [np.array([*map(places.get, column.values), _NO_CODE], np.int64)[column.codes] for column in columns]
 
 
 def _constants(expression: Expression, description: str) -> list[float | str | None]:
-    is_list = isinstance(expression, Call) and expression.function == "c"
-    items = expression.arguments if isinstance(expression, Call) and is_list else (expression,)
+    """Return the values in `c(...)`, or that of a single constant. `description` is for the refusal of all else."""
+    items = expression.arguments if isinstance(expression, Call) and expression.function == "c" else (expression,)
     constants = [item.value for item in items if isinstance(item, Constant)]
     if len(constants) < len(items):
         raise InvalidConfig(f"needs {description}")
@@ -310,19 +338,19 @@ def _cut(numbers: Numbers, breaks: Expression, labels: Expression, lowest: Expre
     ends = [end for end in given if isinstance(end, float)]
     if len(ends) < 2 or given != sorted(set(ends)):
         raise InvalidConfig(f"needs {description}")
-    if not {lowest, right} <= {Constant(0.0), Constant(1.0)}:
+    if not {lowest, right} <= {_FALSE, _TRUE}:
         raise InvalidConfig("needs TRUE or FALSE for right and include.lowest in cut()")
-    is_right_closed = right == Constant(1.0)
+    is_right_closed = right == _TRUE
     intervals = len(ends) - 1
     codes = np.searchsorted(ends, numbers, "left" if is_right_closed else "right") - 1
     brackets = [["(", "]"] if is_right_closed else ["[", ")"] for _ in range(intervals)]
-    if lowest == Constant(1.0) and is_right_closed:
+    if lowest == _TRUE and is_right_closed:
         codes[numbers == ends[0]] = 0
         brackets[0][0] = "["
-    elif lowest == Constant(1.0):
+    elif lowest == _TRUE:
         codes[numbers == ends[-1]] = intervals - 1
         brackets[-1][1] = "]"
-    codes[codes >= intervals] = -1  # NaN sorts last, too.
+    codes[codes >= intervals] = _NO_CODE  # NaN sorts last, too.
 
     if labels == Constant(None):
         spans = [f"{_text_of(low)},{_text_of(high)}" for low, high in itertools.pairwise(ends)]

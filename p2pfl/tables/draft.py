@@ -150,13 +150,13 @@ def draft_terms(
     for name in names or ():
         if name != target and name not in proposed:
             for member in members:
-                member.needed(name)
+                member.needed(name)  # Its refusal is the more exact one, if a single file is the reason.
             raise InvalidConfig(next(note for note in review if note.column == name))
     terms = {name: validate(ColumnTerms, column, f"column {name!r}") for name, column in proposed.items()}
     if target is not None:
-        drafted, told = _target([member.needed(target) for member in members], target)
+        drafted, remark = _target([member.needed(target) for member in members], target)
         terms[target] = target_column(validate(TargetTerms, drafted, f"target {target!r}"))
-        review.insert(0, Note("target", told, target))
+        review.insert(0, Note("target", remark, target))
     return terms, (*review, *(note for each in tables.values() for note in each.notes))
 
 
@@ -164,21 +164,21 @@ def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
     """Propose terms that fit the tables of all members: the columns that all have, with wide ranges and common values.
 
     Args:
-        tables: what is known of each member's table, by the name of its file.
+        tables: what is spelling of each member's table, by the name of its file.
         target: the column to predict.
 
     Raises:
         InvalidConfig: a table does not have the target, or no column can be an input.
     """
     members = [_Member(file, each.summary) for file, each in tables.items()]
-    wanted, told = _target([member.needed(target) for member in members], target)
+    target_terms, remark = _target([member.needed(target) for member in members], target)
     proposed, lines = _inputs(members, target)
-    review = [Note("target", told, target), *lines, *(note for each in tables.values() for note in each.notes)]
+    review = [Note("target", remark, target), *lines, *(note for each in tables.values() for note in each.notes)]
     if not proposed:
         raise InvalidConfig(
             f"{members[0].file}: no column can be an input; {'; '.join(review[1:]) or 'it has none but the target'}"
         )
-    terms = validate(TableTerms, {"target": wanted, "columns": proposed}, members[0].file)
+    terms = validate(TableTerms, {"target": target_terms, "columns": proposed}, members[0].file)
     if (width := InputLayout.of(terms).width) > MANY_INPUTS:
         terms = terms.model_copy(update={"hidden": ()})
         advice = "task.table.hidden adds layers, which need many more rows"
@@ -211,7 +211,7 @@ class _Member:
         """Return the summary of a column, whose name may differ in letter case only."""
         if name in self.summary.columns:
             return self.summary.columns[name]
-        same = [known for known in self.summary.columns if folded(known) == folded(name)]
+        same = [spelling for spelling in self.summary.columns if folded(spelling) == folded(name)]
         return self.summary.columns[same[0]] if len(same) == 1 else None
 
 
@@ -222,9 +222,11 @@ def _inputs(members: Sequence[_Member], target: str | None) -> tuple[dict[str, d
     names = {} if target is None else {folded(target): target}
     for member in members:
         for name in member.summary.columns:
-            known = names.setdefault(folded(name), name)
-            if known != name and known in member.summary.columns:
-                review.append(Note("column_left_out", f"left out: {member.file} also has {known!r}; rename one", name))
+            spelling = names.setdefault(folded(name), name)
+            if spelling != name and spelling in member.summary.columns:
+                review.append(
+                    Note("column_left_out", f"left out: {member.file} also has {spelling!r}; rename one", name)
+                )
     for name in (name for name in names.values() if name != target):
         column, lines = _input(name, members)
         if column is None:
@@ -262,6 +264,7 @@ def _input(name: str, members: Sequence[_Member]) -> tuple[dict[str, Any] | None
 
 
 def _target(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], str]:
+    """Return the terms of the target, as a number or with classes, and a line for review."""
     are_numbers = all(column.kind == "number" for column in summaries)
     has_rare = any(column.rare for column in summaries) and not all(_are_answers(column.values) for column in summaries)
     if are_numbers and (has_rare or not all(column.values for column in summaries)):
@@ -276,10 +279,10 @@ def _target(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[str, An
             hint = f"; describe the tables with --target {name}, which tells both of two classes"
         raise InvalidConfig(f"{what}; it needs two classes or more{hint}")
     classes = sorted(values, key=lambda value: (_size_of(value) if are_numbers else 0, value.casefold() in YES, value))
-    told = f"the target, {len(classes)} classes"
+    remark = f"the target, {len(classes)} classes"
     if len(classes) == 2:
-        told += f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
-    return {"column": name, "classes": classes, **_codes(summaries)}, "; ".join([told, *lines])
+        remark += f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
+    return {"column": name, "classes": classes, **_codes(summaries)}, "; ".join([remark, *lines])
 
 
 def _size_of(text: str) -> float:
@@ -326,27 +329,31 @@ def _compared(columns: Mapping[str, ColumnSummary]) -> list[str]:
 
 def _united(summaries: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
     """Return the values of all members, each once, although they may write it differently; and what to review."""
-    told: list[str] = []
+    remarks: list[str] = []
     # In a single table, letters alone may be codes: F, N and T.
     has_words = any(len(value) > 1 for value in summaries[0].values)
-    if (len(summaries) > 1 or has_words) and all(
-        _are_answers(column.values) and not column.exact for column in summaries
-    ):
+    are_yes_and_no = all(_are_answers(column.values) and not column.exact for column in summaries)
+    if are_yes_and_no and (len(summaries) > 1 or has_words):
+        # The spellings of no, and those of yes. The first of each stands for all.
         words = [
             [value for column in summaries for value in column.values if value.casefold() in each]
             for each in (NO | {"0"}, YES | {"1"})
         ]
         if all(words):
             if any(len(column.values) > 2 for column in summaries):
-                told = [f"{listed(tuple(dict.fromkeys(each)))} are one value" for each in words if len(set(each)) > 1]
-            return [each[0] for each in words], told
+                remarks = [
+                    f"{listed(tuple(dict.fromkeys(each)))} are one value" for each in words if len(set(each)) > 1
+                ]
+            return [each[0] for each in words], remarks
     exact = {value for column in summaries for value in column.exact}
-    if len({folded(value) for value in summaries[0].values}) == 1:  # AA, Aa and aa
-        exact.update(summaries[0].values if len(summaries[0].values) > 1 else ())
+    first_values = summaries[0].values
+    if len(first_values) > 1 and len({folded(value) for value in first_values}) == 1:  # AA, Aa and aa
+        exact.update(first_values)
     united: dict[str, str] = {}
     for value in (value for column in summaries for value in column.values):
-        known = united.setdefault(f" {value}" if value in exact else folded(value), value)
-        if known != value and value not in united.values():
-            how = "letter case" if value.casefold() == known.casefold() else "notation"
-            told.append(f"{value!r} and {known!r} differ in {how} only, and are one value; {_APART}")
-    return list(united.values()), told
+        key = f" {value}" if value in exact else folded(value)  # The space keeps exact values apart from folded ones.
+        spelling = united.setdefault(key, value)
+        if spelling != value and value not in united.values():
+            how = "letter case" if value.casefold() == spelling.casefold() else "notation"
+            remarks.append(f"{value!r} and {spelling!r} differ in {how} only, and are one value; {_APART}")
+    return list(united.values()), remarks

@@ -45,10 +45,10 @@ def open_bytes(path: Path) -> Any:
     return pa.input_stream(str(path), compression=compression_of(path))
 
 
-def encoding_of(path: Path, named: str | None) -> tuple[str, list[Note]]:
+def encoding_of(path: Path, declared: str | None) -> tuple[str, list[Note]]:
     """Return the encoding of a whole file, as Python names it, and a note if that is a conclusion.
 
-    `named` is the member's answer for files that are not UTF-8.
+    `declared` is the member's answer for files that are not UTF-8.
 
     Raises:
         UnclearReading: the text is not UTF-8, and could be of several code pages.
@@ -66,15 +66,15 @@ def encoding_of(path: Path, named: str | None) -> tuple[str, list[Note]]:
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
         rest = error.object[error.start :] + next(chunks, b"")
-        if named is not None:
-            return _known(named), []
+        if declared is not None:
+            return _verified_name(declared), []
         if page := _code_page(rest[: rest.rfind(b"\n") + 1] or rest):
             return page
         raise UnclearReading(f"{path}: is not UTF-8", advice=_HOW, setting="encoding") from None
     return "utf-8", []
 
 
-def usual_encoding(path: Path, named: str | None) -> str:
+def usual_encoding(path: Path, declared: str | None) -> str:
     """Return the encoding of most lines of a file. Unlike `encoding_of`, a few do not mislead or stop it."""
     if marked := _marked(next(chunks_of(path), b"")):
         return marked[0]
@@ -90,16 +90,16 @@ def usual_encoding(path: Path, named: str | None) -> str:
     if valid and valid >= len(invalid):
         return "utf-8"
     if not invalid:  # ASCII alone, so that later rows may well be in the member's encoding
-        return named if named is not None and is_like_ascii(named) else "utf-8"
-    return encoding_of_texts(invalid, named, otherwise="utf-8")[0]
+        return declared if declared is not None and is_like_ascii(declared) else "utf-8"
+    return encoding_of_texts(invalid, declared, otherwise="utf-8")[0]
 
 
-def encoding_of_texts(texts: Sequence[bytes], named: str | None, *, otherwise: str) -> tuple[str, list[Note]]:
+def encoding_of_texts(texts: Sequence[bytes], declared: str | None, *, otherwise: str) -> tuple[str, list[Note]]:
     """Return the encoding of all texts of a file that are not ASCII, and a note if that is a conclusion."""
     if texts and all(_decodes(text, "utf-8") for text in texts):
         return "utf-8", []
-    if named is not None:
-        return _known(named), []
+    if declared is not None:
+        return _verified_name(declared), []
     if not texts:
         return "utf-8", []
     unclear = Note("misfit", f"its encoding is unclear, and is taken for {otherwise}; {_HOW}", setting="encoding")
@@ -109,16 +109,16 @@ def encoding_of_texts(texts: Sequence[bytes], named: str | None, *, otherwise: s
 def is_like_ascii(encoding: str) -> bool:
     """Return whether an encoding writes letters, separators and the ends of lines as ASCII does; UTF-16 does not."""
     with suppress(UnicodeError):
-        return b"a,1\n".decode(_known(encoding)) == "a,1\n"
+        return b"a,1\n".decode(_verified_name(encoding)) == "a,1\n"
     return False
 
 
-def _known(named: str) -> str:
+def _verified_name(declared: str) -> str:
     try:
-        "a".encode(named)
+        "a".encode(declared)
     except (LookupError, ValueError) as error:
-        raise InvalidConfig(f"[data] reading.encoding: Python knows no encoding {named!r}; correct it") from error
-    return named
+        raise InvalidConfig(f"[data] reading.encoding: Python knows no encoding {declared!r}; correct it") from error
+    return declared
 
 
 def _marked(start: bytes) -> tuple[str, list[Note]] | None:
@@ -154,6 +154,7 @@ def _code_page(text: bytes) -> tuple[str, list[Note]] | None:
     letters of ASCII, or alone.
     """
     usual = _FOUR_BYTES.sub(b"", text)
+    # Each run of bytes beyond ASCII votes. Two such bytes inside a Latin word, as in "Größe", vote for the West.
     runs = [run.group() for run in re.finditer(rb"[\x80-\xff]+", usual)]
     inside = len(re.findall(rb"(?<=[A-Za-z])[\xc0-\xff]{2}(?=[A-Za-z])", usual))
     pairs = sum(len(run) % 2 == 0 and min(run) >= 0xA1 for run in runs) - inside

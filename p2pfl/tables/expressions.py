@@ -65,7 +65,10 @@ class Reference:
 
 @dataclass(frozen=True)
 class Call:
-    """A function or an operator with all its arguments, in the order of `SIGNATURES`."""
+    """A function or an operator with all its arguments, in the order of `SIGNATURES`.
+
+    `depth` counts the levels of calls in it, with its own.
+    """
 
     function: str
     arguments: tuple["Expression", ...]
@@ -146,7 +149,7 @@ class _Parser:
 
     def __init__(self, text: str) -> None:
         tokens = [_SYNONYMS.get(token, token) for token in _TOKEN.findall(text)]
-        self._tokens = [*tokens, _END, _END]
+        self._tokens = [*tokens, _END, _END]  # twice, because the parser looks one token ahead
         self._at = 0
 
     def expect(self, token: str, description: str) -> None:

@@ -109,13 +109,15 @@ def format_of(path: Path) -> str:
     with open_bytes(path) as file:
         head = bytes(file.read(4096))
     for signature, what in _NO_TABLES.items():
-        if head.startswith(signature) and (signature != b"RDX" or head[4:5] == b"\n"):
+        is_column_name = signature == b"RDX" and head[4:5] != b"\n"  # R writes RDX3 and the end of a line
+        if head.startswith(signature) and not is_column_name:
             raise InvalidConfig(f"{path}: {what}")
     kind = next((name for signature, name in _SIGNATURES.items() if head.startswith(signature)), None)
     if kind == "Parquet" and head[4:5] not in {b"\x15", b"\x2c"} and path.suffix.lower() != ".parquet":
         kind = None  # a header that begins with a column PAR1
+    # Before version 13, Stata had no signature. Its files begin with the format's number, the byte order, 1 and 0.
     if kind is None and head[1:4] in {b"\1\1\0", b"\2\1\0"} and 102 <= head[0] <= 115:
-        kind = "Stata"  # before version 13
+        kind = "Stata"
     if kind is None:
         return _text_format(path, head)
     if compression_of(path):
@@ -280,6 +282,7 @@ def _read_json(path: Path, encoding: str | None) -> Any:
 
 
 def _with_rows(path: Path, table: Any) -> Any:
+    """Return a table of JSON, unless it is a single object whose values hold the data."""
     import pyarrow as pa  # noqa: PLC0415
 
     if len(table) == 1 and any(pa.types.is_nested(cells.type) for cells in table.columns[:3]):

@@ -75,7 +75,8 @@ def stamp_of(path: Path) -> str:
 
 def misfit_warnings(path: Path, kept: FileAnswers, options: ReadOptions) -> list[Note]:
     """Return a warning if the file has changed so that a new guess would differ from the kept answers."""
-    if kept.stamp is None or (kept.stamp and kept.stamp == stamp_of(path)):
+    is_unchanged = kept.stamp and kept.stamp == stamp_of(path)  # An empty stamp proves nothing.
+    if kept.stamp is None or is_unchanged:
         return []
     try:
         now = guess_answers(path, options)
@@ -155,8 +156,11 @@ def _column_answers(cells: Any) -> ColumnAnswers:
 def _most_usual(texts: Mapping[Choice, NDArray[np.bool_]], rows: NDArray[np.int64]) -> Choice | None:
     """Return the choice whose texts are in the most rows; None if there is none, or a tie."""
     counts = Counter({choice: int(rows[shows].sum()) for choice, shows in texts.items()}).most_common()
-    most, second, *_ = (*(count for _, count in counts), 0, 0)
-    return counts[0][0] if most > second else None
+    if not counts:
+        return None
+    choice, most = counts[0]
+    second_most = max((count for _, count in counts[1:]), default=0)
+    return choice if most > second_most else None
 
 
 def _no_rows(columns: Columns, skip: Sequence[int]) -> tuple[dict[str, str], ...]:

@@ -24,11 +24,14 @@ def header_of(rows: list[list[str]]) -> int:
     if width < 2:
         return 0
     used = {place for row in rows if len(row) == width for place, cell in enumerate(row) if cell.strip()}
-    if filled[0] > width / 2:  # Names of groups of columns leave gaps, and have names below them and then numbers.
-        is_grouped = len(rows) > 2 and len(rows[0]) == len(rows[1]) == width and not _has_names(rows[0], used - {0})
-        return int(is_grouped and _has_names(rows[1], used) and any(map(is_number, rows[2])))
+    need_name = used - {0}
+    if filled[0] > width / 2:
+        # The first row is no title. But it may name groups of columns: then it has gaps, and names and numbers follow.
+        is_grouped = len(rows) > 2 and len(rows[0]) == len(rows[1]) == width and not _has_names(rows[0], need_name)
+        is_second_row = is_grouped and _has_names(rows[1], used) and any(map(is_number, rows[2]))
+        return 1 if is_second_row else 0
     for place, row in enumerate(rows[: MAX_TITLES + 1]):
-        if len(row) == width and filled[place] > len(used) / 2 and _has_names(row, used - {0}):
+        if len(row) == width and filled[place] > len(used) / 2 and _has_names(row, need_name):
             return place
     return 0
 

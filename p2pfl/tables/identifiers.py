@@ -43,10 +43,11 @@ def is_key(name: str, values: NDArray[np.float64]) -> bool:
         return False
     least, most = float(values.min()), float(values.max())
     if _KEY_NAME.search(name) or _PERSON_NAME.search(name):
-        counts = name.lower().endswith(("no", "number"))  # also of things: visits_number
-        return len(np.unique(values)) > (len(values) / 2 if counts and least < FEW else FEW)
+        may_be_count = name.lower().endswith(("no", "number")) and least < FEW  # visits_number
+        return len(np.unique(values)) > (len(values) / 2 if may_be_count else FEW)
     is_long = least >= 10 ** (KEY_DIGITS - 1) and len(f"{least:.0f}") == len(f"{most:.0f}")
-    return (len(values) <= most - least + 1 <= 2 * len(values) or is_long) and len(np.unique(values)) == len(values)
+    has_few_gaps = len(values) <= most - least + 1 <= 2 * len(values)
+    return (has_few_gaps or is_long) and len(np.unique(values)) == len(values)
 
 
 def are_persons(name: str, texts: Sequence[str], many: int) -> bool:

@@ -53,7 +53,7 @@ def lines_of(path: Path, encoding: str, longest: int = BLOCK_BYTES) -> Iterator[
         io.TextIOWrapper(source, "latin-1" if is_apart else encoding, "replace") as file,
     ):
         while line := file.readline(longest + 1):
-            if len(line) > longest and not line.endswith("\n"):
+            if len(line) > longest and not line.endswith("\n"):  # too long, so its rest is skipped
                 while line and not line.endswith("\n"):
                     line = file.readline(longest)
                 yield None
@@ -125,7 +125,10 @@ def read_lines(
 def _records(
     lines: Iterator[str | None], answers: TextAnswers, width: int, trusts_pairs: bool
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield the text and the cells of each row; no cells if it cannot be read."""
+    """Yield the text and the cells of each row; no cells if it cannot be read.
+
+    Looking for a closing quote reads lines in advance. They wait in `ahead`, and are rows of their own if it fails.
+    """
     ahead: deque[str | None] = deque()
     while True:
         try:
@@ -173,6 +176,7 @@ def _up_to_closing_quote(
         if line is None:
             break
         record.append(line)
+        # With a quote in front, the line is parsed as it stands in the file: within an open cell.
         if '"' in line and not _is_open(_cells([f'"{line}'], delimiter)):
             return record
     return []

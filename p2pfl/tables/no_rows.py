@@ -32,7 +32,7 @@ def empty_rows_and_headers(table: Any, names: Sequence[str]) -> dict[str, Places
 
 
 def units_and_totals(table: Any, names: Sequence[str]) -> dict[str, Places]:
-    """Return the positions of the first and last lines that are no rows, by what they have; see above."""
+    """Return the positions of the first and last lines that are no rows, as `empty_rows_and_headers` does."""
     rows = np.flatnonzero(_is_filled(table))
     if len(rows) < 2:
         return {}
@@ -116,7 +116,7 @@ def _headers(table: Any, names: Sequence[str]) -> Places:
 
 def _foot(table: Any, width: int, last: Places) -> Places:
     """Return those of the last rows that are totals, or remarks below totals. Each has no value in some column."""
-    start = len(last)
+    start = len(last)  # of the foot; it moves up with each line of totals, until a row of the table is met
     for place in reversed(range(len(last))):
         cells = row_texts(table, last[place])
         words = {at: as_word(cell) for at, cell in enumerate(cells) if cell not in MISSING}

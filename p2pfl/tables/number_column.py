@@ -104,20 +104,30 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
         cells = (numerals.currency != "") | undecided
         return Numbers(values, (), Doubt(cells, problem, "convert them to one currency", is_of_column=True))
     if undecided.any():
-        told = tuple(notes) if file.every_row else ()
-        return Numbers(values, told, _doubt_about_mark(name, undecided, every_row=file.every_row))
-    if span is not None and span[0] <= 0 and span[1] >= 1 and (np.isnan(values) | np.isin(values, (0, 1))).all():
+        doubt = _doubt_about_mark(name, undecided, every_row=file.every_row)
+        return Numbers(values, tuple(notes) if file.every_row else (), doubt)
+    if _may_be_flag(values, span):
         answers = _yes_or_no(numerals.bare.to_pylist())
         if not np.isnan(answers).all():
             return Numbers(np.fmax(values, answers), (ANSWERS_NOTE,))
-    if options.notation == "date" or ((options.notation or notation) is None and is_mostly_text):
+    has_notation = options.notation is not None or notation is not None
+    if options.notation == "date" or (is_mostly_text and not has_notation):
         dates = _dates(numerals.written.to_pylist(), options.dates, every_row=file.every_row)
         is_date = ~np.isnan(dates.values)
+        # Where nobody has said that they are dates, they must outnumber the plain numbers.
         fewest = 1 if options.notation else (~np.isnan(values)).sum() + 1
         if dates.doubt is not None or is_date.sum() >= fewest:
             doubt = doubt_about_dates(name, is_date, span) if span and is_unit_open else None
             return replace(dates, values=np.where(is_date, dates.values, values), doubt=doubt or dates.doubt)
     return Numbers(values, tuple(notes), None, notation)
+
+
+def _may_be_flag(values: NDArray[np.float64], span: Span | None) -> bool:
+    """Return whether the range holds 0 and 1, and the column has no other number. Then yes and no stand for them."""
+    if span is None:
+        return False
+    low, high = span
+    return low <= 0 and high >= 1 and bool((np.isnan(values) | np.isin(values, (0, 1))).all())
 
 
 def currency_notes(numerals: Numerals) -> list[Note]:
@@ -147,8 +157,8 @@ def _yes_or_no(texts: list[str]) -> NDArray[np.float64]:
     """Return 1 for yes, 0 for no, and nan for other texts. Among others, a letter is no answer: F may be female."""
     words = [text.lower() for text in texts]
     shortest = 1 if YES.union(NO, "01").issuperset(words) else 2
-    known = {word: float(word in YES) for word in YES | NO if len(word.encode()) >= shortest}
-    return np.array([known.get(word, math.nan) for word in words], np.float64)
+    meant = {word: float(word in YES) for word in YES | NO if len(word.encode()) >= shortest}
+    return np.array([meant.get(word, math.nan) for word in words], np.float64)
 
 
 def _decimal_marks(
@@ -162,7 +172,7 @@ def _decimal_marks(
     if not is_open.any():
         return marks, notes
 
-    shown = proven[0] if len(proven) == 1 else file.answer or file.usual
+    shown = proven[0] if len(proven) == 1 else file.answer or file.usual  # by the column's other cells, or the file
     low, high = span or (-math.inf, math.inf)
     fits = {mark: (low <= values[is_open]) & (values[is_open] <= high) for mark, values in numerals.values.items()}
     if file.every_row and not answer:

@@ -40,7 +40,8 @@ def number_faults(
     foreign = (np.isnan(values) | (np.isinf(values) & bool(terms.outside))) & ~column.empty
     if foreign.any():
         no_number = fault(foreign, "not a number", "write numbers with a decimal point, or leave the cell empty")
-        if foreign[0] and not foreign[1:].any() and not columns.every_row and len(foreign) > MIN_COUNT:
+        is_only_first_row = foreign[0] and not foreign[1:].any()
+        if is_only_first_row and not columns.every_row and len(foreign) > MIN_COUNT:
             advice = f"{no_number.advice}; if that row has units, set reading.skip = [1]"
             no_number = replace(no_number, advice=advice, setting="skip")
         faults.append(no_number)

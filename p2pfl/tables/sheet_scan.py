@@ -94,6 +94,8 @@ def without_far_cells(path: Path, scan: Scan, header: int) -> io.BytesIO:
 
 
 def _compact(sheet: bytes, header: int) -> bytes:
+    """Return a sheet's XML for `without_far_cells`: the filled rows below the header get consecutive numbers."""
+    # The groups of a row are its tag, its number and its cells; those of a cell, its tag and its column's letters.
     rows = {int(row[2]): row[3] or b"" for row in _ROW_XML.finditer(sheet)}
     width = max((_number(letters) for letters, _ in _FILLED.findall(rows.get(header, b""))), default=0)
     below = sorted(number for number, cells in rows.items() if number > header and _FILLED.search(cells))
@@ -132,7 +134,7 @@ def _parsed(archive: zipfile.ZipFile, name: str) -> ElementTree.Element:
 
 def _scan(archive: zipfile.ZipFile, part: str, is_stale: bool, percent_styles: list[bytes]) -> Scan:
     size = archive.getinfo(part).file_size
-    rows, columns = 0, 26
+    rows, columns = 0, 26  # Only columns beyond Z are searched for.
     percent_cell = re.compile(rb'<c r="([A-Z]{1,3})\d+" s="(?:%b)"(?: t="n")?><[vf]' % b"|".join(percent_styles))
     in_percent = Counter[bytes]()
     empty: list[tuple[bytes, bytes]] = []
@@ -158,7 +160,10 @@ def _places(cells: list[tuple[bytes, bytes]]) -> tuple[Cell, ...]:
 
 
 def _far(archive: zipfile.ZipFile, part: str, limit: int) -> str:
-    """Look at the cells with a value only: many sheets have formats down to the last row."""
+    """Return the far corner of the cells with a value if they span more than `limit` cells, else nothing.
+
+    Cells without a value do not count: many sheets have formats down to the last row.
+    """
     letters: set[bytes] = set()
     rows: list[int] = []
     for chunk in _chunks(archive, part):

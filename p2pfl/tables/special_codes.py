@@ -58,8 +58,11 @@ def _codes_at(end: Callable[[NDArray[np.float64]], np.float64], values: NDArray[
 
 
 def _stands_apart(value: float, others: NDArray[np.float64], nearest: float, rows: int) -> bool:
+    """Return whether a value in so many `rows` is too far from the `nearest` of the other numbers to be one of them."""
     # Codes at the other end must not widen the span.
     low, high = np.quantile(others[:: 1 + len(others) // 10_000], [0.25, 0.75])
     span = min(float(np.ptp(others)), 4 * (high - low) or np.inf)
     is_only_negative = value < 0 <= nearest and rows >= 10 and span > 20
-    return (rows > 1 or abs(value) > 990) and (abs(value - nearest) > max(1, MIN_GAP * span) or is_only_negative)
+    is_far = abs(value - nearest) > max(1, MIN_GAP * span)
+    is_no_accident = rows > 1 or abs(value) > 990  # a single 99 may be a value, a single 999 hardly
+    return is_no_accident and (is_far or is_only_negative)

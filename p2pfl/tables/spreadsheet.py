@@ -76,6 +76,7 @@ def read_sheet(path: Path, options: ReadOptions, kept: SheetAnswers | None = Non
 def _table_in(
     path: Path, sheet: Any, scan: Scan | None, notes: list[Note], header_row: int | None, kept: SheetAnswers | None
 ) -> Sheet:
+    """Find the header in a sheet, unless `header_row` gives it from 1, and read the rows below. Adds to `notes`."""
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     are_zeros_stale = kept.uncalculated if kept else bool(scan and scan.is_uncalculated)
@@ -121,6 +122,11 @@ def _in_percent(table: Any, scan: Scan, left: int) -> frozenset[int]:
 
 
 def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]) -> tuple[Any, list[Note]]:
+    """Return the wanted sheet or else the largest visible one, and a note on the others.
+
+    A sheet with cells far from its table would not fit the memory. It is never loaded, and refused if it may be the
+    largest.
+    """
     from python_calamine import SheetTypeEnum, SheetVisibleEnum  # noqa: PLC0415
 
     sheets = [each for each in book.sheets_metadata if each.typ == SheetTypeEnum.WorkSheet]
@@ -166,7 +172,7 @@ def _as_seen(sheet: Any, uncalculated: Iterable[Cell], merged: Mapping[int, list
     formulas: dict[int, list[int]] = {}
     for row, column in uncalculated:
         formulas.setdefault(row, []).append(column - sheet.start[1])
-    held: dict[int, tuple[int, Any]] = {}
+    held: dict[int, tuple[int, Any]] = {}  # by column, the last row and the value of its latest merged cell
     for place, cells in enumerate(_rows(sheet)):
         for column in formulas.get(place, ()):
             if 0 <= column < len(cells):

@@ -133,8 +133,8 @@ def describe_table(
     if options.header is None and names is None and _lacks_header(columns):
         what = "its first row looks like data, and not like the names of columns"
         raise InvalidConfig(f"{path}: {what}; add a header, or set reading.header to the number of its line")
-    known = set(map(folded, columns.names))
-    if unknown := [name for name in options.columns if folded(name) not in known and names is None]:
+    in_file = set(map(folded, columns.names))
+    if unknown := [name for name in options.columns if folded(name) not in in_file and names is None]:
         raise InvalidConfig(f"{path}: reading.columns names {unknown[0]!r}, and there is no such column; correct it")
     notes = [note.after(path.name) for note in columns.notes]
     summaries: dict[str, ColumnSummary] = {}
@@ -148,15 +148,15 @@ def describe_table(
             notes.append(Note("column_left_out", "left out: its name is empty, too long or cannot be printed", shown))
             continue
         try:
-            column, told = _column(columns, name, is_target=name == target, stays_here=stays_here)
+            column, column_notes = _column(columns, name, is_target=name == target, stays_here=stays_here)
         except UnclearReading as error:
             advice = f"{error.advice}; then add --config FOLDER, or use --read"
             raise InvalidConfig(f"{path}: column {name!r}: {error.problem}", advice=advice) from error
         except NoText as error:
-            column, told = _unused(f"cannot be read: {error.holds}; {error.advice}"), []
-        own = options.of(name)
-        summaries[name] = column if column.kind == "unused" else column.model_copy(update={"codes": own.missing})
-        notes += [note.about(shown) for note in told]
+            column, column_notes = _unused(f"cannot be read: {error.holds}; {error.advice}"), []
+        declared = options.of(name)
+        summaries[name] = column if column.kind == "unused" else column.model_copy(update={"codes": declared.missing})
+        notes += [note.about(shown) for note in column_notes]
     if not 0 < len(summaries) <= MAX_COLUMNS:
         raise InvalidConfig(f"{path}: has {len(summaries):,} columns with a name; a table needs 1 to {MAX_COLUMNS:,}")
     return Described(TableSummary(summary=1, columns=summaries), tuple(notes))
@@ -173,13 +173,13 @@ def _lacks_header(columns: Columns) -> bool:
     return any(looks_like_data(name, cells) for name, cells in below.items()) or 2 * recurring >= max(3, len(below))
 
 
-def _declared_kind(own: ColumnOptions) -> str | None:
+def _declared_kind(declared: ColumnOptions) -> str | None:
     """Return the kind that the member has named, or that follows from its other answers."""
-    if own.kind is not None:
-        return own.kind
-    if own.notation is not None or own.limits is not None:
+    if declared.kind is not None:
+        return declared.kind
+    if declared.notation is not None or declared.limits is not None:
         return "number"
-    return "category" if own.values else None
+    return "category" if declared.values else None
 
 
 def _advice(remark: str, name: str, key: str, value: str, kind: NoteKind = "suspect") -> Note:
@@ -198,15 +198,15 @@ def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -
         NoText: the cells are neither text nor numbers.
         UnclearReading: they leave a choice that `reading` makes.
     """
-    own = columns.options.of(name)
-    kind = _declared_kind(own)
+    declared = columns.options.of(name)
+    kind = _declared_kind(declared)
 
     def category() -> tuple[ColumnSummary, list[Note]]:
         return _category(columns, name, is_target=is_target, tells_rare=is_target and stays_here)
 
     if name in columns.twice:
         return _unused("occurs twice; rename one"), []
-    if kind is not None and kind != "number":
+    if kind in ("category", "ignore"):
         return category() if kind == "category" else (_unused("is to be ignored"), [])
     number = columns.numbers(name)
     if (doubt := number.doubt) is not None:
@@ -216,7 +216,7 @@ def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -
     if number.empty.all():
         return _unused("is empty"), []
     notes = list(number.notes)
-    foreign = ~(np.abs(number.values) <= LARGEST) & ~number.empty
+    foreign = ~(np.abs(number.values) <= LARGEST) & ~number.empty  # cells with text, or with an absurd number
     if foreign.any():
         text = columns.text(name)
         has_classes = is_target and len(text.values) <= MAX_CLASSES
@@ -235,8 +235,8 @@ def _column(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -
         if not is_target and is_key(name, present):
             return _unused("looks like a key"), [_advice("if it is none", name, "kind", '"number"', "maybe_no_key")]
         if _are_codes(name, present, columns.padded(name)):
-            summary, told = category()
-            return summary, [*told, _advice("its numbers count as codes; if not", name, "kind", '"number"')]
+            summary, notes = category()
+            return summary, [*notes, _advice("its numbers count as codes; if not", name, "kind", '"number"')]
     return _number(columns, name, number, notes, is_target=is_target)
 
 
@@ -309,7 +309,8 @@ def _few_values(columns: Columns, name: str, number: NumberColumn, *, is_target:
     if len(np.unique(present[:1000])) > MAX_CLASSES or len(np.unique(present)) > MAX_CLASSES:
         return (), False
     numbers, firsts, counts = np.unique(present, return_index=True, return_counts=True)
-    is_told = (counts >= MIN_COUNT) | (is_target and bool(np.isin(numbers, (0, 1)).all()))
+    is_binary_target = is_target and bool(np.isin(numbers, (0, 1)).all())
+    is_told = (counts >= MIN_COUNT) | is_binary_target
     if is_target and (not is_told.all() or columns.options.of(name).kind == "number"):
         return (), False  # The target is a number then, since rare amounts must not leave as classes.
     text = columns.text(name)
@@ -321,27 +322,36 @@ def _few_values(columns: Columns, name: str, number: NumberColumn, *, is_target:
 
 
 def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool) -> tuple[ColumnSummary, list[Note]]:
+    """Return the summary of a column of text, and notes for the owner.
+
+    The column's texts are narrowed in steps: `held` are those that mark no missing value, by their code; `usable`
+    those that a charter can list; and `told` those that leave the member, because they are common or it listed them.
+    With `tells_rare`, a target's rare classes leave, too.
+    """
     text = columns.text(name)
-    own = columns.options.of(name)
+    declared = columns.options.of(name)
     counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
     common = {value for value, count in zip(text.values, counts.tolist(), strict=True) if count >= MIN_COUNT}
-    marks = ALL_MISSING.difference(own.values, _WORDS & common).union(own.missing)
+    marks = ALL_MISSING.difference(declared.values, _WORDS & common).union(declared.missing)
     held = {place: plain_text(value) for place, value in enumerate(text.values) if value not in marks}
     notes = []
     if held and all(map(_LIKE_NUMBER.fullmatch, held.values())):
         advice = "for numbers leave out the unit, and for dates write years with four digits"
         notes.append(Note("suspect", f"is read as text; {advice}"))
-    if own.kind is None and (why := _no_category(name, list(held.values()), counts[list(held)], is_target=is_target)):
+    if declared.kind is None and (
+        why := _no_category(name, list(held.values()), counts[list(held)], is_target=is_target)
+    ):
         hint = _advice("if it is a category", name, "kind", '"category"')
         return _unused(why), [*notes, hint] if common - marks else notes
     usable = {place: value for place, value in held.items() if 0 < len(value) <= LONGEST_TEXT and value.isprintable()}
     if is_target:
-        common |= set(own.values)
+        common |= set(declared.values)
         alike = set(map(folded, common))
-        tells_rare |= len(held) <= 2 and not any(is_number(value) and value not in ANSWERS for value in held.values())
+        has_amounts = any(is_number(value) and value not in ANSWERS for value in held.values())
+        tells_rare |= len(held) <= 2 and not has_amounts  # Both of two classes are told.
         common |= {value for value in usable.values() if tells_rare or folded(value) in alike | ANSWERS}
     told = {value for place, value in usable.items() if text.values[place] in common or value in common}
-    told |= set(own.values)
+    told |= set(declared.values)
     if not told:
         return _unused(f"has no value in {MIN_COUNT} rows or more"), notes
     if len(told) > MAX_VALUES:
@@ -350,17 +360,17 @@ def _category(columns: Columns, name: str, *, is_target: bool, tells_rare: bool)
         advice = f"merge or drop them, or list them in {setting(name, 'values', '[...]')}"
         notes.append(Note("suspect", f"{listed(rare)}: too rare to be told as classes; {advice}", setting="values"))
     for code, value in enumerate(text.values):
-        if value in _MAYBE_VALUES and value in marks and value not in own.missing:
+        if value in _MAYBE_VALUES and value in marks and value not in declared.missing:
             remark = f"{value!r} is read as missing in {columns.where(text.codes == code)}; if it is a value"
             notes.append(_advice(remark, name, "values", f"[{value!r}]", "missing"))
-    for value in sorted(_WORDS.intersection(told).difference(own.values)):
+    for value in sorted(_WORDS.intersection(told).difference(declared.values)):
         notes.append(_advice(f"{value!r} is a value; if it stands for none", name, "missing", f"[{value!r}]"))
     summary = ColumnSummary(
         kind="category",
         missing=_share(len(columns) - int(counts[list(held)].sum()), len(columns)),
         values=tuple(sorted(told)),
         rare=not set(map(folded, told)).issuperset(map(folded, held.values())),
-        exact=own.values,
+        exact=declared.values,
     )
     return summary, notes
 
@@ -374,7 +384,7 @@ def _no_category(name: str, values: list[str], counts: NDArray[np.int64], *, is_
     common = counts[counts >= MIN_COUNT]
     if not len(common) and len(values) <= MAX_CLASSES:
         return ""  # none will be told
-    least = 0.0
+    least = 0.0  # the share of rows whose values must be common
     if len(common) > MANY_VALUES:
         least = MIN_COMMON_OF_MANY
     elif len(values) > MAX_CLASSES:

@@ -114,6 +114,7 @@ def read_table(
     file = read_columns(path, wanted, options, every_row=every_row)
     if wanted is None:
         file = with_derived_columns(path, file, terms)
+    # In rows to score, a ragged row is no fault of the file. It comes back below, as a row with a problem.
     columns = replace(file, ragged=()) if every_row and len(file) else file
     read = read_each(columns, terms, lambda column: column)
     faults = [*shape_faults(columns, sorted(terms)), *(fault for each in read for fault in each.faults)]
@@ -123,7 +124,7 @@ def read_table(
     if texts is None:
         texts = [name for name in file.names if name not in terms and name not in file.twice]
     absent = _absent(file) if every_row else {}
-    gaps = np.searchsorted(file.numbers_of_rows, list(absent))
+    gaps = np.searchsorted(file.numbers_of_rows, list(absent))  # where the absent rows belong among those read
     return Table(
         len(file) + len(gaps),
         {each.name: _with_gaps(each.column, gaps) for each in read},
@@ -149,9 +150,9 @@ def target_column(target: TargetTerms) -> ColumnTerms:
 
 def own_terms(name: str, terms: ColumnTerms, options: ReadOptions) -> ColumnTerms:
     """Return a column's terms with what a member says of its own files: their notation, and more missing codes."""
-    own = options.of(name)
-    codes = (*(terms.missing_codes or ()), *own.missing)
-    notation = (own.notation or terms.notation) if terms.kind == "number" else None
+    declared = options.of(name)
+    codes = (*(terms.missing_codes or ()), *declared.missing)
+    notation = (declared.notation or terms.notation) if terms.kind == "number" else None
     return terms.model_copy(update={"notation": notation, "missing_codes": tuple(dict.fromkeys(codes)) or None})
 
 
@@ -167,11 +168,11 @@ class ReadColumn:
 
 def read_column(columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool = False) -> ReadColumn:
     """Read and check one column."""
-    own = own_terms(name, terms, columns.options)
+    declared = own_terms(name, terms, columns.options)
     if terms.kind == "category":
-        codes, missing, faults, notes = read_codes(columns, name, own, is_target=is_target)
+        codes, missing, faults, notes = read_codes(columns, name, declared, is_target=is_target)
         return ReadColumn(name, Column(terms, codes, missing), faults, notes)
-    number = columns.numbers(name, (terms.low or 0.0, terms.high or 0.0), own)
+    number = columns.numbers(name, (terms.low or 0.0, terms.high or 0.0), declared)
     faults, notes = number_faults(columns, name, number, terms, is_target=is_target)
     return ReadColumn(name, Column(terms, number.values, number.empty), faults, (*number.notes, *notes))
 
@@ -238,6 +239,7 @@ def _absent(file: Columns) -> dict[int, str]:
 
 
 def _problems(file: Columns, faults: Iterable[Fault], absent: Mapping[int, str]) -> dict[int, str]:
+    """Return what is wrong with each row, by its position once the absent rows are put back between the others."""
     places = np.arange(len(file)) + np.searchsorted(list(absent), file.numbers_of_rows)
     gaps = np.searchsorted(file.numbers_of_rows, list(absent)) + np.arange(len(absent))
     problems = dict(zip(gaps.tolist(), absent.values(), strict=True))

@@ -94,9 +94,9 @@ def translate_table(
     inputs = np.zeros((InputLayout.of(terms).width, len(columns)), np.float32).T  # filled column by column
     profiles = []
     for name, places in places_of(terms).items():
-        column, told = _translated(columns, name, terms.columns[name], answers, is_target=False)
+        column, cell_notes = _translated(columns, name, terms.columns[name], answers, is_target=False)
         encode(_with_stand_in(column), inputs, places)
-        column_notes += [*told, *_stand_in_notes(columns, name, column)]
+        column_notes += [*cell_notes, *_stand_in_notes(columns, name, column)]
         profiles.append(profile_of(name, column, is_target=False))
     profiles.append(profile_of(terms.target.column, target, is_target=True))
 
@@ -133,23 +133,23 @@ def _column_answers(columns: Columns, name: str, answers: FileAnswers) -> Column
     options = columns.options
     guessed = dict(zip(matched_names(list(answers.columns), [name]), answers.columns.values(), strict=True))
     column = guessed.get(name, ColumnAnswers())
-    own = options.of(name)
-    decimal = own.decimal or options.decimal or column.decimal or answers.decimal
-    return column.model_copy(update={"decimal": decimal, "dates": own.dates or options.dates or column.dates})
+    declared = options.of(name)
+    decimal = declared.decimal or options.decimal or column.decimal or answers.decimal
+    return column.model_copy(update={"decimal": decimal, "dates": declared.dates or options.dates or column.dates})
 
 
 def _translated(
     columns: Columns, name: str, terms: ColumnTerms, answers: FileAnswers, *, is_target: bool
 ) -> tuple[Column, list[Note]]:
     """Return a column, in which all that the terms have no place for is missing; and notes about it."""
-    own = own_terms(name, terms, columns.options)
+    declared = own_terms(name, terms, columns.options)
     if terms.kind == "number":
-        values, notes = translate_numbers(columns, name, own, _column_answers(columns, name, answers))
+        values, notes = translate_numbers(columns, name, declared, _column_answers(columns, name, answers))
         return Column(terms, values, np.isnan(values)), [note.about(name) for note in notes]
     texts, codes = shown_texts(columns.cells(name))
     labels = category_labels(columns.labels_of(name), terms.values or ())
     text = _without_repeats([labels.get(each, each) for each in texts], codes)
-    places, notes = places_among(columns, text, own)
+    places, notes = places_among(columns, text, declared)
     if (unknown := places == UNKNOWN_CODE).any():
         effect = "cannot be a target" if is_target else "is read as missing"
         problem = f"{unknown_text(columns, text, unknown)} {effect}; the terms have {listed(terms.values or ())}"

@@ -97,6 +97,7 @@ def inputs_of(x: Array, levels: Sequence[int], min_rows: int, max_cuts: int | No
             people would show their labels.
         max_cuts: the most inputs of a column in a scorecard. None stands for a regression, with standardized inputs.
     """
+    is_scorecard = bool(max_cuts)
     inputs = []
     for column, (values, level_count) in enumerate(zip(x, levels, strict=True)):
         if level_count:
@@ -112,7 +113,7 @@ def inputs_of(x: Array, levels: Sequence[int], min_rows: int, max_cuts: int | No
                 plain = plain[~np.isnan(values)]
             if not len(plain) or plain.min() == plain.max():
                 continue
-            if max_cuts:
+            if is_scorecard:
                 # Two levels differ in two inputs; the lowest and the highest bin differ in all of their column's.
                 scale = COLUMN_SCALE / np.sqrt(2 if level_count else len(candidates))
             else:
@@ -139,24 +140,24 @@ def _level_inputs(column: int, values: Array, level_count: int, min_rows: int, m
 
 def _cut_inputs(column: int, values: Array, min_rows: int, max_inputs: int) -> list[Input]:
     """Return inputs that cut a number into bins of about equal size, and one for missing cells if they are enough."""
-    known = np.sort(values[~np.isnan(values)])
-    # An edge is a position in `known` at which the value rises, with enough rows on both sides.
-    edges = np.flatnonzero(np.diff(known)) + 1
-    edges = edges[(edges >= min_rows) & (edges <= len(known) - min_rows)]
+    present = np.sort(values[~np.isnan(values)])
+    # An edge is a position in `present` at which the value rises, with enough rows on both sides.
+    edges = np.flatnonzero(np.diff(present)) + 1
+    edges = edges[(edges >= min_rows) & (edges <= len(present) - min_rows)]
 
-    missing_rows = len(values) - len(known)
+    missing_rows = len(values) - len(present)
     has_room = max_inputs > 1 or not len(edges)  # A column's only input is a cut, if there can be one.
-    has_missing_bin = has_room and min(missing_rows, len(known)) >= min_rows
+    has_missing_bin = has_room and min(missing_rows, len(present)) >= min_rows
     max_cuts = max_inputs - 1 if has_missing_bin else max_inputs
-    bins = min(max_cuts + 1, len(known) // min_rows)
+    bins = min(max_cuts + 1, len(present) // min_rows)
     if len(edges) >= bins:  # Take those that are nearest to the quantiles.
-        edges = edges[[np.abs(edges - len(known) * part / bins).argmin() for part in range(1, bins)]]
+        edges = edges[[np.abs(edges - len(present) * part / bins).argmin() for part in range(1, bins)]]
 
     inputs = []
     last_edge = 0
     for edge in edges.tolist():
         if edge - last_edge >= min_rows:  # Ties can move two edges close together.
-            inputs.append(Input(column=column, kind="from", at=float(known[edge])))
+            inputs.append(Input(column=column, kind="from", at=float(present[edge])))
             last_edge = edge
     if has_missing_bin:
         inputs.append(Input(column=column, kind="missing"))

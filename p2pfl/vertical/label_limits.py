@@ -171,9 +171,9 @@ def whitened(inputs: Array, side: Side) -> tuple[Array, Array]:
 
 def leverages(matrix: Array) -> Array:
     """Return the diagonal of the hat matrix, [people]: 1 for a person whose residual follows from the sums."""
-    known = with_ones(matrix)  # The residuals of a fit add up to 0, which is one more sum that a partner knows.
+    summed = with_ones(matrix)  # The residuals of a fit add up to 0, which is one more sum that a partner knows.
     # Eigenvalues below 1e-12 of the largest are rounding errors, from inputs that depend on each other.
-    inverse = np.linalg.pinv(gram(known), rcond=1e-12, hermitian=True)
-    diagonal = np.concatenate([((inverse @ known[:, block]) * known[:, block]).sum(0) for block in blocks(known)])
+    inverse = np.linalg.pinv(gram(summed), rcond=1e-12, hermitian=True)
+    diagonal = np.concatenate([((inverse @ summed[:, block]) * summed[:, block]).sum(0) for block in blocks(summed)])
     is_summed = matrix.any(0)  # Who is left out already cannot be left out again.
     return np.where(is_summed, diagonal, 0.0)

@@ -1,4 +1,10 @@
-"""Finds the ids that all members have, or only their number. The steps are those of docs/design/matching.md."""
+"""Finds the ids that all members have, or only their number. The steps are those of docs/design/matching.md.
+
+An id's *tag* follows from the id and a partner's secret key. The label holder gets the tags of its own ids without
+showing them: it sends them blinded, and unblinds the answers. Each partner also sends a table in which the tag of each
+of its ids finds a *share*, and any other tag finds random bits. The partners' shares of one id cancel, so the label
+holder sees only which ids all have. It tells these to a partner by their *names*, which are parts of the tags.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -79,14 +85,14 @@ def greet(side: Side, people: People) -> Script[tuple[Side, dict[str, Size]]]:
 
 def _joint_random(side: Side, members: Sequence[str]) -> Script[bytes]:
     """Return new random bytes that only `members` know: the hash of a contribution from each."""
-    own = side.entropy(RANDOM_BYTES)
+    contribution = side.entropy(RANDOM_BYTES)
     for member in members:
         if member != side.name:
-            yield Write(member, own)
+            yield Write(member, contribution)
     parts = [b"p2pfl/vertical/1", side.salt]
     for member in members:
         if member == side.name:
-            parts.append(own)
+            parts.append(contribution)
         else:
             parts.append((yield Read(member, RANDOM_BYTES)))
     return side.suite.hash(b"".join(parts))

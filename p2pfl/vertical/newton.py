@@ -82,6 +82,7 @@ def fit(matrix: Array, y: Array, is_logistic: bool, start: Array | None = None, 
         residuals = predictions - y
         gradient = sum(matrix[:, block] @ residuals[block] for block in blocks(matrix)) + penalty * weights
         # The Hessian costs most, so the last one serves for as long as it gains a digit in each step.
+        # The product below is the decrement that it would give now.
         if hessian is None or gradient @ np.linalg.solve(hessian, gradient) > decrement / 10:
             curvature = predictions * (1 - predictions) if is_logistic else None
             hessian = gram(matrix, curvature) + np.diag(penalty)

@@ -40,7 +40,12 @@ def _points(model: Linear, columns: Mapping[str, ColumnTerms]) -> Table:
             points[name, IS_MISSING] += factor * input.center
 
     places = {name: place for place, name in enumerate(["", *names])}
-    lines = sorted(points, key=lambda line: (places[line[0]], line[1] == IS_MISSING))
+
+    def by_column_with_missing_last(line: tuple[str, str]) -> tuple[int, bool]:
+        name, rule = line
+        return places[name], rule == IS_MISSING
+
+    lines = sorted(points, key=by_column_with_missing_last)
     return {
         "column": [name for name, _ in lines],
         "rule": [rule for _, rule in lines],

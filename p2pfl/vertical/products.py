@@ -3,6 +3,9 @@
 Each scheme has an *asker*, which is the label holder's side, and an *answerer*, which is a partner's. The asker
 encrypts the vector, and the answerer multiplies it by its matrix. The answerer adds a random mask before the asker
 decrypts, or the label holder would see the product, too. docs/design/encrypted-product.md has the cryptography.
+
+Under ring-LWE, a partner first sends a *hint*: an encryption that depends on its matrix, and without which the label
+holder cannot decrypt the answers. A hint's numbers travel as *limbs* of 32 bits.
 """
 
 from collections.abc import Mapping

@@ -83,17 +83,17 @@ def lead(side: Side, sample: Sample) -> Script[Joint]:
     people = sample.training_people
     sums = yield from label_limits.share_out_sums(side, person, y, sample.is_logistic)
     inputs = yield from computed(own_inputs, x, sample.levels, side.terms.model == "scorecard")
-    own = yield from computed(lambda: with_ones(matrix_of(inputs, x)))
-    weights, residuals = yield from computed(fit, own, y, sample.is_logistic, text="training on the own columns")
+    own_matrix = yield from computed(lambda: with_ones(matrix_of(inputs, x)))
+    weights, residuals = yield from computed(fit, own_matrix, y, sample.is_logistic, text="training on the own columns")
     asker = ASKERS[side.terms.scheme](side, people, sums)
     yield from asker.begin()
 
     def refit(scores: Array, start: Array) -> tuple[Array, Array]:
         """Fit on the own inputs and further scores [scores, rows]. The weights are in that order."""
-        return fit(with_ones(own[1:], scores), y, sample.is_logistic, start)
+        return fit(with_ones(own_matrix[1:], scores), y, sample.is_logistic, start)
 
     scores = np.empty((0, len(y)))
-    senders = []
+    senders = []  # The partner of each of the scores.
     for step in range(min(side.terms.steps, max(sums.values()))):
         partners = [partner for partner in sums if step < sums[partner]]  # k inputs have only k directions.
         # Summed for each person, or the vector's length would tell partners how many rows we have.
@@ -106,7 +106,8 @@ def lead(side: Side, sample: Sample) -> Script[Joint]:
             senders.append(partner)
         weights, residuals = yield from computed(refit, scores, weights)
 
-    own_weights, coefficients = weights[: len(own)], weights[len(own) :]
+    # The steps are over. Each partner gets its coefficients, and gives its total score of the held-out people.
+    own_weights, coefficients = weights[: len(own_matrix)], weights[len(own_matrix) :]
     training_totals = {}
     for partner in side.partners:  # Each learns only the coefficients of its own scores.
         is_its = np.array(senders) == partner
@@ -122,7 +123,7 @@ def lead(side: Side, sample: Sample) -> Script[Joint]:
         others = [name for name in side.partners if name != partner]
         factor = FITTED_SCORE_FACTOR if sample.is_logistic else FITTED_SCORE_FACTOR / y.std()
         refitted, _ = refit(np.array([training_totals[name] * factor for name in others]), own_weights)
-        from_others = factor * refitted[len(own) :] @ np.concatenate([given[name] for name in others])
+        from_others = factor * refitted[len(own_matrix) :] @ np.concatenate([given[name] for name in others])
         return np.asarray(linear_of(inputs, refitted).of(sample.x[:, sample.held_out]) + from_others)
 
     without = {}

@@ -141,11 +141,13 @@ class Partners:
 
     def cuts_of(self, partner: str, cuts: Sequence[Cut]) -> list[Cut]:
         """Return those of the cuts that are in a partner's columns."""
-        return [cut for cut in cuts if self.columns[cut[0]][0] == partner]
+        its_columns = {column for column, (owner, _) in enumerate(self.columns) if owner == partner}
+        return [(column, at, if_missing) for column, at, if_missing in cuts if column in its_columns]
 
     def _request(self, cuts: Sequence[Cut], *, is_last: bool) -> Request:
         """Return the request for one partner's cuts, with columns numbered as that partner does."""
-        renumbered = tuple((self.columns[column][1], at, if_missing) for column, at, if_missing in cuts)
+        places = [place for _, place in self.columns]
+        renumbered = tuple((places[column], at, if_missing) for column, at, if_missing in cuts)
         return Request.model_construct(vectors=0, cuts=renumbered, is_last=is_last)
 
 

@@ -51,14 +51,15 @@ class _Booster:
         self.partner_cuts: list[Cut] = []
 
         self._bins = binned(sample)
-        own = self._bins.layout
-        self._own_columns = len(own.starts) - 1
-        self._own_bins = int(own.starts[-1])
-        self._layout = own
+        own_layout = self._bins.layout
+        self._own_columns = len(own_layout.starts) - 1
+        self._own_bins = int(own_layout.starts[-1])
+        self._layout = own_layout
         if partners is not None:
-            sizes = np.diff(own.starts).tolist()
-            categories = own.is_category[own.starts[:-1]].tolist()
+            sizes = np.diff(own_layout.starts).tolist()
+            categories = own_layout.is_category[own_layout.starts[:-1]].tolist()
             self._layout = Layout(sizes + partners.sizes, categories + partners.categories)
+        # At which bins partners were asked, and at which a split is still allowed; see `_count_question`.
         self._is_bin_asked = np.zeros(self._layout.starts[-1], bool)
         self._is_bin_allowed = np.ones(self._layout.starts[-1], bool)
 
@@ -73,7 +74,7 @@ class _Booster:
             self._y = (sample.y - self.base) / self._target_unit
             self._margins = np.zeros(len(sample.y))
         self._derivatives = np.zeros((len(sample.y), 2), np.int64)  # Of the loss, times `UNIT`.
-        self._noise = np.zeros(3)
+        self._noise = np.zeros(3)  # For each place of a histogram, the size below which a decrypted sum counts as 0.
 
     def grow(self, text: str) -> Script[list[list[Node]]]:
         """Return the trees up to the one with the lowest held-out loss. `text` is shown with the progress."""
@@ -105,7 +106,7 @@ class _Booster:
         node_rows = [np.arange(len(self._y), dtype=np.int32)]
         tree = [self._leaf(node_rows[0])]
         (root_histogram,) = yield from self._histograms(node_rows)
-        level = {0: root_histogram}
+        level = {0: root_histogram}  # The histograms of the nodes that may be split next, by their place.
         for depth in range(1, self._terms.depth + 1):
             splits = yield from computed(self._best_splits, level)
             if self._partners is not None:
@@ -118,7 +119,7 @@ class _Booster:
             level = yield from self._children_histograms(parents, tree, node_rows)
 
         for node, rows in zip(tree, node_rows, strict=True):
-            if node.left < 0:
+            if node.left < 0:  # A leaf.
                 self._margins[rows] += node.value
             node.value *= self._target_unit
         return tree
@@ -144,9 +145,9 @@ class _Booster:
 
     def _histograms(self, nodes: list[Array]) -> Script[list[Array]]:
         """Return a histogram for the rows of each node."""
-        own = yield Work([partial(self._bins.histogram, rows, self._derivatives) for rows in nodes])
+        of_own_columns = yield Work([partial(self._bins.histogram, rows, self._derivatives) for rows in nodes])
         histograms = np.zeros((len(nodes), self._layout.starts[-1], 3))
-        histograms[:, : self._own_bins] = np.array(own) / UNIT
+        histograms[:, : self._own_bins] = np.array(of_own_columns) / UNIT
         if self._partners is not None:
             vectors = [partial(self._by_person, rows, kind) for rows in nodes for kind in (GRADIENT, HESSIAN)]
             sums = yield from self._partners.sums(vectors)
