@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from p2pfl.node.disk.home import Home
 
 DAY = 86_400.0
+"""The default of `--wait`, in seconds."""
 Wait = Annotated[
     float, typer.Option(min=0, metavar="SECONDS", help="How long to wait for the other members. Default: a day.")
 ]
@@ -80,21 +81,23 @@ def propose(
     from p2pfl.node.charter.drafts import SHORT_ID, Drafts
     from p2pfl.node.monitoring.status import rounds_left
 
-    left = rounds_left(home)
-    if left is None and rounds is not None:
+    remaining_rounds = rounds_left(home)
+    if remaining_rounds is None and rounds is not None:
         raise InvalidConfig("--rounds: this consortium has no training of its own; propose one with p2pfl propose")
-    draft = draft_change(home, left if rounds is None else rounds, invite, without)
+    draft = draft_change(home, remaining_rounds if rounds is None else rounds, invite, without)
     for setting in changes:
         if setting.partition("=")[0].partition(".")[0] in ("version", "continues", "invited", "members"):
             raise InvalidConfig(f"--set {setting}: a change sets that itself; use --remove, or p2pfl invite")
     drafts = Drafts(home)
-    any_rounds = rounds is None and not any(setting.startswith("training.rounds=") for setting in changes)
-    before = [change for change in drafts.open() if drafts.name in change.proposers]
-    begun = begin_change(home, with_settings(draft, {}, changes), home.identity(), any_rounds=any_rounds)
-    for change in before:
+    # Unless the user asks for a number of rounds, the draft has those that are left, and they fall while the peer
+    # trains. An earlier draft of this member that differs only in its rounds then counts as the same draft.
+    asks_for_rounds = rounds is not None or any(setting.startswith("training.rounds=") for setting in changes)
+    earlier_drafts = [change for change in drafts.open() if drafts.name in change.proposers]
+    begun = begin_change(home, with_settings(draft, {}, changes), home.identity(), any_rounds=not asks_for_rounds)
+    for change in earlier_drafts:
         if change.id != begun.id:
             say(f"your earlier draft {change.id[:SHORT_ID]} is withdrawn: each member has one open draft")
-    if any_rounds and left == 0:
+    if not asks_for_rounds and remaining_rounds == 0:
         say("the training has ended, so this version trains no further round; p2pfl change --rounds asks for more")
     return begun.store
 
@@ -112,16 +115,18 @@ def close_change(
 
     drafts = Drafts(home)
     name = home.config.name
-    short = change.id[:SHORT_ID]
+    short_id = change.id[:SHORT_ID]
     if change.state == "in force":
-        raise InvalidConfig(f"{short}: all its members have signed it; to undo it, propose another change")
+        raise InvalidConfig(f"{short_id}: all its members have signed it; to undo it, propose another change")
     if verb == "withdraw" and change.proposers and name not in change.proposers:
-        raise InvalidConfig(f"{short}: was proposed by {', '.join(change.proposers)}; you can refuse it")
-    drafts.say(change, home.identity(), verb if name in change.proposers else "refuse", reason)
+        raise InvalidConfig(f"{short_id}: was proposed by {', '.join(change.proposers)}; you can refuse it")
+    # Only a proposer can withdraw. A draft of release 0.1 names no proposer, so to withdraw it is signed as a refusal.
+    signed_verb = verb if name in change.proposers else "refuse"
+    drafts.say(change, home.identity(), signed_verb, reason)
     home = open_home(home.path / home.file)
     if home.path / home.config.next == change.store.path:
         change_settings(home, {"next": None})
-    say(f"{short}: version {change.charter.version} is {'withdrawn' if verb == 'withdraw' else 'refused'}")
+    say(f"{short_id}: version {change.charter.version} is {'withdrawn' if verb == 'withdraw' else 'refused'}")
     if name in change.signed:
         say("your signature of it stays valid: it comes into force if all others sign it in spite of this")
     if name not in change.members and name not in change.proposers:
@@ -130,14 +135,14 @@ def close_change(
         say("the running peer tells the others")
         return
     until = time.monotonic() + wait
-    missing = {*drafts.present.names()} - {name}
+    unreached = {*drafts.present.names()} - {name}
     while True:
-        missing -= {*visit_members(home)}
-        if not missing or time.monotonic() >= until:
+        unreached -= {*visit_members(home)}
+        if not unreached or time.monotonic() >= until:
             break
         time.sleep(RETRY)
-    if missing:
-        say(f"not reached: {', '.join(sorted(missing))}; they learn it when your peer runs, or from those who know")
+    if unreached:
+        say(f"not reached: {', '.join(sorted(unreached))}; they learn it when your peer runs, or from those who know")
 
 
 def visit_members(home: "Home") -> list[str]:
@@ -152,7 +157,7 @@ def visit_members(home: "Home") -> list[str]:
 
 
 def join_draft(home: "Home", store: "DraftStore") -> bool:
-    """Add this member to its copy of a draft; return whether it was not there."""
+    """Add this member to its copy of a draft; return whether the draft did not have it as a joined member before."""
     from p2pfl.node.charter.membership import join_charter
     from p2pfl.node.disk.charter_file import save_charter
 
@@ -177,7 +182,8 @@ def meet(
 ) -> "BaseCharter":
     """Pass the draft on until nobody is missing; end the command if it is closed, or after `wait` seconds.
 
-    While this member's peer runs, it passes the draft on, and this only waits.
+    `awaited` returns who or what a draft still lacks. While this member's peer runs, it passes the draft on, and this
+    only waits.
     """
     import trio
 
@@ -254,13 +260,12 @@ def compare_and_sign(home: "Home", store: "DraftStore", code: str | None, wait: 
             say(line)
         _say_code(draft)
         if code is None:
-            code = comparison_code(draft) if _is_confirmed(home) else ""
+            code = comparison_code(draft) if _is_confirmed(home) else ""  # an empty code is refused below
     if code is not None and not is_code(code, draft):
         raise InvalidConfig(NOT_SIGNED)
     if must_sign:
         if store.lacking() and store.invitation is not None:
-            lacks = ["the trained model, which a member sends once it has signed"]
-            meet(home, store, lambda _: lacks if store.lacking() else [], wait)
+            _await_model(home, store, wait)
         verify_terms(store.path, draft)  # takes seconds, in which others must be able to change the draft
         with store.changing():
             if (current := store.read()).hash() != draft.hash():
@@ -272,6 +277,15 @@ def compare_and_sign(home: "Home", store: "DraftStore", code: str | None, wait: 
     draft = meet(home, store, awaits_signatures, wait)
     say(f"all {len(draft.members)} members have signed: the charter is in force")
     _say_next(home, store, draft)
+
+
+def _await_model(home: "Home", store: "DraftStore", wait: float) -> None:
+    """Wait for the draft's initial model. If that is a trained one, an invited member did not get it with the draft."""
+
+    def awaited(_: "BaseCharter") -> Sequence[str]:
+        return ["the trained model, which a member sends once it has signed"] if store.lacking() else []
+
+    meet(home, store, awaited, wait)
 
 
 def _say_next(home: "Home", store: "DraftStore", draft: "BaseCharter") -> None:

@@ -112,7 +112,8 @@ def charter_new(
     if path.exists():
         raise InvalidConfig(f"{path}: exists already; name another folder")
     source, version = source_and_version(task)
-    if (not data) != (target is None) or (source == "tabular" and not data):
+    is_half_given = bool(data) != (target is not None)
+    if is_half_given or (source == "tabular" and not data):
         raise InvalidConfig("--task tabular needs both --data FILE and --target COLUMN; other tasks need neither")
     if regroup not in (None, "each-round") and topology != "groups":
         raise InvalidConfig("--regroup: applies to --topology groups only; leave it out")
@@ -224,11 +225,11 @@ def charter_next(
     home = open_home(config)
     if path.exists():
         raise InvalidConfig(f"{path}: exists already; name another folder")
-    known = open_federation(home.charter_path)
-    draft = next_version(known.charter, without or (), rounds)
+    present = open_federation(home.charter_path)
+    draft = next_version(present.charter, without or (), rounds)
     folder.mkdir(parents=True, exist_ok=True)
-    write_next_initial(home, known.charter, folder / draft.model.file)
-    save_charter(path, complete_draft(folder, draft, known.task))
+    write_next_initial(home, present.charter, folder / draft.model.file)
+    save_charter(path, complete_draft(folder, draft, present.task))
     say(f"{path}: a draft of {draft.name}, version {draft.version}, which starts with this member's last average")
     say("that is a trained model: pass the folder on to members only")
     if draft.privacy is not None:
@@ -267,23 +268,23 @@ def charter_show(charter: CharterFile = Path("charter.toml"), as_json: AsJson = 
     from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.monitoring.status import charter_status
 
-    known = load_any_charter(charter)
-    status = charter_status(charter, known)
+    loaded = load_any_charter(charter)
+    status = charter_status(charter, loaded)
     where = quoted(charter)
-    following = f"p2pfl charter sign {where}, if you agree; p2pfl charter check {where} says what is missing"
+    next_step = f"p2pfl charter sign {where}, if you agree; p2pfl charter check {where} says what is missing"
     if status.in_force:
-        following = _IN_FORCE
+        next_step = _IN_FORCE
     if as_json:
         signed = {"signed": status.signed, "unsigned": status.unsigned}
         faults = {"in_force": status.in_force, "faults": status.faults}
-        terms = {"terms": known.terms(), **charter_verdict_json(known)}
-        emit({**named(charter, known), **faults, **signed, **terms, "next": following})
+        terms = {"terms": loaded.terms(), **charter_verdict_json(loaded)}
+        emit({**named(charter, loaded), **faults, **signed, **terms, "next": next_step})
         return
-    for line in describe_charter(known):
+    for line in describe_charter(loaded):
         say(line)
-    if len(known.members) > 1 and not known.awaited():
-        say(f"code      {comparison_code(known)}, to compare by telephone")
-    say(f"next: {following}")
+    if len(loaded.members) > 1 and not loaded.awaited():
+        say(f"code      {comparison_code(loaded)}, to compare by telephone")
+    say(f"next: {next_step}")
 
 
 @charter_app.command("diff", epilog="Next: agree on one of the two; every member joins and signs it.")
@@ -296,23 +297,23 @@ def charter_diff(
     from p2pfl.crypto.charter import compare, member_faults
     from p2pfl.node.disk.charter_file import load_any_charter
 
-    known = load_any_charter(second)
-    difference = compare(load_any_charter(first), known)
+    second_charter = load_any_charter(second)
+    difference = compare(load_any_charter(first), second_charter)
     if not difference.is_same:
-        following = "agree on one of the two; every member joins and signs it"
-    elif member_faults(known):
+        next_step = "agree on one of the two; every member joins and signs it"
+    elif member_faults(second_charter):
         where = quoted(second)
-        following = f"members who have not signed {where} run p2pfl charter sign {where} --config FOLDER"
+        next_step = f"members who have not signed {where} run p2pfl charter sign {where} --config FOLDER"
     else:
-        following = f"p2pfl charter check {quoted(second)}"
+        next_step = f"p2pfl charter check {quoted(second)}"
     if as_json:
-        emit({"first": str(first), "second": str(second), **difference.to_json(), "next": following})
+        emit({"first": str(first), "second": str(second), **difference.to_json(), "next": next_step})
     else:
         for line in difference.lines():
             say(line)
         short = [digest[:16] for digest in difference.hashes]
         say(f"same settings and members: {short[0]}" if difference.is_same else f"different: {short[0]} -> {short[1]}")
-        say(f"next: {following}")
+        say(f"next: {next_step}")
     if not difference.is_same:
         raise typer.Exit(1)
 
@@ -328,11 +329,11 @@ def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson =
     from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.node.monitoring.status import what_others_see
 
-    known = load_any_charter(charter)
-    faults = [*terms_faults(charter, known), *charter_faults(known)]
-    following = "the members named above run p2pfl charter join or p2pfl charter sign" if faults else _IN_FORCE
+    loaded = load_any_charter(charter)
+    faults = [*terms_faults(charter, loaded), *charter_faults(loaded)]
+    next_step = "the members named above run p2pfl charter join or p2pfl charter sign" if faults else _IN_FORCE
     if as_json:
-        emit({**named(charter, known), "in_force": not faults, "faults": faults, "next": following})
+        emit({**named(charter, loaded), "in_force": not faults, "faults": faults, "next": next_step})
     else:
         for fault in faults:
             say(f"- {fault}")
@@ -340,12 +341,12 @@ def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson =
         raise InvalidConfig(f"{charter}: not in force: {counted(len(faults), 'problem')}")
     if as_json:
         return
-    if warning := what_others_see(known):
+    if warning := what_others_see(loaded):
         say(warning)
-    if isinstance(known, Charter):
-        sums = describe_sums(known) if known.averaging.masks == "on" else ()
-        weights = (f"weights: {line}" for line in describe_weights(known))
-        for line in (*sums, *weights, *describe_defense(known), *describe_noise(known)):
+    if isinstance(loaded, Charter):
+        sums = describe_sums(loaded) if loaded.averaging.masks == "on" else ()
+        weights = (f"weights: {line}" for line in describe_weights(loaded))
+        for line in (*sums, *weights, *describe_defense(loaded), *describe_noise(loaded)):
             say(line)
-    say(f"{charter}: in force: {known.name}, {len(known.members)} members, {known.hash().hex()[:16]}")
-    say(f"next: {following}")
+    say(f"{charter}: in force: {loaded.name}, {len(loaded.members)} members, {loaded.hash().hex()[:16]}")
+    say(f"next: {next_step}")

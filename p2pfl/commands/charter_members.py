@@ -42,31 +42,31 @@ def charter_join(
     if joined != draft:
         verify_is_draft(home, charter)
         save_charter(charter, joined)
-    moved = remember_charter(home, charter)
+    is_remembered = remember_charter(home, charter)
     made_key = home.sm2_key_path.exists() and not had_key
-    void = sorted(draft.signatures) if not joined.signatures else []
-    following = f"when all have joined, every member runs p2pfl charter sign {quoted(charter)} --config THEIR-FOLDER"
+    void_signatures = sorted(draft.signatures) if not joined.signatures else []
+    next_step = f"when all have joined, every member runs p2pfl charter sign {quoted(charter)} --config THEIR-FOLDER"
     if as_json:
         emit(
             {
                 **named(charter, joined),
                 "member": member.name,
                 "members": joined.names(),
-                "void_signatures": void,
-                "remembered": moved,
+                "void_signatures": void_signatures,
+                "remembered": is_remembered,
                 "made_sm2_key": made_key,
-                "next": following,
+                "next": next_step,
             }
         )
         return
-    if moved:
+    if is_remembered:
         _say_remembered(home, charter)
     if made_key:
         say(f"{home.sm2_key_path}: created this member's SM2 key for signatures; back it up together with identity.pem")
-    say(f"{charter}: {member.name} has joined; members: {', '.join(known.name for known in joined.members)}")
-    if void:
-        say_removed(void)
-    say(f"next: {following}")
+    say(f"{charter}: {member.name} has joined; members: {', '.join(each.name for each in joined.members)}")
+    if void_signatures:
+        say_removed(void_signatures)
+    say(f"next: {next_step}")
 
 
 @members_app.command("sign", epilog="Next, when all have signed: every member runs p2pfl doctor and p2pfl peer.")
@@ -94,11 +94,11 @@ def charter_sign(
         for line in charter_verdict_lines(draft):
             say(line)
     signed = sign_draft(home, charter, draft)
-    moved = remember_charter(home, charter)
+    is_remembered = remember_charter(home, charter)
     faults = charter_faults(signed)
-    following = f"pass {quoted(charter.parent)} on; p2pfl charter merge puts copies together"
+    next_step = f"pass {quoted(charter.parent)} on; p2pfl charter merge puts copies together"
     if not faults:
-        following = (
+        next_step = (
             f"everyone takes a copy of {quoted(charter.parent)}, and runs p2pfl doctor THEIR-FOLDER, "
             "then p2pfl peer --config THEIR-FOLDER"
         )
@@ -109,21 +109,21 @@ def charter_sign(
                 "member": home.config.name,
                 "in_force": not faults,
                 "faults": faults,
-                "remembered": moved,
+                "remembered": is_remembered,
                 "differences": changed,
                 **charter_verdict_json(draft),
-                "next": following,
+                "next": next_step,
             }
         )
         return
-    if moved:
+    if is_remembered:
         _say_remembered(home, charter)
     say(f"{charter}: {home.config.name} has signed {signed.hash().hex()[:16]}")
     if faults:
         say(f"not in force yet: {'; '.join(faults)}")
     else:
         say(f"all {len(signed.members)} members have signed: the charter is in force")
-    say(f"next: {following}")
+    say(f"next: {next_step}")
 
 
 @members_app.command("merge", epilog="Next: p2pfl charter check, which names whoever is missing.")

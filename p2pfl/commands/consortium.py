@@ -98,13 +98,20 @@ def propose(
     from p2pfl.core.settings import merged, settings_from
     from p2pfl.node.consortium.client import Consortium
 
-    listed = None if columns is None else [name.strip() for each in columns for name in each.split(",") if name.strip()]
+    column_names = None
+    if columns is not None:
+        column_names = [name.strip() for each in columns for name in each.split(",") if name.strip()]
     if task is not None and file is not None and ":" in task:  # it is named from here, not from the job's file
         task = str(Path(task).absolute())
-    named: dict[str, Any] = {"target": target, "columns": listed, "task": None if task is None else {"source": task}}
-    named["epsilon"] = epsilon
-    named["contributions"] = {} if contributions else None
-    settings = merged({key: value for key, value in named.items() if value is not None}, settings_from(changes or ()))
+    from_options: dict[str, Any] = {
+        "target": target,
+        "columns": column_names,
+        "task": None if task is None else {"source": task},
+        "epsilon": epsilon,
+        "contributions": {} if contributions else None,
+    }
+    given = {key: value for key, value in from_options.items() if value is not None}
+    settings = merged(given, settings_from(changes or ()))
     tell = _aside if as_json else say
     job = Consortium(folder).propose(
         file,
@@ -130,6 +137,7 @@ def propose(
 
 
 def _aside(line: str) -> None:
+    """Print a line on stderr, so that stdout has results only."""
     from p2pfl.core.text import printable
 
     typer.echo(printable(line), err=True)
@@ -150,6 +158,7 @@ def show_proposed(job: "JobHandle") -> None:
 
 
 def _remind(job: "JobHandle") -> None:
+    """Say so if this member's peer is not up: only it passes on what the command has written."""
     if not job.consortium.peer.is_serving:
         folder = quoted(job.consortium.file.home.path)
         say(f"this member's peer is not up, so nobody learns of it yet; run: p2pfl serve {folder}")
@@ -268,22 +277,23 @@ def approve(
     from p2pfl.core.settings import settings_from
 
     handle = _job(folder, job)
-    asks = sys.stdin.isatty() and not yes
+    is_interactive = sys.stdin.isatty() and not yes
     say_all([*heading(handle.view()), *terms_lines(handle)])
-    if asks:
+    if is_interactive:
         typer.confirm("check this member's data, and approve it?", abort=True)
 
     def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
         for line in (*checked.notes, *(f"warning: {line}" for line in checked.warnings)):
             say(line)
-        if asks and checked.warnings:
+        if is_interactive and checked.warnings:
             typer.confirm("approve it all the same?", abort=True)
 
-    named = {"id": id_columns, "consent": consent, "min_rows": min_rows}
-    given = {key: value for key, value in named.items() if value is not None}
+    from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
+    given = {key: value for key, value in from_options.items() if value is not None}
     options = settings_from(option or (), "--option") | given
     view = handle.approve(dataset, confirm=confirm, options=options).view()
-    status = "all have answered" if view.waits_for == (view.proposer,) else view.status()
+    waits_only_for_proposer = view.waits_for == (view.proposer,)
+    status = "all have answered" if waits_only_for_proposer else view.status()
     say(f"approved job {handle.id[:8]}; {status}")
     _remind(handle)
 

@@ -41,9 +41,12 @@ def contributions(
             raise InvalidConfig("--check needs only its folder; leave out the job and --output")
         _check(check, as_json=as_json)
         return
-    if not words or len(words) > 2 or (len(words) == 1 and Path(words[0]).is_dir()):
+    words = words or []
+    names_only_folder = len(words) == 1 and Path(words[0]).is_dir()
+    if len(words) not in (1, 2) or names_only_folder:
         raise InvalidConfig("name the member's folder and the job: p2pfl contributions FOLDER JOB")
-    job = Consortium(words[0] if len(words) == 2 else ".").job(words[-1])
+    folder, job_id = words if len(words) == 2 else (".", words[0])
+    job = Consortium(folder).job(job_id)
     if output is not None:
         from p2pfl.report.contribution_audit import write_evidence
 

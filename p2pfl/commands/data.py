@@ -183,9 +183,9 @@ def _show(
 
 
 def _names(names: Iterable[str]) -> str:
-    known = list(names)
-    more = f" and {len(known) - 20} more" if len(known) > 20 else ""
-    return ", ".join(map(repr, known[:20])) + more
+    listed = list(names)
+    more = f" and {len(listed) - 20} more" if len(listed) > 20 else ""
+    return ", ".join(map(repr, listed[:20])) + more
 
 
 def _lines(profiles: Sequence["ColumnProfile"]) -> Iterator[str]:

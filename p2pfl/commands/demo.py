@@ -114,18 +114,19 @@ def demo(
     if topology != "groups":
         refuse_options(context, ["group_size"], "applies to --topology groups only")
     path = run or Path("runs") / time.strftime("demo-%Y%m%d-%H%M%S")
+    numbered = run is None  # a default folder that is taken gets a number
     with interrupted_by_signals():
         if vertical or study or with_page:
             chosen = {"vertical": vertical, "study": study, "page": with_page}
             kind = next(name for name, is_chosen in chosen.items() if is_chosen)
-            _run_jobs(context, kind, path, run is None, suite, seed)
+            _run_jobs(context, kind, path, numbered, suite, seed)
             return
         # Peers load torch and libp2p while the charter is made here.
         preload()
         run_training = _run_liars if liar else _run
         run_training(
             path,
-            run is None,
+            numbered,
             debug=bool(context.obj),
             peers=peers,
             topology=topology,
@@ -159,6 +160,7 @@ def _number_for(epsilon: str) -> float:
 
 
 def _run_jobs(context: typer.Context, kind: str, path: Path, numbered: bool, suite: str, seed: int) -> None:
+    """Run the demo of `--vertical`, `--study` or `--page`. `kind` is the option's name, and that of its module."""
     from p2pfl.demo.run import first_free
 
     for each in context.command.params:

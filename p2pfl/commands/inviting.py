@@ -85,14 +85,14 @@ def invite(
     options = _DraftOptions(member or (), charter, target, name, changes or (), epsilon_from(epsilon))
     if charter and target:
         raise InvalidConfig("--target does not apply to --charter, which has its task already; leave one of them out")
-    known = open_home(folder) if (folder / CONFIG_FILE).exists() else None
-    if not (member or known):
+    existing = open_home(folder) if (folder / CONFIG_FILE).exists() else None
+    if not (member or existing):
         raise InvalidConfig("--member is missing; name each member to invite")
-    if known is not None and is_in_force(known):
-        verify_key(known)
+    if existing is not None and is_in_force(existing):
+        verify_key(existing)
         if charter or target or name or epsilon:
             raise InvalidConfig(
-                f"{known.charter_path}: is in force, so --target, --epsilon, --name and --charter do not apply; to "
+                f"{existing.charter_path}: is in force, so --target, --epsilon, --name and --charter do not apply; to "
                 f"begin a second task with the same members, run p2pfl propose {quoted(folder)}"
             )
     home = under_present_charter(open_member(folder, given))
@@ -116,27 +116,31 @@ def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "Draf
     from p2pfl.node.charter.drafts import Drafts
 
     drafts = Drafts(home)
-    own = next(
+    # This member's open draft with an invitation, if it has run the command before.
+    own_draft = next(
         (change for change in drafts.open() if drafts.name in change.proposers and change.store.invitation), None
     )
     if drafts.name in options.members:
         raise InvalidConfig(f"--member {drafts.name}: is this member; another one must invite it with a new key")
-    invited = options.members or (sorted(own.members - {*own.record.kept}) if own else ())
+    invited = options.members
+    if own_draft and not invited:  # the same as before: all who keep no key of the charter in force
+        invited = sorted(own_draft.members - {*own_draft.record.kept})
     if not invited:
         raise InvalidConfig("--member is missing; name each member to invite")
     if free is not None:
-        if own is None or free in own.record.kept or own.charter.member(free) is None:
+        if own_draft is None or free in own_draft.record.kept or own_draft.charter.member(free) is None:
             raise InvalidConfig(f"--free {free}: nobody has joined under this name with your invitation")
-        drafts.say(own, home.identity(), "withdraw")
+        drafts.say(own_draft, home.identity(), "withdraw")
         say("the draft has changed: whoever has joined it runs p2pfl join again, with the same invitation")
     for name in sorted({*invited} & {*drafts.present.names()}):
         say(f"{name} is a member already: it has to join again, and its present key is void then")
-    if own and not (options.members or options.changes or free):
-        store = own.store
+    asks_for_other_draft = bool(options.members or options.changes or free)
+    if own_draft and not asks_for_other_draft:
+        store = own_draft.store
     else:
         store = propose(home, options.changes, invite=invited)
-    if own is not None and store.invitation is None and (earlier := own.store.invitation) is not None:
-        store.keep(earlier)
+    if own_draft is not None and store.invitation is None and (earlier := own_draft.store.invitation) is not None:
+        store.keep(earlier)  # so the line that was sent stays valid
     return store
 
 
@@ -150,31 +154,31 @@ def _first_draft(home: "Home", options: _DraftOptions, free: str | None) -> "tup
     from p2pfl.node.disk.home import remember_charter
 
     store = DraftStore(draft_folder(home, 1) / CHARTER_FILE, home.config.name)
-    before = store.read() if store.path.exists() else None
-    if before is None and (free or not options.members):
+    earlier = store.read() if store.path.exists() else None
+    if earlier is None and (free or not options.members):
         raise InvalidConfig("nobody is invited yet; name each member to invite with --member, and leave out --free")
-    if before is None and not (options.charter or options.target) and sys.stdin.isatty():
+    if earlier is None and not (options.charter or options.target) and sys.stdin.isatty():
         asked = typer.prompt("the column to predict (none, if members only run jobs)", default="", show_default=False)
         options = options._replace(target=str(asked).strip() or None)
     home = with_table(home) if options.target else home
-    values: dict[str, Any] = {"name": options.name} if options.name else {}
+    given_settings: dict[str, Any] = {"name": options.name} if options.name else {}
     if options.members:
-        values["invited"] = sorted({home.config.name, *options.members})
+        given_settings["invited"] = sorted({home.config.name, *options.members})
     store.path.parent.mkdir(exist_ok=True)
     # A change that is refused must leave the initial model as it is.
-    with tempfile.TemporaryDirectory(prefix=".draft-", dir=store.path.parent) as made:
-        draft = _drafted(Path(made), home, options, store, before)
+    with tempfile.TemporaryDirectory(prefix=".draft-", dir=store.path.parent) as temporary:
+        draft = _drafted(Path(temporary), home, options, store, earlier)
         if options.epsilon is not None and isinstance(draft, Charter):
-            draft = change_epsilon(Path(made), draft, options.epsilon, home.data, say)
+            draft = change_epsilon(Path(temporary), draft, options.epsilon, home.data, say)
         elif options.epsilon not in (None, "none"):
             raise InvalidConfig("--epsilon applies to a training; add --target, or give it later to p2pfl propose")
-        kept: dict[str, Any] = {}
-        if before is not None:
-            kept["invited"] = before.invited
+        kept_settings: dict[str, Any] = {}
+        if earlier is not None:
+            kept_settings["invited"] = earlier.invited
             if not options.charter:
-                kept["name"] = before.name
-        changed = change_draft(Path(made), draft, kept | values, options.changes)
-        _save(store, Path(made), changed)
+                kept_settings["name"] = earlier.name
+        changed = change_draft(Path(temporary), draft, kept_settings | given_settings, options.changes)
+        _save(store, Path(temporary), changed)
     if _patience_of(draft) and not _patience_of(changed):
         say("these settings do not allow training.patience: every round trains, also if the model overfits")
     if options.epsilon not in (None, "none"):
@@ -256,16 +260,17 @@ def _invitation(home: "Home", store: "DraftStore") -> "Invitation":
 
     draft = store.read()
     addresses = tuple(home.config.announce)
-    if (known := store.invitation) is not None:
-        own = draft.member(home.config.name)
-        if own is not None and own.peer_id == known.peer:  # its address may have been corrected, or the draft
-            known = replace(known, federation=draft.name, addresses=addresses, suite=draft.security.suite)
-            store.keep(known)
-        return known
+    if (stored := store.invitation) is not None:
+        own_entry = draft.member(home.config.name)
+        if own_entry is not None and own_entry.peer_id == stored.peer:
+            # This member made the invitation, and may have corrected its address or the draft since.
+            stored = replace(stored, federation=draft.name, addresses=addresses, suite=draft.security.suite)
+            store.keep(stored)
+        return stored
     # Peers that run accept only connections under their charter.
     channel = os.urandom(CHANNEL_BYTES) if draft.continues is None else bytes.fromhex(draft.continues)
-    made = Invitation(
+    invitation = Invitation(
         draft.name, home.identity().peer_id, addresses, draft.security.suite, channel, os.urandom(SECRET_BYTES)
     )
-    store.keep(made)
-    return made
+    store.keep(invitation)
+    return invitation

@@ -82,8 +82,8 @@ def join(
     else:
         invited = read_invitation(invitation)
     folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".joining-", dir=folder) as made:
-        received = Path(made) / "charter.toml"
+    with tempfile.TemporaryDirectory(prefix=".joining-", dir=folder) as temporary:
+        received = Path(temporary) / "charter.toml"
         draft = _receive(invited, received, wait)
         what = f"{draft.task.source}, {counted(draft.rounds, 'round')}" if isinstance(draft, Charter) else "jobs only"
         say(f"{draft.name}, version {draft.version}: {what}")
@@ -93,16 +93,16 @@ def join(
             raise InvalidConfig(
                 f"--name {name}: is not invited; choose one of {', '.join(draft.awaited() or draft.names())}"
             )
-        if (known := draft.member(name)) is not None and known.peer_id == invited.peer:
+        if (namesake := draft.member(name)) is not None and namesake.peer_id == invited.peer:
             raise InvalidConfig(f"--name {name}: is the member who invites; give your own name")
         _verify_may_join(folder / name, draft)
         home = open_member(folder / name, given)
         verify_table(home, received, "ask the member who invites for wider ranges")
-        target = draft_folder(home, draft.version)
-        if not is_signed(target / received.name):
-            shutil.rmtree(target, ignore_errors=True)
-            shutil.copytree(made, target)
-    store = DraftStore(target / "charter.toml", name)
+        stored_folder = draft_folder(home, draft.version)
+        if not is_signed(stored_folder / received.name):
+            shutil.rmtree(stored_folder, ignore_errors=True)
+            shutil.copytree(temporary, stored_folder)
+    store = DraftStore(stored_folder / "charter.toml", name)
     store.keep(invited)
     if join_draft(home, store):
         _offer(invited, store, wait)
@@ -134,13 +134,14 @@ def sign(
     home = under_present_charter(open_home(folder))
     verify_key(home)
     store = pending(home)
-    if is_in_force(home) and (store is None or draft or not store.path.exists() or change_at(home, store.path)):
-        store = _chosen(home, code, draft)
+    if is_in_force(home) and (draft or not _is_passed_by_hand(home, store)):
+        store = _chosen_draft(home, code, draft)
     elif draft:
         raise InvalidConfig(f"--draft {draft}: there is only one charter to sign here; leave it out")
     store = store or DraftStore(home.charter_path, home.config.name)
-    known = store.read()
-    if known.continues is None and not known.signatures and not known.awaited():
+    charter = store.read()
+    is_unsigned_first_draft = charter.continues is None and not charter.signatures
+    if is_unsigned_first_draft and not charter.awaited():
         with unwrapped():  # the member who invites may have freed a name
             trio.run(Meeting(home, home.identity(), store, awaits_joins, say).refresh)
     if home.config.name in store.read().awaited():
@@ -173,7 +174,6 @@ def change(
     has one open change: a new one takes the place of its earlier one. To add a member, or to replace a lost key, use
     p2pfl invite.
     """
-    from p2pfl.node.charter.change import is_too_late_to_move
     from p2pfl.node.charter.draft_exchange import awaits_signatures
     from p2pfl.node.charter.drafts import Drafts
     from p2pfl.node.disk.home import change_settings, open_home, with_multiaddresses
@@ -184,33 +184,36 @@ def change(
     verify_key(home)
     name = home.config.name
     addresses = address_settings(announce, listen, home)
-    gone = set(remove or ())
+    leaving = set(remove or ())
     if leave:
-        gone.add(name)
-    has_terms = bool(gone or changes or rounds is not None)
-    own = next((each for each in Drafts(home).open() if name in each.proposers), None)
+        leaving.add(name)
+    has_new_terms = bool(leaving or changes or rounds is not None)
+    own_draft = next((each for each in Drafts(home).open() if name in each.proposers), None)
     if withdraw or refuse:
-        if has_terms or addresses or code or (withdraw and refuse):
+        if has_new_terms or addresses or code or (withdraw and refuse):
             raise InvalidConfig("--withdraw and --refuse take only --reason and --wait; run one command for each")
-        _close(home, own, refuse, reason, 0.0 if wait == DAY else wait)
+        # The default of --wait is meant for signatures. Without the option, the others are tried only once.
+        has_default_wait = wait == DAY
+        _close(home, own_draft, refuse, reason, 0.0 if has_default_wait else wait)
         return
     if reason:
         raise InvalidConfig("--reason applies to --withdraw and --refuse only; leave it out")
-    if name in gone and (addresses or code):
+    if name in leaving and (addresses or code):
         raise InvalidConfig("who leaves has no address and signs nothing; leave out --announce, --listen and --code")
-    if not (own or announce or has_terms):
+    if not (own_draft or announce or has_new_terms):
         raise InvalidConfig("nothing to change; name --announce, --leave, --remove, --rounds or --set")
-    moved = replace(home, config=with_multiaddresses(home.config.model_copy(update=addresses), "--announce"))
+    readdressed_home = replace(home, config=with_multiaddresses(home.config.model_copy(update=addresses), "--announce"))
     # Without new terms, the command goes on with this member's open draft, if that can still take the addresses.
-    if own and not has_terms and (not addresses or (name in own.members and not is_too_late_to_move(moved, own))):
-        store = own.store
+    if own_draft and not has_new_terms and (not addresses or _can_take_addresses(own_draft, readdressed_home)):
+        store = own_draft.store
     else:
-        store = propose(moved, changes or (), rounds, without=gone)
+        store = propose(readdressed_home, changes or (), rounds, without=leaving)
     home = change_settings(home, addresses) if addresses else home
     if name not in store.read().names():
         for line in differences(home, store.path, store.read()):
             say(line)
-        say(f"{name} has left {meet(home, store, awaits_signatures, wait).name}")
+        signed = meet(home, store, awaits_signatures, wait)
+        say(f"{name} has left {signed.name}")
         return
     join_draft(home, store)
     agree(home, store, code, wait)
@@ -272,19 +275,31 @@ def fetch(
             say(f"next: p2pfl evaluate {quoted(home.path)}")
 
 
-def _close(home: "Home", own: "Change | None", refuse: str | None, reason: str, wait: float) -> None:
+def _is_passed_by_hand(home: "Home", store: "DraftStore | None") -> bool:
+    """Return whether a draft is a file from `p2pfl charter join`, and none of the changes that peers exchange."""
+    return store is not None and store.path.exists() and change_at(home, store.path) is None
+
+
+def _can_take_addresses(draft: "Change", home: "Home") -> bool:
+    """Return whether a member stays in a draft, and nobody has signed that with other addresses of the member."""
+    from p2pfl.node.charter.change import is_too_late_to_move
+
+    return home.config.name in draft.members and not is_too_late_to_move(home, draft)
+
+
+def _close(home: "Home", own_draft: "Change | None", refuse: str | None, reason: str, wait: float) -> None:
     """Refuse the draft that an id or a proposer's name means; or else withdraw the own one."""
     from p2pfl.node.charter.change import pending
 
     if refuse is not None:
-        close_change(home, _named(_open_changes(home), refuse, "--refuse"), "refuse", reason, wait)
+        close_change(home, _change_named(_open_changes(home), refuse, "--refuse"), "refuse", reason, wait)
         return
     store = pending(home)  # release 0.1 did not note who proposed a draft
-    if own is None and store is not None and store.path.exists():
-        own = change_at(home, store.path)
-    if own is None:
+    if own_draft is None and store is not None and store.path.exists():
+        own_draft = change_at(home, store.path)
+    if own_draft is None:
         raise InvalidConfig(f"{home.config.name} has no open change; to decline that of another, use --refuse")
-    close_change(home, own, "withdraw", reason, wait)
+    close_change(home, own_draft, "withdraw", reason, wait)
 
 
 def _open_changes(home: "Home") -> "list[Change]":
@@ -302,7 +317,7 @@ def _open_changes(home: "Home") -> "list[Change]":
     return drafts.open()
 
 
-def _named(changes: "Sequence[Change]", word: str, option: str) -> "Change":
+def _change_named(changes: "Sequence[Change]", word: str, option: str) -> "Change":
     """Return the one change that `word` means, as a proposer's name or else as the beginning of an id."""
     from p2pfl.commands.text.change import change_line
 
@@ -314,8 +329,12 @@ def _named(changes: "Sequence[Change]", word: str, option: str) -> "Change":
     return meant[0]
 
 
-def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | None":
-    """Return the draft of the change that this member means; None if there is none."""
+def _chosen_draft(home: "Home", code: str | None, word: str | None) -> "DraftStore | None":
+    """Return the draft of the change that this member means; None if there is none.
+
+    `word` is the value of `--draft`. Without it, a change that binds this member already comes first, then the one
+    with this `code`, and then the only open one. Several open ones are shown, and end the command.
+    """
     from p2pfl.commands.text.change import change_line, describe_change
     from p2pfl.crypto.charter import comparison_code, is_code
     from p2pfl.node.charter.drafts import Drafts
@@ -323,14 +342,14 @@ def _chosen(home: "Home", code: str | None, word: str | None) -> "DraftStore | N
     drafts = Drafts(home)
     name = home.config.name
     changes = _open_changes(home)
-    if word is None and (binding := drafts.settle()) is not None and name in binding.members:
-        return binding.store
+    if word is None and (binding_change := drafts.settle()) is not None and name in binding_change.members:
+        return binding_change.store
     for each in changes:
         if name not in each.members:
             say(f"without {name}, so not for it to sign: {change_line(each)}")
     changes = [each for each in changes if name in each.members]
     if word is not None:
-        return _named(changes, word, "--draft").store
+        return _change_named(changes, word, "--draft").store
     matching = [each for each in changes if code is not None and is_code(code, each.charter)]
     changes = matching or changes
     if len(changes) == 1:

@@ -38,7 +38,8 @@ def ledger(
     from p2pfl.node.consortium.client import Consortium
 
     consortium = Consortium(folder)
-    if confirm + as_json + (output is not None) > 1 or (confirm and job is not None):
+    modes = [confirm, as_json, output is not None]
+    if modes.count(True) > 1 or (confirm and job is not None):
         raise InvalidConfig("--confirm, --json and --output do not go together; choose one")
     if confirm:
         _confirm(consortium, yes=yes)

@@ -104,14 +104,14 @@ def peer(
         from p2pfl.node.jobs.training.run import run_charter
         from p2pfl.node.jobs.training.setup import Peer
 
-        while has_next_charter:
+        while has_next_charter:  # once for each version of the charter
             home = begin_training(config, tell, absent)
             prepared = Peer.prepare(home)
             if quiet:
                 is_training, has_next_charter, absent = run_charter(prepared)
             else:
                 is_training, has_next_charter, absent = _run_shown(prepared)
-            if is_training:
+            if is_training:  # the peer was stopped, and a thread still makes local steps
                 _leave(begin_again=has_next_charter)
     if not quiet:
         say(f"the model is in {home.run_path / 'model.safetensors'}")
@@ -180,7 +180,8 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
     from p2pfl.node.monitoring.status import status_of
 
     state = status_of(open_home(folder))
-    if state.running and state.charter is not None and state.charter.in_force and not state.charter.has_task:
+    runs_only_jobs = state.charter is not None and state.charter.in_force and not state.charter.has_task
+    if state.running and runs_only_jobs:
         from p2pfl.node.consortium.client import Consortium
 
         linked = Consortium(folder).peer.linked  # only a training keeps a status file

@@ -54,7 +54,7 @@ class MemberOptions:
 
 def with_member_options(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options of `MemberOptions`, in the place of its parameter `given`."""
-    own = inspect.signature(command)
+    signature = inspect.signature(command)
     options = [
         inspect.Parameter(each.name, inspect.Parameter.KEYWORD_ONLY, default=each.default, annotation=each.type)
         for each in fields(MemberOptions)
@@ -66,9 +66,9 @@ def with_member_options(command: Callable[..., None]) -> Callable[..., None]:
         command(given=given, **values)
 
     shown: list[inspect.Parameter] = []
-    for parameter in own.parameters.values():
+    for parameter in signature.parameters.values():
         shown += options if parameter.name == "given" else [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)]
-    called.__signature__ = own.replace(parameters=shown)  # type: ignore[attr-defined]  # typer reads it
+    called.__signature__ = signature.replace(parameters=shown)  # type: ignore[attr-defined]  # typer reads it
     return called
 
 
@@ -156,7 +156,8 @@ def open_member(path: Path, given: MemberOptions) -> "Home":
         if given.data is not None:
             changes["data"] = {**home.config.data, "path": data_path(path, given.data)}
         return change_settings(home, changes) if changes else home
-    return create_member(path, given)[0]
+    created, _ = create_member(path, given)
+    return created
 
 
 def address_settings(
@@ -173,7 +174,7 @@ def address_settings(
     from p2pfl.node.disk.addresses import check_address, is_unspecified
     from p2pfl.node.network.addresses import parse
 
-    ports: set[int] = set()
+    announced_ports: set[int] = set()
     for address in announce or ():
         checked = check_address(address, "--announce")
         if is_unspecified(checked):
@@ -182,15 +183,17 @@ def address_settings(
                 "name or the address at which the others reach this peer"
             )
         # A relay has a port of its own; a WebSocket or a port below 1024 is usually that of a proxy.
-        if checked.split("/")[-2] == "tcp" and parse(checked).port >= 1024:
-            ports.add(parse(checked).port)
+        last_protocol = checked.split("/")[-2]
+        if last_protocol == "tcp" and parse(checked).port >= 1024:
+            announced_ports.add(parse(checked).port)
     for address in listen or ():
         check_address(address, "--listen")
     default = PeerConfig.model_fields["listen"].default
-    if ports and not listen and (home is None or home.config.listen == default):
-        listen = [f"{each.rpartition('/')[0]}/{port}" for port in sorted(ports) for each in default]
-    elif ports and not listen and home is not None and not ports & {parse(each).port for each in home.config.listen}:
-        say(f"the peer still listens at {', '.join(home.config.listen)}; --listen changes that")
+    if announced_ports and not listen:
+        if home is None or home.config.listen == default:
+            listen = [f"{each.rpartition('/')[0]}/{port}" for port in sorted(announced_ports) for each in default]
+        elif announced_ports.isdisjoint({parse(each).port for each in home.config.listen}):
+            say(f"the peer still listens at {', '.join(home.config.listen)}; --listen changes that")
     return {key: list(value) for key, value in {"announce": announce, "listen": listen}.items() if value}
 
 

@@ -34,23 +34,24 @@ def privacy(
 
     if charter is not None and config != Path(CONFIG_FILE):
         raise InvalidConfig(f"--config {config}: does not apply beside {charter}; name one of them")
+    # The argument is a member's folder or a charter's file. Only a member has spendings; for a file, `home` is None.
     if charter is not None and (charter.name == CONFIG_FILE or (charter / CONFIG_FILE).exists()):
         config = charter
         charter = None
     home = open_home(config) if charter is None else None
     path = home.charter_path if home is not None else charter_file(charter or Path())
-    known = load_charter(path) if home is None else load_any_charter(path)
-    spent = spendings(home, known) if home is not None and isinstance(known, Charter) else None
-    datasets = [] if home is None else _dataset_budgets(home, known)
-    following = f"p2pfl charter sign {quoted(path)}, if you agree"
+    loaded = load_charter(path) if home is None else load_any_charter(path)
+    spent = spendings(home, loaded) if home is not None and isinstance(loaded, Charter) else None
+    datasets = [] if home is None else _dataset_budgets(home, loaded)
+    next_step = f"p2pfl charter sign {quoted(path)}, if you agree"
     if home is not None:
-        following = f"p2pfl status {quoted(home.path)}"
+        next_step = f"p2pfl status {quoted(home.path)}"
     if as_json:
-        emit({"charter": str(shortest(path)), **privacy_values(known, spent), "datasets": datasets, "next": following})
+        emit({"charter": str(shortest(path)), **privacy_values(loaded, spent), "datasets": datasets, "next": next_step})
         return
     lines: list[str] = []
-    if isinstance(known, Charter):
-        lines += [NO_NOISE] if known.privacy is None else describe_noise(known)
+    if isinstance(loaded, Charter):
+        lines += [NO_NOISE] if loaded.privacy is None else describe_noise(loaded)
     if spent is not None:
         lines += describe_spent(spent)
     for line in (*lines, *describe_datasets(datasets)):

@@ -222,13 +222,13 @@ def export(
     """Save a run's model for other programs: as safetensors for PyTorch, or as ONNX with its preprocessing."""
     from p2pfl.models.opening import open_model
 
-    named = chosen_job(run, job)
-    if passport and (named is None or finetuned):
+    handle = chosen_job(run, job)
+    if passport and (handle is None or finetuned):
         raise InvalidConfig("--passport is for the model that a job's members name; add --job, and not --finetuned")
-    for line in open_model(run, named, member, finetuned=finetuned).export(output):
+    for line in open_model(run, handle, member, finetuned=finetuned).export(output):
         say(line)
-    if passport and named is not None:
-        write_passport(named, output)
+    if passport and handle is not None:
+        write_passport(handle, output)
 
 
 class _Comparison:
@@ -256,9 +256,9 @@ def report(run: RunFolder, job: ChosenJob = None) -> None:
     """Compute a run's tables and plots again. Needs the extra `report`."""
     from p2pfl.node.disk.simulated_run import is_simulated_run
 
-    named = chosen_job(run, job)
-    if named is not None and named.kind != "training":
-        _say_written(named.implementation.report(named.finished(), None))
+    handle = chosen_job(run, job)
+    if handle is not None and handle.kind != "training":
+        _say_written(handle.implementation.report(handle.finished(), None))
         return
     run = run_folder(run, job)
     if is_simulated_run(run):

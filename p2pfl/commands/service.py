@@ -23,6 +23,8 @@ service_app = typer.Typer(
 )
 
 SYSTEM_UNITS = Path("/etc/systemd/system")
+_CLOSING_SECONDS = 45
+"""How long systemd lets a peer close its connections and save its model, after its `stop_seconds`."""
 _SPECIAL = re.compile(r'["\\`$]')
 """What needs a backslash between double quotes; see EnvironmentFile in systemd.exec(5)."""
 
@@ -196,7 +198,8 @@ def unit_for(
     folder = home.path.resolve()
     files = [name for name in (home.config.run, home.config.logging.file) if name]
     written = {folder, *((folder / name).parent.resolve() for name in files)}
-    read = [home.config.identity, home.config.charter, home.config.passphrase_file, _program()[0]]
+    executable, *_ = _program()
+    read = [home.config.identity, home.config.charter, home.config.passphrase_file, executable]
     read += [*_data_files(home), *(value for value in (variables or {}).values() if value.startswith("/"))]
     used = [*written, *((folder / name).resolve() for name in read if name)]
     # Its own /tmp would hide what lies there.
@@ -220,7 +223,7 @@ def unit_for(
         environment="" if environment is None else f"EnvironmentFile=-{_escaped(environment)}\n",
         jobs=JOBS if serve else "",
         config=_word(folder / home.file),
-        patience=home.config.stop_seconds + 45,
+        patience=home.config.stop_seconds + _CLOSING_SECONDS,
         hardening=hardening if is_system else "",
         target="multi-user.target" if is_system else "default.target",
     )

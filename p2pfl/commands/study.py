@@ -62,7 +62,11 @@ def _commands() -> Any:
 
 
 def _command(study: "type[Study]") -> Callable[..., None]:
-    """Return `_run` for one study, with an option for each of its terms that has a description."""
+    """Return `_run` for one study, with an option for each of its terms that has a description.
+
+    Typer reads a command's options from its signature, so one is put together here: the argument `places` (a folder
+    or files, and the formula), the study's terms, and the keyword parameters of `_run`.
+    """
     from p2pfl.studies.study import Study
 
     fields = {name: field for name, field in study.model_fields.items() if field.description and name != "formula"}
@@ -137,7 +141,8 @@ def _value(name: str, field: "FieldInfo", given: Any) -> Any:
 
     if given and get_origin(_type_of(field)) is dict:
         pairs = [each.partition("=") for each in given]
-        if not all(sign for _, sign, _ in pairs) or len({key for key, *_ in pairs}) < len(pairs):
+        repeats_column = len({key for key, *_ in pairs}) < len(pairs)
+        if repeats_column or not all(equals_sign for _, equals_sign, _ in pairs):
             raise InvalidConfig(f"--{name}: needs COLUMN=A,B,..., once for each column")
         return {key.strip(): items(values) for key, _, values in pairs}
     if isinstance(given, list):
@@ -187,7 +192,7 @@ def _run(
         raise InvalidConfig(f"--{wrong[0]} is for a proposal, and --rehearse makes none; remove one of them")
     if derive and not rehearse:
         raise InvalidConfig("--derive is for a rehearsal; each member declares it in peer.toml, as reading.derive")
-    if not rehearse and (config or read or len(places) > 1 or (places[0].is_file() and places[0].suffix != ".toml")):
+    if not rehearse and (config or read or _are_tables(places)):
         raise InvalidConfig("name only this member's folder; or add --rehearse to run the study on files")
     if output is not None and no_wait:
         raise InvalidConfig("--output needs the answer, and --no-wait does not wait for it; remove one of them")
@@ -201,7 +206,7 @@ def _run(
         from p2pfl.node.consortium.client import Consortium
 
         consortium = Consortium(places[0])
-        if (model := terms.get("model")) and not Path(model).exists():
+        if (model := terms.get("model")) and not Path(model).exists():  # then it is the id of a job
             study = study.changed(model=str(consortium.job(model).finished().folder / ANSWER_FOLDER))
         options = {"consent": consent} if consent else {}
         job = consortium.propose(
@@ -219,6 +224,11 @@ def _run(
     if rehearse or output:
         save_answer(answer, folder)
     _show(answer, folder, judgment, as_json=as_json)
+
+
+def _are_tables(places: list[Path]) -> bool:
+    """Return whether the arguments name tables, and not one member's folder or its `peer.toml`."""
+    return len(places) > 1 or (places[0].is_file() and places[0].suffix != ".toml")
 
 
 def _show(answer: "Answer", folder: Path, judgment: "Judgment", *, as_json: bool) -> None:
@@ -240,12 +250,12 @@ def verify_new_folder(output: Path | None) -> None:
 def _rehearsed(study: "Study", files: list[Path], options: "ReadOptions") -> "Answer":
     from p2pfl.studies import rehearse
 
-    told = time.monotonic()
+    last_line_at = time.monotonic()
 
     def tell(text: str, done: int, total: int) -> None:
-        nonlocal told
-        if time.monotonic() - told >= PAUSE:
-            told = time.monotonic()
+        nonlocal last_line_at
+        if time.monotonic() - last_line_at >= PAUSE:
+            last_line_at = time.monotonic()
             steps = f", {done} of {total}" if total else ""
             _aside(f"still running: {text}{steps}")
 

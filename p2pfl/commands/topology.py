@@ -67,8 +67,8 @@ def topology(
 
     if name is None:
         refuse_options(context, context.params.keys(), "applies to a topology, and none is named")
-        for known, what in topologies():
-            say(f"{known:<22}{what}")
+        for listed_name, what in topologies():
+            say(f"{listed_name:<22}{what}")
         return
     chosen = dict(map(parse_change, options or ()))
     if is_schedule(name):

@@ -79,7 +79,7 @@ def describe_change(present: BaseCharter, change: Change | BaseCharter) -> Itera
         yield f"change    version {draft.version}, from a file"
     lines = [*_members(present, draft)]
     settings = [each for each in compare(present, draft).terms if _is_setting(each)]
-    lines += CharterDiff(("", ""), tuple(settings), ()).lines()
+    lines += CharterDiff(("", ""), tuple(settings), ()).lines()  # of the settings alone, without hashes and members
     if isinstance(draft, Charter) and draft.rounds and draft.rounds == getattr(present, "rounds", None):
         lines.append(f"training.rounds: {draft.rounds} more, whatever was trained so far")  # no difference as a number
     yield from (f"differs   {line}" for line in lines or ["nothing but the version"])
@@ -92,7 +92,9 @@ def describe_change(present: BaseCharter, change: Change | BaseCharter) -> Itera
     count = len({*draft.names(), *draft.awaited()})
     if count < len(present.members):
         weaker.append(f"{count} members instead of {len(present.members)}: a sum hides each of them less")
-    if {*draft.roster()} - {*present.roster()} or {*draft.awaited()} - {*present.names()}:
+    new_keys = {*draft.roster()} - {*present.roster()}
+    awaited_newcomers = {*draft.awaited()} - {*present.names()}
+    if new_keys or awaited_newcomers:
         weaker.append("whoever has a new key gets the trained model, and all later averages")
     if isinstance(draft, Charter) and draft.privacy is not None and draft.rounds:
         weaker.append("this version has a privacy budget of its own, which adds to what earlier ones have spent")

@@ -81,7 +81,7 @@ def _describe_training(charter: Charter) -> Iterator[str]:
     yield f"attacks   protection: {level}; averages are checked against {counted(averaging.colluders, 'colluder')}"
     yield from describe_noise(charter)
     yield from (f"weights   {line}" for line in describe_weights(charter))
-    yield f"topology  {averaging.topology}{_facts(charter)}"
+    yield f"topology  {averaging.topology}{_topology_facts(charter)}"
     yield from _describe_parts(averaging)
     if averaging.masks == "on":
         yield from (f"sums      {line}" for line in describe_sums(charter))
@@ -153,7 +153,8 @@ def _describe_table(table: TableTerms) -> Iterator[str]:
     yield f"scaling   from {agreed}; {shape}"
 
 
-def _facts(charter: Charter) -> str:
+def _topology_facts(charter: Charter) -> str:
+    """Return what follows the topology's name in its line; empty without enough members."""
     members = len(charter.members)
     if members < 2:
         return ""
@@ -216,14 +217,15 @@ def describe_sums(charter: Charter) -> Iterator[str]:
             graph = overlay_of(charter)
         except InvalidConfig:
             return
-        fit = [1 + degree for _, degree in graph.degree if tolerates(1 + degree, charter.averaging.colluders)]
-        if not fit:
+        # A star is a member with its neighbors. Only those that are large enough for the colluders make sums.
+        star_sizes = [1 + degree for _, degree in graph.degree if tolerates(1 + degree, charter.averaging.colluders)]
+        if not star_sizes:
             return
-        smallest, largest = min(fit), max(fit)
+        smallest, largest = min(star_sizes), max(star_sizes)
         kind = "star"
     for size in range(smallest, largest + 1):
         if size in (smallest, largest):
-            yield f"{kind} of {size}: {_lose(size)}; {_private(size)}"
+            yield f"{kind} of {size}: {_dropouts_text(size)}; {_colluders_text(size)}"
     if kind == "star":
         yield "a star skips the round if its center is absent; members that are in no star wait for the next round"
 
@@ -241,7 +243,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
         return
     if averaging.defense == "norm-check":
         norm = charter.training.clip_norm
-        told = told_by_lengths(charter)
+        cosine = told_by_lengths(charter)
         yield (
             f"norm check: an attacker moves an average by about {2 * SLACK * norm / members:.3g} at most, and an "
             f"honest member by {norm / members:.3g}; whoever hides a longer update is found within {members} lost "
@@ -249,7 +251,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
         )
         yield (
             f"members see {PROJECTIONS * members} random sums of each update; what is the same in all rounds can "
-            f"be estimated from them with a cosine of {told:.2f}"
+            f"be estimated from them with a cosine of {cosine:.2f}"
         )
         return
     groups = group_count(members, averaging)
@@ -281,11 +283,11 @@ def describe_weights(charter: Charter) -> Iterator[str]:
         )
 
 
-def _lose(size: int) -> str:
+def _dropouts_text(size: int) -> str:
     spare = size - threshold(size)
     return f"{counted(spare, 'member') if spare else 'no member'} may drop out"
 
 
-def _private(size: int) -> str:
+def _colluders_text(size: int) -> str:
     colluders = max_colluders(size)
     return f"private against {counted(colluders, 'colluding member')}" if colluders else "not private against colluders"

@@ -14,6 +14,7 @@ from p2pfl.node.consortium.views import SHORT, JobView
 from p2pfl.node.jobs.kind import Summary
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
+"""Of the six lines that sum up every job, in the order of `Summary`."""
 ENDED_SHOWN = 20
 TITLE_SHOWN = 40
 
@@ -63,7 +64,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
         lines.append(f"and {len(views) - len(shown)} earlier jobs; --all lists them")
     lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
     lines += _about_the_peer(consortium)
-    if views and views[0].waits_for_you:
+    if views and views[0].waits_for_you:  # such jobs are listed first
         return [*lines, f"next: p2pfl jobs {folder} {views[0].id[:SHORT]}, which shows what that job does"]
     return lines if views else [*lines, f"next: p2pfl propose {folder} --target COLUMN"]
 

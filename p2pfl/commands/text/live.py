@@ -40,6 +40,7 @@ from p2pfl.core.trace import (
 from p2pfl.node.disk.tracefile import TraceReader
 
 IN_ROUNDS = (State.TRAINING, State.AVERAGING, State.SETTLING)
+_ENDING = (State.LEAVING, State.DONE, State.FAILED)
 
 
 @dataclass(frozen=True)
@@ -97,6 +98,7 @@ def fold(view: PeerView, entry: Entry) -> PeerView:
                 settling=view.settling + event.settling,
                 loss=view.loss if event.loss is None else event.loss,
                 heard=len(event.heard),
+                # Only rounds in groups have an outcome.
                 sought=len(event.heard) + len(event.absent) if event.outcome else len(view.neighbors),
                 absent=tuple((name, why.partition(":")[0] if ":" in why else "") for name, why in event.absent.items()),
                 group_loss=event.group_loss,
@@ -160,7 +162,8 @@ def progress_line(views: Sequence[PeerView], rounds: int) -> str:
     metrics = [view.metric for view in abreast if view.metric is not None]
     if metrics:
         values = [value for _, value in metrics]
-        parts.append(f"{metrics[0][0]} {statistics.fmean(values):.3f} ({min(values):.3f} to {max(values):.3f})")
+        metric_name, _ = metrics[0]
+        parts.append(f"{metric_name} {statistics.fmean(values):.3f} ({min(values):.3f} to {max(values):.3f})")
     behind = [view.name for view in views if view not in abreast]
     if behind:
         parts.append(f"far behind: {', '.join(behind)}")
@@ -180,10 +183,10 @@ def remark(view: PeerView, entry: Entry) -> str | None:
             return printable(text)
         case Refused(who, reason):
             return printable(f"refused a connection from {who}: {reason}")
-        case LinkChanged(neighbor, False, reason) if view.state not in (State.LEAVING, State.DONE, State.FAILED):
+        case LinkChanged(neighbor, up=False, reason=reason) if view.state not in _ENDING:
             why = _PEER_ID.sub("", reason)
             return printable(f"lost the connection to {neighbor}" + (f": {why}" if why else ""))
-        case LinkChanged(neighbor, True, _) if view.state in IN_ROUNDS:
+        case LinkChanged(neighbor, up=True) if view.state in IN_ROUNDS:
             return printable(f"connected to {neighbor} again")
     return None
 
@@ -222,12 +225,12 @@ def header_line(title: str, elapsed: float, *, masked: bool = False) -> Text:
 
 def legend(views: Sequence[PeerView]) -> Text:
     """Return what the table's headings mean."""
-    further = {GROUP_LOSS: "group loss: mean of the last sum", APART: "apart: own update from the average"}
+    of_masked_columns = {GROUP_LOSS: "group loss: mean of the last sum", APART: "apart: own update from the average"}
     meanings = [
         "+final: rounds that only average",
         "loss: of its own steps",
         *(f"{view.metric[0]}: on its held-out data" for view in views[:1] if view.metric is not None),
-        *(further[column] for column in _further(views)),
+        *(of_masked_columns[column] for column in _masked_columns(views)),
         "heard: other members in the last average, of those expected",
         "in, out: traffic",
     ]
@@ -244,19 +247,19 @@ def peers_table(views: Sequence[PeerView], rounds: int, now: float, max_rows: in
         max_rows: the largest number of rows.
     """
     metric = next((view.metric[0] for view in views if view.metric is not None), "metric")
-    further = _further(views)
+    masked_columns = _masked_columns(views)
     table = Table(expand=False, pad_edge=False, box=None, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("peer", no_wrap=True)
     table.add_column("state")  # on a narrow terminal this column and the last but two shrink, never those with numbers
     table.add_column("round\n+final", no_wrap=True)
-    for title in ("loss", metric, *further):
+    for title in ("loss", metric, *masked_columns):
         table.add_column(title, justify="right", no_wrap=True)
     table.add_column("heard", overflow="ellipsis")
     for title in ("in", "out"):
         table.add_column(title, justify="right", no_wrap=True)
     shown = _shown(views, now, max_rows)
     for view in shown:
-        table.add_row(*_row(view, rounds, now, further))
+        table.add_row(*_row(view, rounds, now, masked_columns))
     hidden = Counter(PHASES.get(view.state, view.state) for view in views if view not in shown)
     if hidden:
         table.add_row(Text("…", "dim"), Text(", ".join(f"{n} {state}" for state, n in hidden.items()), "dim"))
@@ -275,16 +278,17 @@ def _is_troubled(view: PeerView, now: float) -> bool:
 
 
 def _quiet(view: PeerView, now: float) -> float:
+    """Return for how many seconds a running peer has written nothing."""
     return 0.0 if view.at is None or view.finished is not None else now - view.at
 
 
-def _further(views: Sequence[PeerView]) -> list[str]:
+def _masked_columns(views: Sequence[PeerView]) -> list[str]:
     """Return the columns that only masked sums have. The group's loss has room only if a single peer is shown."""
     columns = [GROUP_LOSS] if len(views) == 1 and views[0].group_loss is not None else []
     return [*columns, APART] if any(view.distance is not None for view in views) else columns
 
 
-def _row(view: PeerView, rounds: int, now: float, further: Sequence[str]) -> list[Text]:
+def _row(view: PeerView, rounds: int, now: float, masked_columns: Sequence[str]) -> list[Text]:
     cells = {
         GROUP_LOSS: "" if view.group_loss is None else f"{view.group_loss:.4f}",
         APART: "" if view.distance is None else f"{view.distance:.1g}",
@@ -295,7 +299,7 @@ def _row(view: PeerView, rounds: int, now: float, further: Sequence[str]) -> lis
         Text(f"{view.rounds - view.settling}/{rounds}" + (f" +{view.settling}" if view.settling else "")),
         Text("" if view.loss is None else f"{view.loss:.4f}"),
         Text("" if view.metric is None else f"{view.metric[1]:.3f}"),
-        *(Text(cells[column]) for column in further),
+        *(Text(cells[column]) for column in masked_columns),
         _heard(view),
         Text(size_text(view.bytes_in)),
         Text(size_text(view.bytes_out)),

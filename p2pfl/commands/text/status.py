@@ -71,7 +71,8 @@ def _describe_charters(status: Status) -> Iterator[str]:
         if charter.has_task and charter.protection in PROTECTIONS:
             yield f"checks    {PROTECTIONS[charter.protection]}"
     for change in status.changes:
-        is_void = change.state == "in force" and status.member not in change.signed & {*change.record.kept}
+        signers_with_same_key = change.signed & {*change.record.kept}
+        is_void = change.state == "in force" and status.member not in signers_with_same_key
         without_key = f", without the key of {status.member}" if is_void else ""
         yield f"change    {change_line(change)}{without_key}"
     if status.following is not None:
