@@ -201,7 +201,8 @@ class Charter(BaseCharter):
 
     def grown(self, before: int = 0) -> Self:
         """Add `averaging.combine_groups` as the draft becomes large, and no sooner: release 0.1 refuses the key."""
-        if not before < LARGE <= self.size or not self.averaging.can_combine:
+        becomes_large = before < LARGE <= self.size
+        if not (becomes_large and self.averaging.can_combine):
             return self
         return self.model_copy(update={"averaging": self.averaging.model_copy(update={"combine_groups": True})})
 

@@ -138,7 +138,7 @@ class ExampleBudget:
         """Return the epsilon of the count and this many steps; infinity if their sampling errors exceed delta."""
         if steps <= 0 and self.count_deviation is None:
             return 0.0
-        noise_values = steps * self.values + 1
+        noise_values = steps * self.values + 1  # one more for the count
         delta = self.delta - (1.0 + math.exp(self.epsilon)) * noise_values * SAMPLING_ERROR
         if delta <= 0:
             return math.inf
@@ -152,6 +152,7 @@ class ExampleBudget:
     @property
     def max_steps(self) -> int:
         """The largest number of local steps that the budget allows, up to 2^62."""
+        # The place of the first number that is refused. The range begins at 1, so that is the last allowed number.
         return bisect_left(range(1, 2**62), True, key=lambda steps: not self.allows(steps))
 
     @property

@@ -81,7 +81,8 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
     lines = joined.split(PREFIX, MAX_FOUND)[1:]
     if not lines:
         raise InvalidConfig(f"{where}: there is no invitation, which begins with {PREFIX}")
-    version, *fields = next(filter(None, map(_values, lines)), [None])
+    complete = (values for values in map(_values, lines) if values)
+    version, *fields = next(complete, [None])
     if version is None:
         raise InvalidConfig(f"{where}: is not complete; copy the whole line, or ask for it again")
     match version, fields:

@@ -32,7 +32,7 @@ RESERVED_FILE = "charter.toml"
 """Each member writes the job's charter beside the proposal's files."""
 
 _JSON: TypeAdapter[JsonValue] = TypeAdapter(JsonValue)
-_LINE = re.compile(rb"([0-9a-f]{64}) ((?:[0-9a-f]{128}){1,2}) (\{[^\n]*\})")
+_LINE = re.compile(rb"(?P<id>[0-9a-f]{64}) (?P<signature>(?:[0-9a-f]{128}){1,2}) (?P<body>\{[^\n]*\})")
 
 
 def _file_name(name: str) -> str:
@@ -239,10 +239,10 @@ def read_entry(line: bytes) -> Entry:
     if len(line) > MAX_ENTRY_BYTES:
         raise TooLarge(f"an entry has {len(line)} bytes, and may have {MAX_ENTRY_BYTES}")
     parts = _LINE.fullmatch(line)
-    if parts is None or hashlib.sha256(parts[3]).hexdigest() != parts[1].decode():
+    if parts is None or hashlib.sha256(parts["body"]).hexdigest() != parts["id"].decode():
         raise Malformed("an entry does not match its id")
-    name, body = parts[1].decode(), parts[3]
+    entry_id, body = parts["id"].decode(), parts["body"]
     try:
-        return Entry(name, Body.model_validate_json(body), line)
+        return Entry(entry_id, Body.model_validate_json(body), line)
     except ValidationError as error:  # its text is not passed on: it quotes what was sent
-        raise Malformed(f"entry {name[:8]} has a content that this release does not allow") from error
+        raise Malformed(f"entry {entry_id[:8]} has a content that this release does not allow") from error

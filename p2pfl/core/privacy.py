@@ -80,7 +80,7 @@ def noise_for(rounds: int, epsilon: float, delta: float) -> float:
     The result is rounded up to four digits, to be written into a charter. It ignores the sampling error; `Budget`
     checks that.
     """
-    low, high = 0.0, 1.0 + 2.0 * epsilon
+    low, high = 0.0, 1.0 + 2.0 * epsilon  # they close in on the largest total rho that the budget allows
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2
         if delta_of(middle, epsilon) <= delta:

@@ -99,8 +99,8 @@ def validate(kind: type[Model], values: object, where: str) -> Model:
     try:
         return kind.model_validate(values)
     except ValidationError as error:
-        if (read := _as_meant(values, error)) is not None:
-            return validate(kind, read, where)
+        if (mended := _as_meant(values, error)) is not None:
+            return validate(kind, mended, where)
         first, *more = error.errors(include_url=False)
         key = ".".join(str(part) for part in first["loc"])
         others = f" (and {len(more)} more)" if more else ""
@@ -138,9 +138,10 @@ def _meant(error: Any) -> int | float | bool | str | None:
     if not isinstance(given, str):
         return None
     if error["type"] == "literal_error":
+        # The error lists what is allowed as words in quotes, or as numbers.
         words = re.findall(r"'([^']*)'|(\d+)", error["ctx"]["expected"])
-        known: dict[str, int | str] = {word or number: word or int(number) for word, number in words}
-        return known.get(unicodedata.normalize("NFKC", given).strip().removesuffix(".").lower())
+        allowed: dict[str, int | str] = {word or number: word or int(number) for word, number in words}
+        return allowed.get(unicodedata.normalize("NFKC", given).strip().removesuffix(".").lower())
     pattern = _QUOTED.get(error["type"])
     if pattern is None or not pattern.fullmatch(given):
         return None

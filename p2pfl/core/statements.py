@@ -507,7 +507,9 @@ def message_to_sign(charter: bytes, body: bytes) -> bytes:
 def encode_body(content: Content) -> bytes:
     """Return the body of a statement."""
     values = _VALUES[content.kind](content)
-    body: bytes = msgpack.packb(values[:-1] if isinstance(content, Result) and not content.summands else values)
+    if isinstance(content, Result) and not content.summands:
+        values = values[:-1]  # empty summands, the last field, are not encoded
+    body: bytes = msgpack.packb(values)
     return body
 
 
@@ -528,7 +530,7 @@ def decode_statement(signer: int, body: bytes, signature: bytes) -> Statement:
         raise Malformed("the statement has an unknown kind")
     kind: Any = _KINDS[values[0]]
     names = _NAMES[kind.kind]
-    if kind is Result and len(values) == len(names):
+    if kind is Result and len(values) == len(names):  # the kind's number, and all fields but `summands`
         values = (*values, b"")
     if len(values) != 1 + len(names):
         raise Malformed(f"the statement has {len(values) - 1} fields, but {kind.__name__} has {len(names)}")
@@ -557,6 +559,7 @@ def _digest_or_empty(name: str, value: object) -> bytes:
     return b"" if value == b"" else fixed_bytes(name, value, DIGEST_BYTES)
 
 
+# By a kind's number: the names of its fields, and what reads the number and these fields from a statement.
 _NAMES = {number: [field.name for field in fields(kind)] for number, kind in _KINDS.items()}
 _VALUES = {number: attrgetter("kind", *names) for number, names in _NAMES.items()}
 _CHECKS: dict[str, Callable[[str, object], object]] = {

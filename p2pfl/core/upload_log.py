@@ -113,8 +113,8 @@ def resume(checkpoint: Checkpoint, records: Sequence[Uploading | Stepped | Voted
 
     If a record says that the update was uploaded, the update is dropped, because a released sum may contain it.
     """
-    taken = [record.round for record in records if not isinstance(record, Stepped)]
-    above = max([checkpoint.round - 1, *taken])
-    spent = any(isinstance(record, Uploading) and record.round >= checkpoint.round for record in records)
-    kept = replace(checkpoint, update=None) if spent else checkpoint
+    rounds_taken_part = [record.round for record in records if not isinstance(record, Stepped)]
+    above = max([checkpoint.round - 1, *rounds_taken_part])
+    was_uploaded = any(isinstance(record, Uploading) and record.round >= checkpoint.round for record in records)
+    kept = replace(checkpoint, update=None) if was_uploaded else checkpoint
     return Resume(kept, above)

@@ -403,12 +403,14 @@ def decode_header(header: bytes | bytearray | memoryview, versions: Versions = S
         raise Malformed("the header is not a list of at least four fields")
     version, kind = fields[:2]
     if kind == StatementMessage.kind and tuple(map(type, fields)) == _OF_STATEMENT and version in versions:
-        # The most frequent message. With exactly these types, it encodes as its fields do.
+        # A shortcut for the most frequent message: with exactly these types, it encodes as its fields do. A header
+        # that fails the checks here takes the ordinary way below, which says what is wrong.
         _, _, charter, number, signer, body, signature = fields
         if len(charter) == CHARTER_HASH_BYTES and 0 <= number <= MAX_ROUND and msgpack.packb(fields) == header:
             return StatementMessage(charter, number, decode_statement(signer, body, signature))
     is_hello = kind == Hello.kind
-    if version not in (Versions(0, MAX_VERSION) if is_hello else versions) or isinstance(version, bool):
+    accepted = Versions(0, MAX_VERSION) if is_hello else versions
+    if version not in accepted or isinstance(version, bool):
         raise Malformed(f"wire version {ascii(version)[:20]}; this peer speaks {versions}")
     charter, round = _charter(fields[2]), Round(integer("round", fields[3], MAX_ROUND))
     rest = fields[4:]

@@ -72,7 +72,11 @@ TEMPLATES.filters |= {
 
 @dataclass
 class Unread(Exception):
-    """A person has to read this before the job is signed. `code` names it in the form that goes on."""
+    """Stops a proposal or an approval, because a person has to read this before the job is signed.
+
+    `code` is a hash of what is shown. The next form sends it back as its field `read`; see `Visit.confirm`. `told` has
+    the lines that were printed while the job was drafted.
+    """
 
     summary: Summary
     judgment: Judgment
@@ -118,8 +122,8 @@ class Visit:
         """Render a screen. One that `is_live` loads itself again, unless the reader has paused that."""
         consortium = self.consortium
         is_paused = bool(self.get("paused"))
-        here = "/".join(self.request.scope["path"].split("/")[3:])
-        kept = "".join(f"{key}={quote(self.get(key))}&" for key in ("dataset", "page", "paused") if self.get(key))
+        here = "/".join(self.request.scope["path"].split("/")[3:])  # what follows /SESSION/LANGUAGE/
+        kept_query = "".join(f"{key}={quote(self.get(key))}&" for key in ("dataset", "page", "paused") if self.get(key))
         views = consortium.views()
         common = {
             "_": partial(translate, self.language),
@@ -129,7 +133,7 @@ class Visit:
             "language": self.language,
             "screen": screen,
             "here": quote(here),
-            "kept": kept,
+            "kept": kept_query,
             "me": consortium.name,
             "charter": consortium.file.charter,
             "views": views,
@@ -216,13 +220,14 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
             values["columns"] = content.columns_of(visit.consortium, visit.dataset())
     except P2pflError as error:
         values["fault"] = str(error)
+    # The screen loads itself again while the job can change, but never under an error or a form that is being filled.
     still_running = {*view.members} - {*view.ended}
     is_ending = view.state is State.DONE and not still_running.isdisjoint(visit.consortium.peer.linked)
     has_form = view.waits_for_you and values["summary"] is not None
     is_live = status == 200 and not has_form and (view.state.is_open or is_ending)
     entries = visit.consortium.file.find(job.id)
-    same = {entry.author for entry, end in entries.of(End) if end.result == view.result} & {*view.members}
-    values |= {"job": view, "fields": fields, "entries": entries.entries, "same": len(same)}
+    with_same_result = {entry.author for entry, end in entries.of(End) if end.result == view.result} & {*view.members}
+    values |= {"job": view, "fields": fields, "entries": entries.entries, "same": len(with_same_result)}
     return visit.show("job", status, is_live=is_live, **values | more)
 
 
@@ -340,21 +345,21 @@ class Page:
     def propose(self, visit: Visit) -> Response:
         """Show what a filled form would propose; once that has been read, propose it."""
         kind = visit.request.path_params["kind"]
-        once = visit.get("once")[:64]
+        form_id = visit.get("once")[:64]  # random for each form that is shown
         told: list[str] = []
         if kind not in forms.FORMS or visit.get("do") == "edit":
             return form_screen(visit)
         try:
             values, options = forms.job_of(kind, visit.filled)
             with self._checking:
-                job = self._sent.get(once)
+                job = self._sent.get(form_id)
                 if job is None:
                     confirm = partial(visit.confirm, always=True)
                     job = visit.consortium.propose(
                         values, dataset=visit.dataset(), options=options, tell=told.append, confirm=confirm
                     ).id
-                if once:
-                    self._sent[once] = job
+                if form_id:
+                    self._sent[form_id] = job
                 if len(self._sent) > MAX_SENT:
                     del self._sent[next(iter(self._sent))]
         except Unread as unread:

@@ -29,8 +29,8 @@ class Axis:
     @classmethod
     def over(cls, values: Iterable[float | None], start: float, end: float, *, is_tight: bool = False) -> "Axis":
         """Return an axis that holds these values. It ends at a round value, or if it `is_tight` at the largest."""
-        known = [max(-1e150, min(each, 1e150)) for each in values if each is not None] or [0.0]
-        low, high = min(known), max(known)
+        bounded = [max(-1e150, min(each, 1e150)) for each in values if each is not None] or [0.0]
+        low, high = min(bounded), max(bounded)
         rough = max(high - low, abs(high) * 1e-3, 1e-9) / 5  # about five steps, also if all values are equal
         unit = 10.0 ** math.floor(math.log10(rough))
         step = next(unit * factor for factor in (1, 2, 5, 10, 20) if unit * factor >= rough)

@@ -94,6 +94,7 @@ def derived_columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
 
 @lru_cache(maxsize=32)
 def _columns(path: Path, options: str, _changed_at: int) -> tuple[str, ...]:
+    """Return a table's column names. `_changed_at` only keeps the cache from answering for an older file."""
     from p2pfl.tables.columns import read_columns  # noqa: PLC0415
     from p2pfl.tables.read_options import ReadOptions  # noqa: PLC0415
 
@@ -173,16 +174,16 @@ def progress_of(consortium: Consortium, job: str) -> Outcome:
 
 def outcome_of(job: JobHandle) -> Outcome:
     """Return the result of a job that is done."""
-    own = job.finished()
+    own_job = job.finished()
     exported = []
-    if own.kind == "training":
-        outcome = _of_training(job, own)
-        model = own.folder / RUN_FOLDER / MODEL_FILE
+    if own_job.kind == "training":
+        outcome = _of_training(job, own_job)
+        model = own_job.folder / RUN_FOLDER / MODEL_FILE
         if model.exists():
             exported.append(model)
             outcome.files[model.name] = model
-    elif own.kind == "vertical":
-        outcome = _of_vertical(job, own)
+    elif own_job.kind == "vertical":
+        outcome = _of_vertical(job, own_job)
     else:
         outcome = _of_study(job.result())
     file = job.consortium.file
@@ -191,15 +192,15 @@ def outcome_of(job: JobHandle) -> Outcome:
     return outcome
 
 
-def _of_training(job: JobHandle, own: OwnJob[Any]) -> Outcome:
+def _of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     outcome = progress_of(job.consortium, job.id)
-    outcome.warnings += result_warnings(own.folder / RUN_FOLDER)
+    outcome.warnings += result_warnings(own_job.folder / RUN_FOLDER)
     if any(label == METRICS["auc"] for _, label in outcome.figures):
         outcome.notes.append("An AUC of 0.5 is guessing, and 1 is perfect.")
     outcome.notes.append(
         "Measured on your held-out rows, which were kept out of the training. Only you see these numbers."
     )
-    if own.charter.contributions is not None:
+    if own_job.charter.contributions is not None:
         statement = outcome.statement = job.contributions()
         if statement.benefit is not None:
             name = METRICS[statement.metric]
@@ -217,12 +218,12 @@ def _of_study(answer: Answer) -> Outcome:
     return Outcome(tables=tables, plots=[*answer.plots], notes=[*answer.notes], files={**files})
 
 
-def _of_vertical(job: JobHandle, own: OwnJob[Any]) -> Outcome:
+def _of_vertical(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
     result = job.result()
     report = result.report
     outcome = Outcome(notes=[*report.notes])
     if report.common is None:
-        outcome.notes.append(f"Only {own.proposer} learns the number.")
+        outcome.notes.append(f"Only {own_job.proposer} learns the number.")
     else:
         outcome.figures.append((report.common, "people in common"))
     if report.alone and report.together:
@@ -232,16 +233,16 @@ def _of_vertical(job: JobHandle, own: OwnJob[Any]) -> Outcome:
         outcome.tables.append(Table("added", "What each partner adds", ["member", "gain"], [*report.added.items()]))
     if result.common_file is not None:
         outcome.files[result.common_file.name] = result.common_file
-    terms = own.charter.vertical
+    terms = own_job.charter.vertical
     if terms.action == "train":
-        name = "model.json" if terms.has_trees and own.member == terms.holder else "model.csv"
+        name = "model.json" if terms.has_trees and own_job.member == terms.holder else "model.csv"
         outcome.files[name] = partial(_exported, job, name)
     return outcome
 
 
 def _exported(job: JobHandle, name: str) -> bytes:
-    own = job.finished()
-    with TemporaryDirectory(dir=own.folder) as folder:
+    own_job = job.finished()
+    with TemporaryDirectory(dir=own_job.folder) as folder:
         file = Path(folder, name)
         job.result().export(file)
         return file.read_bytes()

@@ -269,8 +269,10 @@ def job_of(kind: str, filled: Filled) -> tuple[dict[str, Any], dict[str, Any]]:
         if not values["columns"]:
             raise InvalidConfig("Columns: choose at least one more")
     estimand = values.pop("estimand", "ATE")
-    if "propensity" in values and values.setdefault("weights", estimand) != estimand:
-        raise InvalidConfig("a propensity model gives the weights; leave the column with the weights empty")
+    if "propensity" in values:  # then the term `weights` names the estimand, and no column
+        values.setdefault("weights", estimand)
+        if values["weights"] != estimand:
+            raise InvalidConfig("a propensity model gives the weights; leave the column with the weights empty")
     if values.pop("with_contributions", False):
         values.setdefault("contributions", {})
     elif "contributions" in values:

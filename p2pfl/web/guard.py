@@ -44,10 +44,11 @@ class Guard:
             await self._screens(scope, receive, send)
         elif scope["type"] == "http":
             request = Request(scope, receive)
-            answer = await self._refusal(request) or self._screens
+            answer = await self._own_response(request) or self._screens
             await answer(scope, receive, with_headers)
 
-    async def _refusal(self, request: Request) -> Response | None:
+    async def _own_response(self, request: Request) -> Response | None:
+        """Return a refusal, or the redirect that turns a link into a session; None if a screen may answer."""
         host = request.headers.get("host", "")
         path = request.scope["path"][1:].partition("/")[0]
         if not is_own_host(host, ADDRESS):  # DNS rebinding
@@ -59,7 +60,8 @@ class Guard:
             response = RedirectResponse(f"/{path}/", 303)
             response.set_cookie(COOKIE, cookie, SECONDS["session"], path=f"/{path}", httponly=True, samesite="lax")
             return response
-        body = request.scope["form"] = bytearray()
+        body = bytearray()
+        request.scope["form"] = body
         if request.method in ("GET", "HEAD"):
             return None
         if request.headers.get("origin") != f"http://{host}":  # cross-site request forgery, also from another port
