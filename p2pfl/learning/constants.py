@@ -14,7 +14,7 @@ from p2pfl.learning.task_contract import Task
 
 _HELD = "_p2pfl_constants"
 """The attribute of tasks and models with what is held: of a task the tensors by name, of a model their names."""
-_BEGUN = "_p2pfl_integers"
+_FIRST_INTEGERS = "_p2pfl_integers"
 """The attribute of a task with the first values of its tensors that are not floating point, by name."""
 OWN_SHAPES = "_p2pfl_own_shapes"
 """The attribute of a member's task and models with the names of tensors whose shapes differ from the charter's."""
@@ -38,7 +38,7 @@ def hold(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
 def hold_integers(task: Task, model: nn.Module) -> None:
     """Let the task's models begin with the integers of `model`. No vector has them, and `model()` may draw them."""
     whole = {name: tensor.detach() for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()}
-    vars(task)[_BEGUN] = {name: tensor.clone() for name, tensor in whole.items()}
+    vars(task)[_FIRST_INTEGERS] = {name: tensor.clone() for name, tensor in whole.items()}
 
 
 def hold_constants(task: Task, model: nn.Module, terms: ModelTerms) -> None:
@@ -60,7 +60,7 @@ def mark(task: Task, model: nn.Module) -> None:
     for name, value in held.items():
         if name in tensors and tensors[name].shape == value.shape:
             tensors[name].data = value
-    for name, value in vars(task).get(_BEGUN, {}).items():
+    for name, value in vars(task).get(_FIRST_INTEGERS, {}).items():
         if name in tensors and tensors[name].shape == value.shape:
             tensors[name].data = value.clone()  # each model may count in it
     parameters = {id(parameter) for parameter in model.parameters()}

@@ -131,7 +131,8 @@ def forward(model: nn.Module, inputs: Nested) -> Tensor:
 
 def has_one_output(model: nn.Module, examples: Examples) -> bool:
     """Return whether a model returns a tensor, and not a dict or a tuple."""
-    return isinstance(next(_pieces(model, examples.subset(torch.arange(1))))[0], Tensor)
+    outputs, _, _ = next(_pieces(model, examples.subset(torch.arange(1))))
+    return isinstance(outputs, Tensor)
 
 
 _Piece = tuple[Nested, Nested, int]

@@ -47,11 +47,13 @@ def read_leaf(
     others: dict[str, list[Examples]] = {}  # used only if the folder has none of the users in `only`
     for path in files:
         for user, x, y in _users(path):
-            if users is not None and user not in selected and len(selected) >= users:
+            has_enough_users = users is not None and len(selected) >= users
+            if has_enough_users and user not in selected:
                 continue
-            kept = others if only and user not in only else selected
-            if kept is others and selected:
+            is_wanted = not only or user in only
+            if selected and not is_wanted:
                 continue
+            kept = selected if is_wanted else others
             try:
                 kept.setdefault(user, []).append(convert(x, y))
             except (TypeError, ValueError, OverflowError, RuntimeError) as error:
@@ -91,8 +93,8 @@ def _users(path: Path) -> Iterator[tuple[str, list[Any], list[Any]]]:
         raise InvalidConfig(f"{path}: has no users and user_data, as LEAF's files have; name another folder")
     counts = content.get("num_samples")
     for place, name in enumerate(names):
-        own = data.get(name) if isinstance(name, str) else None
-        x, y = (own.get("x"), own.get("y")) if isinstance(own, Mapping) else (None, None)
+        of_user = data.get(name) if isinstance(name, str) else None
+        x, y = (of_user.get("x"), of_user.get("y")) if isinstance(of_user, Mapping) else (None, None)
         if not isinstance(x, list) or not isinstance(y, list) or len(x) != len(y):
             raise InvalidConfig(f"{path}: user {place} has no lists x and y of equal length; download the file again")
         if isinstance(counts, list) and (place >= len(counts) or counts[place] != len(y)):

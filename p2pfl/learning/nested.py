@@ -98,13 +98,13 @@ def call(model: nn.Module, inputs: Nested, through: Callable[..., Nested] | None
     function = through or model
     if not isinstance(inputs, Mapping | tuple | list):
         return function(inputs)
-    taken = inspect.signature(getattr(model, "_orig_mod", model).forward).parameters
-    is_open = any(one.kind in (one.VAR_KEYWORD, one.VAR_POSITIONAL) for one in taken.values())
-    is_single = len(taken) == 1 and not is_open
+    parameters = inspect.signature(getattr(model, "_orig_mod", model).forward).parameters
+    takes_anything = any(one.kind in (one.VAR_KEYWORD, one.VAR_POSITIONAL) for one in parameters.values())
+    takes_one = len(parameters) == 1 and not takes_anything
     if not isinstance(inputs, Mapping):
-        return function(inputs) if is_single and len(inputs) > 1 else function(*inputs)
-    named = {key: value for key, value in inputs.items() if key != LABELS or is_open or key in taken}
-    return function(inputs) if is_single and named.keys() != taken.keys() else function(**named)
+        return function(inputs) if takes_one and len(inputs) > 1 else function(*inputs)
+    arguments = {key: value for key, value in inputs.items() if key != LABELS or takes_anything or key in parameters}
+    return function(inputs) if takes_one and arguments.keys() != parameters.keys() else function(**arguments)
 
 
 def scores_in(outputs: Nested) -> Tensor:

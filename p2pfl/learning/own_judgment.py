@@ -27,7 +27,14 @@ MAX_TARGETS = 10**7
 
 
 class Losses(NamedTuple):
-    """A model's losses on held-out examples, float64 [2, blocks]: fitted and plain; and those of knowing nothing."""
+    """Losses on blocks of held-out examples, each float64 [2, blocks] with the rows `FITTED` and `PLAIN`.
+
+    The plain loss is the ordinary one. The fitted loss is that after the outputs' bias was fitted to these examples.
+
+    Attributes:
+        own: the model's losses.
+        blank: those of a model that knows nothing.
+    """
 
     own: Tensor
     blank: Tensor
@@ -48,15 +55,18 @@ class Losses(NamedTuple):
         if self.own.shape != other.own.shape:
             return False
         gaps = self.own - other.own
-        unit = abs(float(other.blank[PLAIN].mean()))  # the loss of knowing nothing
-        lost = LOST * (float(other.blank[FITTED].mean()) - other.mean)
-        if _exceeds(gaps[FITTED], max(lost, LARGE * unit), LARGE_ERRORS):
+        blank_loss = abs(float(other.blank[PLAIN].mean()))  # the loss of knowing nothing
+        lost_margin = LOST * (float(other.blank[FITTED].mean()) - other.mean)
+        # A large gap counts with any number of blocks. The two tests after it need enough blocks to trust the error.
+        if _exceeds(gaps[FITTED], max(lost_margin, LARGE * blank_loss), LARGE_ERRORS):
             return True
         if gaps.shape[1] < FEWEST_BLOCKS:
             return False
-        is_doubled = _exceeds(gaps[PLAIN], max(float(other.own[PLAIN].mean()), unit), SMALL_ERRORS)
-        errors = LARGE_ERRORS if is_doubled else SMALL_ERRORS
-        return (is_doubled and counts_bias) or _exceeds(gaps[FITTED], max(lost, SMALL * unit), errors)
+        is_doubled = _exceeds(gaps[PLAIN], max(float(other.own[PLAIN].mean()), blank_loss), SMALL_ERRORS)
+        if is_doubled and counts_bias:
+            return True
+        standard_errors = LARGE_ERRORS if is_doubled else SMALL_ERRORS
+        return _exceeds(gaps[FITTED], max(lost_margin, SMALL * blank_loss), standard_errors)
 
     def are_as_low_as(self, other: "Losses") -> bool:
         """Return whether this model is no worse than another. With only one class, all fitted losses are nearly 0."""
@@ -66,6 +76,7 @@ class Losses(NamedTuple):
 
 
 def _exceeds(gaps: Tensor, margin: float, errors: float) -> bool:
+    """Return whether the mean of the gaps is above a margin, and above so many standard errors."""
     error = float(gaps.std()) / math.sqrt(len(gaps)) if len(gaps) > 1 else 0.0
     return float(gaps.mean()) > max(margin, errors * error)
 

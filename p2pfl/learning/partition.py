@@ -52,15 +52,15 @@ def dirichlet(targets: ArrayLike, peers: int, alpha: float, seed: int, minimum: 
     Raises:
         InvalidConfig: a peer would get fewer than `minimum` examples, or alpha is not a positive number.
     """
-    classes, members = np.unique(np.asarray(targets), return_inverse=True)
-    _verify_enough(len(members), peers, minimum)
+    classes, class_of_example = np.unique(np.asarray(targets), return_inverse=True)
+    _verify_enough(len(class_of_example), peers, minimum)
     _verify_alpha(alpha)
     random = _random(seed)
-    piles = [random.permutation(np.flatnonzero(members == c)) for c in range(len(classes))]
+    piles = [random.permutation(np.flatnonzero(class_of_example == c)) for c in range(len(classes))]
     left = np.array([len(pile) for pile in piles])
     prior = left / left.sum()
     parts = []
-    for quota in (len(part) for part in np.array_split(np.arange(len(members)), peers)):
+    for quota in (len(part) for part in np.array_split(np.arange(len(class_of_example)), peers)):
         taken = _draw(random, _proportions(random, alpha * len(classes) * prior), left, quota)
         ranges = zip(piles, (left - taken).tolist(), left.tolist(), strict=True)  # each pile is dealt from its end
         parts.append(np.concatenate([pile[start:end] for pile, start, end in ranges]))
@@ -82,7 +82,7 @@ def by_classes(targets: ArrayLike, peers: int, classes: int, seed: int) -> list[
         InvalidConfig: there are fewer classes than `classes`, a class would go to no peer, or a class has too few
             examples for its peers.
     """
-    kinds, members = np.unique(np.asarray(targets), return_inverse=True)
+    kinds, class_of_example = np.unique(np.asarray(targets), return_inverse=True)
     if not 1 <= classes <= len(kinds):
         raise InvalidConfig(
             f"{classes} classes for each peer, but the data has {len(kinds)}; choose a number from 1 to {len(kinds)}"
@@ -99,7 +99,7 @@ def by_classes(targets: ArrayLike, peers: int, classes: int, seed: int) -> list[
         chosen = np.lexsort((random.random_sample(len(kinds)), held))[:classes]
         held[chosen] += 1
         hands.append(chosen)
-    piles = [random.permutation(np.flatnonzero(members == kind)) for kind in range(len(kinds))]
+    piles = [random.permutation(np.flatnonzero(class_of_example == kind)) for kind in range(len(kinds))]
     for kind, (pile, count) in enumerate(zip(piles, held.tolist(), strict=True)):
         if len(pile) < count:
             raise InvalidConfig(f"class {kinds[kind]} has {len(pile)} examples for {count} peers; use fewer peers")
@@ -147,14 +147,14 @@ def by_owner(owners: ArrayLike, peers: int, seed: int) -> list[Indices]:
     Raises:
         InvalidConfig: there are fewer owners than peers.
     """
-    names, members = np.unique(np.asarray(owners), return_inverse=True)
+    names, owner_of_example = np.unique(np.asarray(owners), return_inverse=True)
     if len(names) < peers:
         raise InvalidConfig(f"{len(names)} owners for {peers} peers; use at most {len(names)} peers")
-    holder = np.empty(len(names), np.int64)
-    holder[_random(seed).permutation(len(names))] = np.arange(len(names)) % peers
-    mine = holder[members]
-    order = np.argsort(mine, kind="stable").astype(np.int64)
-    return np.split(order, np.cumsum(np.bincount(mine, minlength=peers))[:-1])
+    peer_of_owner = np.empty(len(names), np.int64)
+    peer_of_owner[_random(seed).permutation(len(names))] = np.arange(len(names)) % peers
+    peer_of_example = peer_of_owner[owner_of_example]
+    order = np.argsort(peer_of_example, kind="stable").astype(np.int64)
+    return np.split(order, np.cumsum(np.bincount(peer_of_example, minlength=peers))[:-1])
 
 
 def share(examples: Examples, settings: Mapping[str, object], also: Collection[str] = ()) -> Examples:

@@ -149,6 +149,7 @@ class Task(ABC):
         """
         if isinstance(outputs, Mapping) and "loss" in outputs:
             logits = outputs.get("logits")
+            # Only logits [n, 2+] with targets [n] give one class for each example.
             if logits is None or logits.shape[1:] <= (1,) or logits.shape[:-1] != targets.shape or targets.ndim > 1:
                 return {}
         return {"accuracy": float((scores_in(outputs).argmax(1) == targets).float().mean())}

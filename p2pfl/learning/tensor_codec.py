@@ -56,6 +56,7 @@ class Encoding:
         self._head = json.dumps(_packed(values, tensors, what)).encode()
         self._lock = threading.Lock()
         device = next((tensor.device for tensor in tensors if has_streams(tensor.device)), None)
+        # The bytes; or until the first call, a function that waits for the copies from the GPU.
         self._content = _joined(self._head, tensors) if device is None else fetch(tensors, device)
 
     def __call__(self) -> bytes:

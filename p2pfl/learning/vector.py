@@ -168,12 +168,12 @@ def notes(model: nn.Module) -> list[str]:
             f"{some(tracking)}: running mean and variance are averaged with the parameters and num_batches_tracked "
             "stays with each peer; where peers' data differ, so do these statistics, and nn.GroupNorm often does better"
         )
-    wide = [name for name, tensor in _floats(model).items() if tensor.dtype != torch.float32]
-    if wide:
-        lines.append(f"{some(wide)}: not float32, but travels and is averaged as float32")
-    held = [n for n in _whole(model) if not n.endswith("num_batches_tracked")]
-    if held:
-        lines.append(f"{some(held)}: not floating point, so it stays with each peer and is never averaged")
+    not_float32 = [name for name, tensor in _floats(model).items() if tensor.dtype != torch.float32]
+    if not_float32:
+        lines.append(f"{some(not_float32)}: not float32, but travels and is averaged as float32")
+    integers = [n for n in _integer_names(model) if not n.endswith("num_batches_tracked")]
+    if integers:
+        lines.append(f"{some(integers)}: not floating point, so it stays with each peer and is never averaged")
     return lines
 
 
@@ -308,7 +308,7 @@ def _floats(model: nn.Module) -> dict[str, Tensor]:
     return floats
 
 
-def _whole(model: nn.Module) -> list[str]:
+def _integer_names(model: nn.Module) -> list[str]:
     return [name for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()]
 
 

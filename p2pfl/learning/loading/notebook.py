@@ -59,13 +59,13 @@ class _Parts:
 
     def __init__(self, task: str) -> None:
         self._task = task
-        self._known: set[str] = set()
+        self._written: set[str] = set()
 
     def collected(self, name: str, value: object) -> Iterator[str]:
         """Yield the source that gives `value` its name in a file, after what it needs itself."""
-        if name in self._known:
+        if name in self._written:
             return
-        self._known.add(name)
+        self._written.add(name)
         match value:
             case ModuleType():
                 yield f"import {value.__name__}" + ("" if value.__name__ == name else f" as {name}")
@@ -94,8 +94,8 @@ class _Parts:
         name = value.__name__
         for attribute in attributes:
             name = f"{name}.{attribute}"
-            if name in sys.modules and name not in self._known:
-                self._known.add(name)
+            if name in sys.modules and name not in self._written:
+                self._written.add(name)
                 yield f"import {name}"
 
     def _constant(self, name: str, value: object) -> str:

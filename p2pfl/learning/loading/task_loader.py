@@ -112,12 +112,12 @@ def copy_of(task: T) -> T:
     twin = copy.copy(task)
     for name, value in vars(task).items():
         with suppress(Exception):  # such as an open file, or a loader without a length
-            if not name.startswith("_p2pfl") and not callable(value) and _weight(value) <= MAX_COPIED:
+            if not name.startswith("_p2pfl") and not callable(value) and _estimated_bytes(value) <= MAX_COPIED:
                 vars(twin)[name] = copy.deepcopy(value)
     return twin
 
 
-def _weight(value: object, depth: int = 3) -> float:
+def _estimated_bytes(value: object, depth: int = 3) -> float:
     """Estimate the bytes of a value. It is infinite for what seems to be data."""
     if hasattr(value, "nbytes"):
         return float(value.nbytes)
@@ -126,7 +126,7 @@ def _weight(value: object, depth: int = 3) -> float:
     if not depth or not isinstance(value, dict | list | tuple):
         return 64
     items = value.values() if isinstance(value, dict) else value
-    return 64 + sum(_weight(item, depth - 1) for item in items)
+    return 64 + sum(_estimated_bytes(item, depth - 1) for item in items)
 
 
 def with_learning_rate(task: Task, rate: float | None) -> Task:

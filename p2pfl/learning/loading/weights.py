@@ -45,22 +45,24 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
     Raises:
         InvalidConfig: the checkpoint cannot be read, is not finite, or has less than half of the model's values.
     """
-    own = {bare(name): value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
-    saved = _renamed(read_weights(path), own)
+    in_model = {
+        bare(name): value for name, value in model.state_dict(keep_vars=True).items() if isinstance(value, Tensor)
+    }
+    saved = _renamed(read_weights(path), in_model)
     # Each copy that `peft` makes of a head starts from the checkpoint's one head.
-    originals = {name: _COPIES.sub("", name) for name in own if name not in saved}
+    originals = {name: _COPIES.sub("", name) for name in in_model if name not in saved}
     copied = {name: original for name, original in originals.items() if original in saved}
     saved |= {name: saved[original] for name, original in copied.items()}
-    fitting = {name: tensor for name, tensor in own.items() if name in saved and saved[name].shape == tensor.shape}
+    fitting = {name: tensor for name, tensor in in_model.items() if name in saved and saved[name].shape == tensor.shape}
     # By identity, so that tied weights count once, under their first name.
-    given = {id(tensor): tensor.numel() for tensor in fitting.values()}
-    untrained = {id(tensor): name for name, tensor in reversed(own.items()) if id(tensor) not in given}
-    missing = [name for name in own if name in untrained.values()]
-    if sum(given.values()) < sum(own[name].numel() for name in missing):
+    loaded_sizes = {id(tensor): tensor.numel() for tensor in fitting.values()}
+    untrained = {id(tensor): name for name, tensor in reversed(in_model.items()) if id(tensor) not in loaded_sizes}
+    missing = [name for name in in_model if name in untrained.values()]
+    if sum(loaded_sizes.values()) < sum(in_model[name].numel() for name in missing):
         name = missing[0]
         problem = f"has the shape {list(saved[name].shape)}" if name in saved else "is not in it"
         raise InvalidConfig(
-            f"{path}: most of the model is not in this checkpoint; {name} {list(own[name].shape)} {problem}; "
+            f"{path}: most of the model is not in this checkpoint; {name} {list(in_model[name].shape)} {problem}; "
             "is it a checkpoint of this model?"
         )
     with torch.no_grad():
@@ -69,8 +71,8 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
                 raise InvalidConfig(f"{path}: {name} has nan or inf; take a checkpoint from before training diverged")
             tensor.data = saved[name].to(tensor.dtype, copy=True)
     vars(model)[CARRIED] = {**vars(model).get(CARRIED, {}), STARTED: "true"}
-    unused = [name for name in saved if name not in own and name not in copied.values()]
-    lines = [f"{path}: training starts from {len(given)} of its tensors"]
+    unused = [name for name in saved if name not in in_model and name not in copied.values()]
+    lines = [f"{path}: training starts from {len(loaded_sizes)} of its tensors"]
     if missing:
         lines.append(f"not in the checkpoint with this shape, and so untrained: {some(missing)}")
     if unused:
@@ -109,11 +111,13 @@ def _prefixes(saved: Collection[str], own: Collection[str]) -> tuple[str, str]:
     Wrappers add such beginnings: `module.` of DataParallel, or the attribute of a Lightning module. If several fit
     equally well, as for two encoders of one kind, nothing is guessed.
     """
+    # Each name that a pair (taken off, put before) would make fit is a vote for that pair.
     votes = Counter({("", ""): sum(name in own for name in saved)})
     votes.update((start, "") for name in saved for start in _starts(name) if name.removeprefix(start) in own)
     votes.update(("", start) for name in own for start in _starts(name) if name.removeprefix(start) in saved)
-    (best, most), *others = votes.most_common(2)
-    return ("", "") if others and others[0][1] == most else best
+    (best, most), *runner_up = votes.most_common(2)
+    is_tie = any(count == most for _, count in runner_up)
+    return ("", "") if is_tie else best
 
 
 def _starts(name: str) -> Iterable[str]:

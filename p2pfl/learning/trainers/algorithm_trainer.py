@@ -1,6 +1,10 @@
 """Runs a decentralized algorithm on one peer: a `Trainer` whose local work and vectors the algorithm determines.
 
 `p2pfl.learning.trainers.shared_part` says which values are averaged, and how several vectors travel as one.
+
+Gradient tracking and K-GT average a second vector beside the model, the *tracker*, from which each member derives the
+*correction* of its gradients. A false update would stay in the corrections for ever. So after an average beyond its
+norm bound, a member lets its corrections *fade*, and tells the others by the *alarm*, a last value in its vector.
 """
 
 import math
@@ -77,10 +81,11 @@ class AlgorithmTrainer(Trainer):
         algorithm.init(self._initial, self._space)
         self._shared = SharedPart(algorithm, self._space)
         self._trainable = _trainable(self._model, self._space)
-        self._held = self._shared_buffers()
+        self._is_shared_buffer = self._shared_buffers()
         self._proposed: _Proposed | None = None
         self._has_alarm = has_alarm and algorithm.vectors > 1
         self._fades = False
+        """Whether corrections fade in each round. It is never turned off again."""
 
     def _shared_buffers(self) -> Tensor | None:
         """Return which values are averaged but not trained, bool [size]; None if there are none."""
@@ -131,8 +136,8 @@ class AlgorithmTrainer(Trainer):
         """
         until = self._deadline(round, seconds)
         state = self._after(vector, mixed)
-        # Either another member has raised the alarm, or this member's own norm bound has cleared the tracker.
-        is_alarmed = (self._has_alarm and abs(vector[-1]) > ALARM / 1024) or (mixed and self._lacks_tracker(vector))
+        shows_alarm = self._has_alarm and abs(vector[-1]) > ALARM / 1024  # an average dilutes one member's alarm
+        is_alarmed = shows_alarm or (mixed and self._lacks_tracker(vector))
         note = FADES if is_alarmed and not self._fades else ""
         self._fades |= bool(is_alarmed)
         if self._fades:
@@ -174,14 +179,17 @@ class AlgorithmTrainer(Trainer):
         """Return the algorithm's state at `vector`."""
         parts = self._shared.split(vector[:-1] if self._has_alarm else vector)
         proposed = self._proposed
-        if proposed is None:
+        if proposed is None:  # before the first round
             return self._algorithm.init(self._shared.merge(self._initial, parts[0]), self._space)
-        if not proposed.vectors:
+        if not proposed.vectors:  # the last round only wrote statistics
             return {**proposed.state, "x": self._shared.merge(proposed.state["x"], parts[0])}
+        # `apply` and `missed` make no steps. They read only the learning rate and the number of steps.
         local = _Local(self, 0, 0.0, proposed.lr, proposed.count)
         if mixed and not self._lacks_tracker(vector):
             state = self._algorithm.apply(proposed.state, Request(parts), local, self._space)
-            x = state["x"] if self._held is None else torch.where(self._held, parts[0], state["x"])
+            x = state["x"]
+            if self._is_shared_buffer is not None:  # buffers take the plain average, whatever the algorithm does
+                x = torch.where(self._is_shared_buffer, parts[0], x)
             return {**state, "x": x}
         # `missed` gets the same state twice: no algorithm for peers looks at the state before its proposal.
         request = Request(proposed.vectors)
@@ -201,9 +209,9 @@ class AlgorithmTrainer(Trainer):
 
     def _with_buffers(self, vectors: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Replace the buffers in the model that will be averaged by their current values."""
-        if self._held is None:
+        if self._is_shared_buffer is None:
             return vectors
-        return (torch.where(self._held, torch.from_numpy(flatten(self._model)), vectors[0]), *vectors[1:])
+        return (torch.where(self._is_shared_buffer, torch.from_numpy(flatten(self._model)), vectors[0]), *vectors[1:])
 
     # What a checkpoint holds
 
@@ -219,8 +227,8 @@ class AlgorithmTrainer(Trainer):
             self._proposed = None
             return
         state, vectors, lr, count = values["proposed"]
-        known = self._algorithm.init(self._initial, self._space)
-        for name, tensor in known.items():
+        fresh_state = self._algorithm.init(self._initial, self._space)
+        for name, tensor in fresh_state.items():
             if state[name].shape != tensor.shape or state[name].dtype != tensor.dtype:
                 raise ValueError(f"{name} belongs to another model")
         if any(each.shape != self._initial.shape for each in vectors):

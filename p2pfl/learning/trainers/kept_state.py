@@ -22,11 +22,15 @@ class HeldTensors:
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         self._model = model
-        self._known = fingerprints(model, held_names(model) - constants_of(task).keys())
+        self._first_checksums = fingerprints(model, held_names(model) - constants_of(task).keys())
 
     def state(self) -> dict[str, Tensor]:
         """Return these tensors by name, without those that never changed and that every new model has."""
-        changed = {name for name, value in fingerprints(self._model, self._known).items() if value != self._known[name]}
+        changed = {
+            name
+            for name, value in fingerprints(self._model, self._first_checksums).items()
+            if value != self._first_checksums[name]
+        }
         return {
             name: tensor
             for name, tensor in _tensors(self._model).items()
@@ -41,7 +45,7 @@ class HeldTensors:
         """
         tensors = _tensors(self._model)
         required = {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
-        allowed = required | self._known.keys()
+        allowed = required | self._first_checksums.keys()
         has_right_names = required <= given.keys() <= allowed
         if not has_right_names or any(
             (value.shape, value.dtype) != (tensors[name].shape, tensors[name].dtype) for name, value in given.items()

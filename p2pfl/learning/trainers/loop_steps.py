@@ -47,16 +47,17 @@ class LoopSteps:
         with blame(loop, "setup"), seeded(seed):
             loop.setup(model)
         self._at_start = {name: (value, getattr(value, "_version", 0)) for name, value in vars(loop).items()}
+        """Each attribute after `setup`, with torch's count of the writes into it, so that changes can be found."""
 
     def run(self, number: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
         """Call the loop; return its loss, nan if it has none, and the charter's number of steps."""
         del goes_on, steer
         self._model.train()
         with blame(self._loop, "train", RoundFailed, f"round {number}: "), torch.enable_grad():
-            told = type(self._loop).train(self._loop, self._model, number)  # an attribute `train` may be a loader
-            if isinstance(told, Tensor):
-                told = told.detach()
-            loss = None if told is None else float(told)
+            returned = type(self._loop).train(self._loop, self._model, number)  # an attribute `train` may be a loader
+            if isinstance(returned, Tensor):
+                returned = returned.detach()
+            loss = None if returned is None else float(returned)
         if loss is not None:
             verify_finite(number, "loss", loss)
         return math.nan if loss is None else loss, self._local_steps
@@ -80,9 +81,13 @@ class LoopSteps:
             return {"loop": dict(loop.state_dict()), "kept": dict(self._kept_states()), "set": dict(self._changed())}
 
     def restore(self, values: dict[str, Any], and_the_rest: Callable[[], None]) -> list[str]:
-        """Continue from a state; return notes on what could not be restored."""
+        """Continue from a state; return notes on what could not be restored.
+
+        The state has three parts: `loop` from the task's `state_dict`, `kept` from `_kept`, and `set` from `_changed`.
+        `and_the_rest` restores the trainer's own part, and is called before anything changes here.
+        """
         loop = self._loop
-        own = values["loop"]
+        task_state = values["loop"]
         saved = values["kept"]
         changed = values["set"]
         and_the_rest()
@@ -93,12 +98,12 @@ class LoopSteps:
                     old.data = value.to(old.device)
                 else:
                     setattr(loop, name, value)
-            self._at_start = {name: known for name, known in self._at_start.items() if name not in changed}
+            self._at_start = {name: at_start for name, at_start in self._at_start.items() if name not in changed}
             kept = dict(self._kept())
             for name in kept.keys() & saved.keys():
                 load_into(kept[name], saved[name])
-            if own:
-                loop.load_state_dict(own)
+            if task_state:
+                loop.load_state_dict(task_state)
         return [
             f"{type(loop).__name__}.{name} starts anew, because `train` makes it; make it in `setup` to keep its state"
             for name in saved.keys() - kept.keys()

@@ -159,26 +159,26 @@ class PrivateTrainer(Trainer):
         expected = math.ceil(self._divisor)
         if type(task) is Tabular3:  # A subclass may have another model or loss.
             self._gradients = TableGradients(self._model, data.train, clip)
-            self._comparisons = 0
+            self._loss_tests_left = 0
         else:
             self._gradients = ExampleGradients(
                 task, self._model, self._parameters, data.train, clip, expected, example_noise.entropy
             )
-            self._comparisons = _COMPARISONS
+            self._loss_tests_left = _COMPARISONS
         self.notes: dict[str, str] = {} if len(data.train) else {NO_EXAMPLES: NO_EXAMPLES}
         """What the operator should know, by its template. `train` reports each kind once."""
-        self._reported = 0
+        self._reported_notes = 0
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
         """See `Trainer.train`. The note has what is new in `notes`."""
         trained = super().train(vector, round, seconds, mixed)
         if self._gradients.fault:
             self._note(COUNTS_AS_ZERO, reason=self._gradients.fault)
-        if self._comparisons > 0:
-            self._comparisons -= 1
+        if self._loss_tests_left > 0:
+            self._loss_tests_left -= 1
             self._test_loss()
-        unreported = list(self.notes.values())[self._reported :]
-        self._reported = len(self.notes)
+        unreported = list(self.notes.values())[self._reported_notes :]
+        self._reported_notes = len(self.notes)
         return replace(trained, note="; ".join(unreported))
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
@@ -209,7 +209,9 @@ class PrivateTrainer(Trainer):
         """Return whether the loss of some examples is the mean of their single losses, as far as it is finite."""
         task = self._task
         examples = self._data.train
-        chosen = torch.randperm(len(examples), generator=torch.Generator().manual_seed(self._comparisons))[:_COMPARED]
+        chosen = torch.randperm(len(examples), generator=torch.Generator().manual_seed(self._loss_tests_left))[
+            :_COMPARED
+        ]
         if examples.is_plain and (classes := classes_in(examples)) is not None:  # rare classes have the large weights
             firsts = torch.from_numpy(np.unique(classes.numpy(), return_index=True)[1][:_COMPARED])
             chosen = torch.cat([firsts, chosen])

@@ -69,7 +69,7 @@ class Ranges:
         self, averaging: AveragingTerms, fixed: int, statistics: NDArray[np.int64], center: Vector | None
     ) -> None:
         self._factors = places_for(averaging)
-        self._usual = int(np.flatnonzero(self._factors == 1.0)[0])
+        self._place_of_factor_one = int(np.flatnonzero(self._factors == 1.0)[0])
         self._top = _ROOM * (averaging.clip if averaging.max_change is None else averaging.max_change)
         self._fixed = fixed
         self._statistics = statistics
@@ -84,7 +84,7 @@ class Ranges:
         """Return where the statistics' places are in a sent vector of this length, [places, s], and their factors."""
         end = length - self._fixed
         others = np.arange(end - self.more, end).reshape(len(self._factors) - 1, len(self._statistics))
-        return np.insert(others, self._usual, self._statistics, axis=0), self._factors
+        return np.insert(others, self._place_of_factor_one, self._statistics, axis=0), self._factors
 
     def sent(self, vector: Vector) -> Vector:
         """Return what is sent of a trainer's vector, float32 [size + more]; the same object if it is the same."""
@@ -94,13 +94,14 @@ class Ranges:
             return vector
         values = vector[self._statistics]
         size = np.abs(values).astype(np.float64)
+        # The first place whose range holds the value, or else the last.
         place = np.minimum((size[:, None] > self._top * self._factors).sum(1), len(self._factors) - 1)
         places = np.zeros((len(self._factors), len(values)), np.float32)
         places[place, np.arange(len(values))] = values / self._factors[place]
         end = len(vector) - self._fixed
-        more = np.delete(places, self._usual, axis=0).reshape(-1)
+        more = np.delete(places, self._place_of_factor_one, axis=0).reshape(-1)
         sent = np.concatenate((vector[:end], more, vector[end:]))
-        sent[self._statistics] = places[self._usual]
+        sent[self._statistics] = places[self._place_of_factor_one]
         return sent
 
     def received(self, sent: Vector) -> Vector:
@@ -111,7 +112,9 @@ class Ranges:
             others = sent[end - self.more : end].reshape(len(self._factors) - 1, -1)
             vector = np.concatenate((sent[: end - self.more], sent[end:]))
             total = vector[self._statistics].astype(np.float64)
-            vector[self._statistics] = total + np.delete(self._factors, self._usual) @ others.astype(np.float64)
+            vector[self._statistics] = total + np.delete(self._factors, self._place_of_factor_one) @ others.astype(
+                np.float64
+            )
         return vector if self._center is None else vector + self._center
 
 
@@ -142,11 +145,13 @@ class MaskedTrainer:
         self._averaging = averaging
         self._own_ranges = own_ranges
         self._ranges: Ranges | None = None
-        self._has_noted = False
+        """Converts statistics and large parameters; known after `begin`, and None without `own_ranges`."""
+        self._has_noted_cut_off = False
         self._measures_once = measures_once
         self._hides_failures = hides_failures
-        self._has_failed = False
+        self._has_noted_failure = False
         self._initial: Vector | None = None
+        """With `measures_once`, what is sent of the initial model. Statistics are measured only from there."""
         self.places: tuple[NDArray[np.int64], NDArray[np.float64]] | None = None
         """See `Ranges.places`; known after `begin`, and None without statistics."""
         self.ranges = 0
@@ -180,6 +185,7 @@ class MaskedTrainer:
     def _begin(self, initial: Vector) -> Vector:
         if not self._own_ranges and not self._measures_once:
             return self._trainer.begin(initial)
+        # The trainer may leave values out or add some. Marks that go the same way show where the buffers end up.
         statistics = np.flatnonzero(self._trainer.begin(_marks(self.model)))
         begun = self._trainer.begin(initial)
         if not self._own_ranges:
@@ -216,8 +222,8 @@ class MaskedTrainer:
         except RoundFailed as error:
             if not self._hides_failures:
                 raise
-            note = "" if self._has_failed else NO_UPDATE.format(reason=error)
-            self._has_failed = True
+            note = "" if self._has_noted_failure else NO_UPDATE.format(reason=error)
+            self._has_noted_failure = True
             return Trained(vector.copy(), math.nan, 0.0, clipped=False, steps=0, note=note)
 
     def _train(self, vector: Vector, round: int, seconds: float, mixed: bool) -> Trained:
@@ -225,7 +231,7 @@ class MaskedTrainer:
             self._trainer.may_measure = np.array_equal(vector[: len(self._initial)], self._initial)
         trained = self._trainer.train(self._received(vector), round, seconds, mixed)
         sent = trained.vector if self._ranges is None else self._ranges.sent(trained.vector)
-        note = self._beyond(vector, sent, round)
+        note = self._cut_off_note(vector, sent, round)
         if self.ranges:
             sent = np.concatenate((sent, vector[-self.ranges :]))
         return replace(trained, vector=sent, note="; ".join(filter(None, (trained.note, note))))
@@ -234,10 +240,10 @@ class MaskedTrainer:
         vector = vector[: -self.ranges] if self.ranges else vector
         return vector if self._ranges is None else self._ranges.received(vector)
 
-    def _beyond(self, start: Vector, sent: Vector, round: int) -> str:
+    def _cut_off_note(self, start: Vector, sent: Vector, round: int) -> str:
         """Return a note if a sum will cut off a value, once. An average that others have forged ends nobody's run."""
         clip = self._averaging.clip
-        if self._has_noted or max(float(sent.max()), -float(sent.min())) <= clip:
+        if self._has_noted_cut_off or max(float(sent.max()), -float(sent.min())) <= clip:
             return ""
         beyond = np.flatnonzero(np.abs(sent) > clip)
         names = self._names_of(beyond, len(sent))
@@ -245,9 +251,10 @@ class MaskedTrainer:
         todo = "agree on a charter with a larger clip, or scale the task's inputs"
         for name, position in zip(names, beyond, strict=True):
             what = f"round {round}: {name} reached {sent[position]:.3g}, beyond averaging.clip = {clip:g}"
+            # Only here are this member's own steps surely the cause: a parameter that began well within the range.
             if round == 0 and name not in buffers and abs(float(start[position])) < clip / 2:
                 raise RoundFailed(f"{what}, so masked sums would cut it off; {todo}")
-        self._has_noted = True
+        self._has_noted_cut_off = True
         return f"{what}, so masked sums cut it off; {todo}"
 
     def _names_of(self, positions: NDArray[np.int64], length: int) -> list[str]:

@@ -6,6 +6,8 @@ hide them like the model, all who adopt an average read the same losses in it, a
 them in the next average. An update that enters a later sum than the others' still counts as it should, because sums of
 sums and numbers are sums and numbers.
 
+    model | sum 0, number 0 | sum 1, number 1 | ... | VETO, CAN_LEAVE | END_MARK
+
 Any member can falsify these losses. So each compares the end with its own held-out examples, and can veto it for all.
 It must not simply train on alone: among vectors that stay as they are, the average would show its update.
 For the same reason, whether a member trains follows from its average and the round alone. What it remembers must not
@@ -32,6 +34,9 @@ LARGEST_LOSS = 64.0
 """Larger losses are recorded as this. An untrained classifier has the logarithm of the number of classes."""
 LEAST = 1e-4
 """The share of members from which a value counts. What rounding leaves of a zero is far below."""
+END_MARK = -1
+"""The place in a vector to which each member adds when it stops. A value there says that training is over."""
+
 VETO = -3
 """The place of the veto in a vector: that of the last round's loss, which comes too late for any decision."""
 CAN_LEAVE = -2
@@ -90,17 +95,23 @@ class StoppingTrainer(Trainer):
         self._stopping = stopping
         self._unit = np.float32(stopping.clip / LARGEST_LOSS)  # so that a sum represents every loss
         self._last = _Copy.empty()
+        """The average with which the latest round began. It stays as it is once this member has stopped."""
         self._best = self._last
+        """The average with the lowest mean loss of all members, among those that this member has seen."""
         self._measured: tuple[Vector, dict[str, float]] = (self._last.model, {})
+        """The model that was evaluated last, and its metrics."""
         self._own = ValidationCurve(task, data.test.targets, stopping.patience)
-        self._accepted = self._last.model  # so that the rounds after the end need not evaluate it again
-        self._is_back = False
+        """This member's own held-out losses, against which it checks what the members' mean losses say."""
+        self._accepted = self._last.model
+        """The last model without objection after the stop, so that later rounds need not evaluate it again."""
+        self._has_stopped = False
         """Whether this member has stopped, and gone back to the best average."""
         self._objects = False
         """Whether this member has a reason of its own for a veto."""
         self._is_vetoed = False
         """Whether an average has shown a veto."""
         self._sent_veto = 0.0
+        """The value that this member last wrote at `VETO`."""
         self._has_stepped = False
         """Whether this member made steps in the last round."""
         self._has_contributed = False
@@ -130,11 +141,11 @@ class StoppingTrainer(Trainer):
             RoundFailed: see `Trainer.train`.
             InvalidConfig: see `Trainer.train`.
         """
-        objected = self._objects
+        had_objected = self._objects
         was_vetoed = self._is_vetoed
         # Without an average, a member would read its own veto, which has reached nobody.
-        is_own = not mixed and not was_vetoed and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
-        has_veto = bool(abs(vector[VETO]) > LEAST * self._unit) and not is_own
+        is_own_veto = not mixed and not was_vetoed and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
+        has_veto = bool(abs(vector[VETO]) > LEAST * self._unit) and not is_own_veto
         self._is_vetoed |= has_veto
         self._has_contributed |= mixed and self._has_stepped
         play_round = self._after_veto if has_veto else self._before_veto
@@ -143,45 +154,48 @@ class StoppingTrainer(Trainer):
         if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
             self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
             trained.vector[VETO] = self._sent_veto
-        elif self._is_back and -vector[CAN_LEAVE] >= ALL * vector[-1] > LEAST * self._unit:
+        elif self._has_stopped and -vector[CAN_LEAVE] >= ALL * vector[END_MARK] > LEAST * self._unit:
             # All members that have marked the end can also pass over the remaining rounds.
             trained = replace(trained, ended_in=max(self.losses(vector), default=0) + 1)
         if self._is_vetoed != was_vetoed:
             return replace(trained, note=VETOED)
-        return replace(trained, note=OBJECTS) if self._objects != objected else trained
+        return replace(trained, note=OBJECTS) if self._objects != had_objected else trained
 
     def losses(self, vector: Vector) -> dict[int, float]:
         """Return the members' mean held-out loss by the number of rounds before, as far as a vector has them."""
-        sums, counts = vector[self.size : -1].reshape(-1, 2).T.astype(np.float64)
-        known = np.flatnonzero(counts > LEAST * self._unit)
-        return {int(round): float(sums[round] / counts[round]) for round in known}
+        sums, counts = vector[self.size : END_MARK].reshape(-1, 2).T.astype(np.float64)
+        rounds_with_loss = np.flatnonzero(counts > LEAST * self._unit)
+        return {int(round): float(sums[round] / counts[round]) for round in rounds_with_loss}
 
     def _before_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
         """Do what the members' losses say, and object if this member's own contradict them."""
         model = vector[: self.size]
         losses = self.losses(vector)
-        left = self._stopping.rounds - 1 - round  # rounds after this one
+        rounds_after = self._stopping.rounds - 1 - round
+        is_last_round = rounds_after == 0
         is_over = self._is_over(vector, round, losses)
-        if self._is_back and not is_over:  # Members that have missed the end cannot read it here, and go on.
-            self._is_back = False
+        if self._has_stopped and not is_over:  # Members that have missed the end cannot read it here, and go on.
+            self._has_stopped = False
             self._objects = True
-        if not self._is_back:
+        if not self._has_stopped:
             self._remember(round, model, losses)
         if is_over:
-            if left and not self._is_back:
+            if not is_last_round and not self._has_stopped:
+                # The end is suspect if it comes before patience can have run out, or while the own loss falls.
                 self._objects |= round <= self._stopping.patience or self._own.still_falls(round)
-            back = self._back(vector, losses)
-            if self._object_to(back.vector[: self.size]) and not left:  # too late for a veto
+            back = self._best_average(vector, losses)
+            if self._object_to(back.vector[: self.size]) and is_last_round:  # too late for a veto
                 back.vector[: self.size] = self._own.best
             return back
-        if left == 1 and len(self._best.model):  # the last chance for a veto
+        if rounds_after == 1 and len(self._best.model):  # the last chance for a veto
             self._object_to(self._best.model)
         loss = self.evaluate(model)["loss"]
-        if not left and self._object_to(model):
+        if is_last_round and self._object_to(model):
             model = self._own.best
         waits = self._may_be_over(round, losses)
         if waits:
-            self._objects |= bool(left) and self._own.still_falls(round)  # A liar can cancel all further losses.
+            # A liar can cancel all further losses.
+            self._objects |= not is_last_round and self._own.still_falls(round)
             trained = Trained(np.concatenate([model, vector[self.size :]]), 0.0, 0.0, clipped=False, steps=0)
         else:
             trained = self._steps_from(model, vector, round, seconds)
@@ -201,8 +215,8 @@ class StoppingTrainer(Trainer):
 
     def _after_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
         """Train, or in the last round return this member's best average."""
-        model = self._last.model if self._is_back else vector[: self.size]
-        self._is_back = False
+        model = self._last.model if self._has_stopped else vector[: self.size]
+        self._has_stopped = False
         if round < self._stopping.rounds - 1:
             return self._steps_from(model, vector, round, seconds)
         self._record(round, model)
@@ -222,12 +236,12 @@ class StoppingTrainer(Trainer):
 
     def _object_to(self, model: Vector) -> bool:
         """Object if a model is clearly worse than one that this member has seen; return whether it is."""
-        if self._is_back and np.array_equal(model, self._accepted):
+        if self._has_stopped and np.array_equal(model, self._accepted):
             return False
         outputs = self._outputs(model)
         with blame(self._task, "loss", RoundFailed):
             is_worse = self._own.rejects(outputs)
-        if self._is_back and not is_worse:
+        if self._has_stopped and not is_worse:
             self._accepted = model.copy()
         self._objects |= is_worse
         return is_worse
@@ -242,7 +256,7 @@ class StoppingTrainer(Trainer):
             return forward(self._model, self._data.test)
 
     def _is_over(self, vector: Vector, round: int, losses: dict[int, float]) -> bool:
-        if vector[-1] > LEAST * self._unit:  # another member has stopped
+        if vector[END_MARK] > LEAST * self._unit:  # another member has stopped
             return True
         return bool(losses) and self._is_patience_over(round, losses, max(losses))
 
@@ -251,8 +265,11 @@ class StoppingTrainer(Trainer):
         return bool(losses) and self._is_patience_over(round, losses, round - 1)
 
     def _is_patience_over(self, round: int, losses: dict[int, float], latest: int) -> bool:
-        since = latest - min(losses, key=lambda each: (losses[each], each))
-        return since >= (1 if round == self._stopping.rounds - 1 else self._stopping.patience)
+        """Return whether the lowest loss is `patience` rounds older than `latest`. In the last round, one is enough."""
+        best_round = min(losses, key=lambda each: (losses[each], each))
+        is_last_round = round == self._stopping.rounds - 1
+        patience = 1 if is_last_round else self._stopping.patience
+        return latest - best_round >= patience
 
     def _remember(self, round: int, model: Vector, losses: dict[int, float]) -> None:
         """Keep a copy of this model, and of the best whose loss is known by now."""
@@ -260,18 +277,18 @@ class StoppingTrainer(Trainer):
             self._best = self._last
         self._last = _Copy(round, model.copy())
 
-    def _back(self, vector: Vector, losses: dict[int, float]) -> Trained:
+    def _best_average(self, vector: Vector, losses: dict[int, float]) -> Trained:
         """Return the best average in place of a trained model; after that, vectors as they are."""
         best = self._best
         sent = vector.copy()
         note = ""
-        if not self._is_back or vector[-1] <= LEAST * self._unit:  # again if that sum was lost
-            sent[-1] += self._unit
+        if not self._has_stopped or vector[END_MARK] <= LEAST * self._unit:  # again if that sum was lost
+            sent[END_MARK] += self._unit
             sent[CAN_LEAVE] -= self._unit
             if len(best.model):
                 sent[: self.size] = best.model
-        if not self._is_back:
-            self._is_back = True
+        if not self._has_stopped:
+            self._has_stopped = True
             note = "training has ended, because the held-out loss no longer falls"
             if len(best.model):
                 note += f"; the model after {best.rounds} rounds was the best, and stays"
@@ -280,7 +297,7 @@ class StoppingTrainer(Trainer):
     def _extra_state(self) -> dict[str, object]:
         return {
             "best": self._best.state(),
-            "stopped": self._last.state() if self._is_back else None,
+            "stopped": self._last.state() if self._has_stopped else None,
             "veto": [self._objects, self._is_vetoed],
             "own": self._own.state(),
             "contributed": [self._has_stepped, self._has_contributed],
@@ -296,8 +313,8 @@ class StoppingTrainer(Trainer):
         self._objects = bool(objects)
         self._is_vetoed = bool(is_vetoed)
         self._has_stepped, self._has_contributed = map(bool, values.get("contributed", (True, True)))
-        self._is_back = bool(len(last.model))
-        if self._is_back:
+        self._has_stopped = bool(len(last.model))
+        if self._has_stopped:
             self._last = last
 
     def _copy_of(self, state: list[Any] | None) -> "_Copy":

@@ -103,7 +103,7 @@ class Trainer:
         self._layout = layout(self._model)
         self.may_measure = True
         """Whether `Task.measure` is called before a round's steps."""
-        self._kept = HeldTensors(task, self._model)
+        self._held_tensors = HeldTensors(task, self._model)
         self._constants: dict[str, int] | None = None
         """The checksums of the task's constants before the first steps."""
         self._work: TaskSteps | LoopSteps
@@ -204,7 +204,7 @@ class Trainer:
 
     def begin_state(self) -> Callable[[], bytes]:
         """Like `state`, without waiting for copies from a GPU. Any thread may call the result, also during steps."""
-        state = self._extra_state() | self._work.state() | {"format": STATE_FORMAT, "held": self._kept.state()}
+        state = self._extra_state() | self._work.state() | {"format": STATE_FORMAT, "held": self._held_tensors.state()}
         part = "optimizer" if isinstance(self._work, TaskSteps) else "train"
         return Encoding(state, f"{type(self._task).__name__}.{part}: its state")
 
@@ -229,7 +229,7 @@ class Trainer:
             held: list[tuple[Tensor, Tensor]] = []
 
             def the_rest() -> None:
-                held.extend(self._kept.matching(values["held"]))
+                held.extend(self._held_tensors.matching(values["held"]))
                 self._restore_extra(values)
 
             notes = self._work.restore(values, the_rest)

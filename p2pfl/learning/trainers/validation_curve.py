@@ -64,6 +64,7 @@ class ValidationCurve:
         lowest = min(self._losses, key=lambda each: float(self._losses[each][kind].mean()))
         if (losses[kind] - self._losses[lowest][kind]).mean() <= _tie(losses):
             self.best = model.copy()
+        # Of the rounds that are no longer recent, only those stay that have the lowest fitted loss, or are `lowest`.
         for old in self._ranked(until=round - self._patience)[1:]:
             if old != lowest:
                 del self._losses[old]
@@ -138,6 +139,7 @@ class ValidationCurve:
                 fitted = fitted + wanted - fitted.log_softmax(1).logsumexp(0)
             return torch.stack([functional.cross_entropy(x, classes, reduction="none") for x in (fitted, outputs)])
         if outputs.shape == targets.shape and targets.is_floating_point() and not self._task.loss(targets, targets):
+            # A perfect prediction has no loss, so the outputs estimate the targets.
             errors = (outputs - targets).reshape(len(targets), -1)
             return torch.stack([errors - errors.mean(0), errors]).square().mean(2)
         return None
