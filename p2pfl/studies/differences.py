@@ -42,15 +42,17 @@ def differences_table(summaries: Mapping[str, Mapping[str, Summary]]) -> Table:
 def _mean_over_pairs(difference: Callable[[Array, Array], float], groups: Sequence[Sequence[Any]]) -> Cell:
     if any(has_hidden(cells) for cells in groups):
         return HIDDEN
-    known = [np.array(cells, float) for cells in groups if None not in cells]
-    differences = [difference(first, second) for first, second in itertools.combinations(known, 2)]
+    complete = [np.array(cells, float) for cells in groups if None not in cells]
+    differences = [difference(first, second) for first, second in itertools.combinations(complete, 2)]
     return math.fsum(differences) / len(differences) if differences else None
 
 
 def _of_numbers(first: Array, second: Array) -> float:
     """Return the distance of two means over the root of their mean variance. Each group is its mean and deviation."""
-    distance = abs(first[0] - second[0])
-    deviation = math.sqrt((first[1] ** 2 + second[1] ** 2) / 2)
+    first_mean, first_deviation = first
+    second_mean, second_deviation = second
+    distance = abs(first_mean - second_mean)
+    deviation = math.sqrt((first_deviation**2 + second_deviation**2) / 2)
     if deviation == 0:
         return math.inf if distance else 0.0
     return float(distance / deviation)

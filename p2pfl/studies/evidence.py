@@ -15,7 +15,9 @@ from p2pfl.studies.sums import sums_by
 DIGITS = 9
 """Information values are compared to so many decimals, because `log` differs between processors in its last bits."""
 KEPT_SHARE = 0.75
+"""Joining bins loses information if less than this share of the information value stays."""
 CHANCE = 0.01
+"""The p-value below which that loss is more than chance."""
 
 
 def weights_of_evidence(counts: Array) -> Array:

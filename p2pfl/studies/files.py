@@ -123,18 +123,19 @@ def _unlisted(study: Study, file: Columns, name: str, terms: ColumnTerms | None)
     text = file.text(name)
     is_new = text.codes >= 0
     if terms is not None:
-        is_new &= read_column(file, name, terms).column.values == len(terms.values or ())
+        place_of_other = len(terms.values or ())
+        is_new &= read_column(file, name, terms).column.values == place_of_other
     marks = {*ALL_MISSING, *file.options.of(name).missing, OTHER}
     counts: dict[str, int] = {}
     spelled: dict[str, str] = {}
-    own = np.bincount(text.codes[is_new], minlength=len(text.values))
-    most_frequent_first = np.argsort(-own, kind="stable")[: np.count_nonzero(own)]
+    rows_of_text = np.bincount(text.codes[is_new], minlength=len(text.values))
+    most_frequent_first = np.argsort(-rows_of_text, kind="stable")[: np.count_nonzero(rows_of_text)]
     for at in most_frequent_first.tolist():  # So a level has its most frequent spelling.
         value = plain_text(text.values[at]).strip()
         if value not in marks and 0 < len(value) <= LONGEST_TEXT and value.isprintable():
             key = folded(value)
             spelled.setdefault(key, value if math.isnan(numeral(key)) else key)  # 1.0 is written 1
-            counts[key] = counts.get(key, 0) + int(own[at])
+            counts[key] = counts.get(key, 0) + int(rows_of_text[at])
     is_outcome = name in study.needs().outcome_names()
     if is_outcome and len(counts) > MAX_LEVELS:
         raise InvalidConfig(f"the outcome {name!r} has {len(counts):,} different values; choose one with classes")

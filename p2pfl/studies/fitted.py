@@ -243,8 +243,8 @@ class Fitted:
         classes = self.about.classes
         if not classes:
             return self.about.target.of(target.numbers())
-        known = self.about.target_terms.values or ()
-        places = {name: classes.index(name) if name in classes else 0 for name in known}  # All but the event are 0.
+        listed = self.about.target_terms.values or ()
+        places = {name: classes.index(name) if name in classes else 0 for name in listed}  # All but the event are 0.
         return target.recoded([places.get(level, np.nan) for level in target.levels])
 
     def margins(self, x: dict[str, Array], rows: int) -> Array:

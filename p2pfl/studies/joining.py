@@ -37,6 +37,7 @@ def join_small_cells(member: StudyMember, groupings: Sequence[Grouping], rate: f
     # Cells are first tested by their rows alone. A cell that is small in one class and empty in the other would show
     # the class of its rows.
     for by_class in (False, True):
+        # A grouping waits for another test while it has several groups, and the last test has found a small one.
         waiting = list(groupings)
         while waiting := [each for each in waiting if each.group_of_cell.any()]:
             counts = [sums_by(each.group_of_cell, each.own_counts) for each in waiting]
@@ -69,16 +70,18 @@ def _join(member: StudyMember, grouping: Grouping, is_small: Array, rate: float)
     rates[sizes == 0] = rate  # without an error of rounding
     ranges = grouping.group_of_cell[: grouping.ranges].max(initial=-1) + 1
 
-    joined = np.arange(len(counts))
+    joined = np.arange(len(counts))  # for each group, the first of those that it has joined
     has_grown = np.zeros(len(counts), bool)
-    for group in np.lexsort((rates, sizes)).tolist():
+    for group in np.lexsort((rates, sizes)).tolist():  # the smallest first
         partners = _partners(group, len(counts), ranges)
         # Levels that the rough counts cannot tell apart all go together.
         is_twin = (counts[partners] == counts[group]).all(1) & is_small[partners] & (not ranges)
         if is_small[group] and is_twin.any():
             chosen = partners[is_twin]
         elif is_small[group] and not has_grown[group]:  # A group that has just got a partner is tested again first.
-            chosen = partners[np.lexsort((-sizes[partners], np.abs(rates[partners] - rates[group])))[:1]]
+            distances = np.abs(rates[partners] - rates[group])
+            nearest_first = np.lexsort((-sizes[partners], distances))  # of equally near ones, the largest
+            chosen = partners[nearest_first[:1]]
         else:
             continue
         is_joined = np.isin(joined, joined[[group, *chosen]])

@@ -55,10 +55,11 @@ def pooled_ranks(member: StudyMember, samples: Sequence[Array], rows: Array) -> 
         # grade. The pooled size decides. Beside a large member, `small_cells` would tie whole grades.
         tie_of_bin = ((sizes >= member.min_rows).cumsum() - 1).clip(0)
         ties = sums_by(tie_of_bin, sizes)
+        # A bin between two neighboring floats has room for one value only.
         holds_one_value = np.r_[False, np.nextafter(cuts[:-1], np.inf) == cuts[1:], False][: len(sizes)]
-        is_one_value = (sums_by(tie_of_bin, sizes * holds_one_value) == ties) & (
-            sums_by(tie_of_bin, sizes.clip(0, 1)) == 1
-        )
+        rows_in_such_bins = sums_by(tie_of_bin, sizes * holds_one_value)
+        filled_bins = sums_by(tie_of_bin, sizes.clip(0, 1))
+        is_one_value = (rows_in_such_bins == ties) & (filled_bins == 1)
         ranks.append(Ranks(doubled_midranks(ties)[tie_of_bin[bin_of_row]], ties, is_one_value))
     return ranks
 

@@ -83,6 +83,7 @@ def values_at(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Arr
     has_limits = yield from large_cells(member, sizes, both_ends)
     has_small_member = yield from has_rows(member, np.where(has_limits & (sizes < both_ends), sizes, 0))
 
+    # The first search is for the samples without a small member, and the second for those that need wider limits.
     first = np.flatnonzero(~has_small_member).tolist()
     clipped = [without_extremes(member, ordered[at]) for at in first]
     searched = yield from _searched(member, [ordered[at] for at in first], clipped, [ranks[at] for at in first])

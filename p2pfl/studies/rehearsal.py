@@ -6,16 +6,20 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.propensity import load_propensity_model
 from p2pfl.studies.rows import OTHER, Rows, first_few
 from p2pfl.studies.study import Study
+
+if TYPE_CHECKING:
+    from p2pfl.tables.read_options import ReadOptions
 
 Result = TypeVar("Result")
 Tell = Callable[[str, int, int], None]
@@ -39,7 +43,7 @@ def rehearsal_members(names: Sequence[str], min_rows: int, tell: Tell = _silent)
 
 def run_together(running: Sequence[Sums[Result]], see: Callable[[str, Array], None] = lambda *_: None) -> list[Result]:
     """Run each member's part of a study, and return their results. `see` gets the label and the total of each sum."""
-    total: Array | None = None
+    total: Array | None = None  # of the last sum; None before the first, when the parts have yet to start
     while True:
         requests: list[SumRequest] = []
         results: list[Result] = []
@@ -74,6 +78,7 @@ def rehearse_rows(study: Study, tables: Mapping[str, Rows], tell: Tell = _silent
     labels: list[str] = []
     running = [*map(study.run, rehearsal_members([*tables], study.min_rows, tell), prepared)]
     answers = run_together(running, lambda label, _: labels.append(label))
+    # All members have the same answer, but for the tables about themselves. These are stacked.
     shared = [
         replace(table, rows=[row for each in answers for row in each[table.name].rows]) if table.is_own else table
         for table in answers[0].tables
@@ -95,7 +100,7 @@ def rehearse(
     Raises:
         InvalidConfig: a table does not fit, or the study has no answer.
     """
-    from p2pfl.studies.files import draft, read_study_rows, unlisted  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.studies.files import draft, read_study_rows  # noqa: PLC0415 - a standing peer reads no tables
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     if not isinstance(tables, list | tuple) or not tables:
@@ -108,34 +113,32 @@ def rehearse(
             raise InvalidConfig("a file is named twice, so its rows would count twice; remove one")
         names = [path.stem if path.parent == Path(folder) else str(path) for path in paths]
         try:
-            study, schema, notes = draft(study, paths, options, _propensity_model(study))
+            study, schema, draft_notes = draft(study, paths, options, _propensity_model(study))
             read = {
                 name: read_study_rows(study, path, schema, options, _propensity_model(study, name))
                 for name, path in zip(names, paths, strict=True)
             }
+            rows_by_member = {name: rows for name, (rows, _) in read.items()}
             rare_notes = {}
-            for name, terms in schema.items():
-                if (
-                    terms.values
-                    and any(rows[name].counts()[-1] for rows, _ in read.values())
-                    and name not in study.levels
-                ):
-                    every = study.changed(min_rows=1)
-                    rare = [v for path in paths for v in unlisted(every, {name: terms}, path, options).get(name, ())]
-                    rare_notes[name] = _rare_note(name, sorted(set(rare)), study.min_rows)
+            for column, terms in schema.items():
+                is_drafted_category = terms.values and column not in study.levels
+                if is_drafted_category and any(rows[column].unlisted_rows() for rows in rows_by_member.values()):
+                    rare_notes[column] = _rare_note(study, column, terms, paths, options)
         except InvalidConfig as error:
             error.rename(f"{folder}{os.sep}", "")
             raise
-    told = [f"{name}: {note}" for name, (_, own) in read.items() for note in own if note.kind != "other"]
+    # Values that count as other are named in `rare_notes`, or the study's `levels` leave them out on purpose.
+    reading_notes = [
+        f"{name}: {note}" for name, (_, of_file) in read.items() for note in of_file if note.kind != "other"
+    ]
     try:
-        answer = rehearse_rows(study, {name: rows for name, (rows, _) in read.items()}, tell)
+        answer = rehearse_rows(study, rows_by_member, tell)
     except InvalidConfig as error:
-        causes = [
-            note for name, note in rare_notes.items() if f"{name}[{OTHER}]" in error.problem
-        ]  # a term that it names
+        # If the refusal names a term such as job[(other)], it also says which values these are.
+        causes = [note for column, note in rare_notes.items() if f"{column}[{OTHER}]" in error.problem]
         raise type(error)(". ".join([str(error), *(cause.rstrip(".") for cause in causes)])) from error
-    unlike = lacking_outcomes(study, {name: rows for name, (rows, _) in read.items()})
-    return replace(answer, notes=[*answer.notes, *unlike, *notes, *rare_notes.values(), *told])
+    outcome_notes = lacking_outcomes(study, rows_by_member)
+    return replace(answer, notes=[*answer.notes, *outcome_notes, *draft_notes, *rare_notes.values(), *reading_notes])
 
 
 def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
@@ -154,9 +157,14 @@ def _propensity_model(study: Study, member: str | None = None) -> Fitted | None:
     return load_propensity_model(Path(study.propensity), member) if study.propensity else None
 
 
-def _rare_note(name: str, values: Sequence[str], min_rows: int) -> str:
-    listed = first_few(values, 8)
-    return f"{name}[{OTHER}] is {listed}: no table has such a value in {min_rows} rows. --levels can name them."
+def _rare_note(study: Study, name: str, terms: ColumnTerms, paths: Sequence[Path], options: "ReadOptions") -> str:
+    """Return a note that names the values of a category that are too rare to be listed, and so count as other."""
+    from p2pfl.studies.files import unlisted  # noqa: PLC0415 - a standing peer reads no tables
+
+    naming_all = study.changed(min_rows=1)
+    rare = {value for path in paths for value in unlisted(naming_all, {name: terms}, path, options).get(name, ())}
+    listed = first_few(sorted(rare), 8)
+    return f"{name}[{OTHER}] is {listed}: no table has such a value in {study.min_rows} rows. --levels can name them."
 
 
 def _file(table: Any, path: Path) -> Path:

@@ -57,6 +57,10 @@ class Column:
         """Return the rows of each level."""
         return np.bincount(self.present().astype(int), minlength=len(self.levels))
 
+    def unlisted_rows(self) -> int:
+        """Return the rows of a category that have the level `OTHER`."""
+        return int(self.counts()[-1])
+
     def present(self) -> Array:
         """Return the values that are not missing."""
         return np.asarray(self.values[~np.isnan(self.values)])
@@ -83,7 +87,7 @@ class Column:
 
     def verify_listed(self) -> None:
         """Check that no row has a value that the study does not list."""
-        if self.counts()[-1]:
+        if self.unlisted_rows():
             raise InvalidConfig(f"column {self.name!r} has values that the study does not list; give all with --levels")
 
     def event(self, positive: str) -> str:

@@ -227,14 +227,14 @@ class Study(Settings):
 
     def all_needs(self) -> Needs:
         """Return `needs` with the columns of `where`, `by` and `complete`, and the categories of `levels`."""
-        own = self.needs()
+        needs = self.needs()
         by = (self.by,) if self.by else ()
         filtered = list(columns_in(parse_filter(self.where)))
-        return own._replace(
-            columns=(*own.columns, *filtered),
-            complete=(*own.complete, *by, *(self.complete or ())),
-            categories=(*own.categories, *own.outcomes, *by, *self.levels),
-            keys=tuple(name for name in own.keys if name not in (*filtered, *self.levels)),
+        return needs._replace(
+            columns=(*needs.columns, *filtered),
+            complete=(*needs.complete, *by, *(self.complete or ())),
+            categories=(*needs.categories, *needs.outcomes, *by, *self.levels),
+            keys=tuple(name for name in needs.keys if name not in (*filtered, *self.levels)),
         )
 
     def title(self) -> str:
@@ -309,7 +309,8 @@ class Study(Settings):
                 "an alternative of the filter adds too few rows to those before it; "
                 f"remove rare ones from --where, write a range in their place, or {LOWER_MIN_ROWS}"
             )
-        if member.members == 1 or (self.open_sums and not self.detail()):
+        may_show_own_sums = self.open_sums and not self.detail()
+        if member.members == 1 or may_show_own_sums:
             return
         # Each member counts as one row here. So nobody learns how many have rows, if they are enough.
         if (yield from is_small_count(member, int(count(rows) >= member.min_rows), self.colluders + 1)):

@@ -111,13 +111,16 @@ class StudyKind(kind.Kind[StudyCharter]):
             propensity = load_propensity_model(folder)
             study = study.changed(propensity=folder.parent.name)
         study, columns, notes = draft(
-            _at(study, request.files), [table_path(request.dataset)], options_of(request.dataset.data), propensity
+            _with_model_in(study, request.files),
+            [table_path(request.dataset)],
+            options_of(request.dataset.data),
+            propensity,
         )
         for note in notes:
             request.tell(note)
         terms = {name: each.model_dump(mode="json", exclude_none=True) for name, each in columns.items()}
         title = " ".join(study.title().split())
-        values: dict[str, Any] = {"study": _at(study, Path()).to_json(), "columns": terms}
+        values: dict[str, Any] = {"study": _with_model_in(study, Path()).to_json(), "columns": terms}
         if propensity:
             values["propensity_columns"] = list(model_columns(propensity))
         if derived := declarations(request.dataset, [*columns, *values.get("propensity_columns", ())]):
@@ -210,10 +213,10 @@ class StudyKind(kind.Kind[StudyCharter]):
             for name, each in more.items()
         ]
         warnings += [*_row_warnings(job, study, prepared), *of_terms.warnings]
-        told = f"{count(prepared.rows):,} rows take part"
+        rows_note = f"{count(prepared.rows):,} rows take part"
         if prepared.dropped:
-            told += f"; {prepared.dropped:,} more lack a value"
-        return Checked((*of_terms.notes, *notes, told), tuple(warnings), conditions)
+            rows_note += f"; {prepared.dropped:,} more lack a value"
+        return Checked((*of_terms.notes, *notes, rows_note), tuple(warnings), conditions)
 
     def verify_rows(self, job: OwnJob[StudyCharter]) -> None:
         """See `Kind`."""
@@ -233,7 +236,8 @@ class StudyKind(kind.Kind[StudyCharter]):
     def verify_members(self, job: OwnJob[StudyCharter]) -> None:
         """See `Kind`."""
         _verify_terms(job, job.charter.study)
-        exposed, others = exposed_members(job, job.charter.study.colluders), {*job.charter.names()} - {job.member}
+        exposed = exposed_members(job, job.charter.study.colluders)
+        others = {*job.charter.names()} - {job.member}
         # A member that takes part speaks for itself. For one that does not, each operator decides.
         if names := [name for name in exposed if name not in others and name not in job.options.consent]:
             raise InvalidConfig(_exposure(names, "you approve"))
@@ -288,7 +292,7 @@ def table_path(dataset: Dataset) -> Path:
     return Path(path)
 
 
-def _at(study: Study, folder: Path) -> Study:
+def _with_model_in(study: Study, folder: Path) -> Study:
     """Return the study with its model, if it has one, in this folder. No path from a proposal is ever opened."""
     return study.changed(model=str(folder / MODEL_FILE)) if getattr(study, "model", "") else study
 
@@ -326,7 +330,7 @@ def _row_warnings(job: OwnJob[StudyCharter], study: Study, prepared: Prepared) -
     rare = [  # A key or an amount that is read as a category would probe for single rows.
         f"most rows have a rare value of {name}; the answer can show whether any row has a listed one"
         for name, each in prepared.rows.items()
-        if each.levels and name not in study.levels and 2 * each.counts()[-1] > each.counts().sum()
+        if each.levels and name not in study.levels and 2 * each.unlisted_rows() > each.counts().sum()
     ]
     return [*_nearness(near), *rare, *lacking_outcomes(study, {"this table": prepared.rows})]
 
@@ -384,14 +388,16 @@ def _prepared(job: OwnJob[StudyCharter], study: Study, columns: Schema) -> tuple
     options = options_of(job.dataset.data)
     rows, notes = read_study_rows(study, table_path(job.dataset), columns, options, propensity_model(job))
     try:
-        return _at(study, job.files).prepare(rows), notes
+        return _with_model_in(study, job.files).prepare(rows), notes
     except InvalidConfig as error:
         raise InvalidConfig(f"{table_path(job.dataset)}: {error}") from error
 
 
 def _next_start(job: OwnJob[StudyCharter], prepared: Prepared) -> int:
     """Write down that the study starts with these rows, and return how often it has before."""
-    before, digest, sketch = read_own_rows(job.folder), digest_of(prepared.rows), None
+    before = read_own_rows(job.folder)
+    digest = digest_of(prepared.rows)
+    sketch = None  # The one from the approval stays, unless the rows have changed since.
     if before is None or (before.starts and before.digest != digest):
         raise JobFailed(
             "the rows have changed since the study began; two answers would show the change. Propose it anew"
@@ -408,7 +414,7 @@ def _next_start(job: OwnJob[StudyCharter], prepared: Prepared) -> int:
 
 
 def _machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine:
-    charter, study = job.charter, _at(job.charter.study, job.files)
+    charter, study = job.charter, _with_model_in(job.charter.study, job.files)
     prepared, _ = _prepared(job, charter.study, charter.columns)
 
     def answer(member: StudyMember) -> Sums[bytes]:

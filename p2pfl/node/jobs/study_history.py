@@ -128,11 +128,13 @@ def exposed_members(
 
 
 def _victims(groups: list[Collection[str]], colluders: int) -> Iterator[str]:
+    """Yield each member whose own sums so many colluders can work out from the totals of these groups."""
     from p2pfl.gossip.theory.leakage import group_sums, isolating_set  # noqa: PLC0415 - few peers ever need it
 
     names = sorted({name for group in groups for name in group})
     while names:
-        places = [own for group in groups if (own := [at for at, name in enumerate(names) if name in group])]
+        by_group = [[at for at, name in enumerate(names) if name in group] for group in groups]
+        places = [members for members in by_group if members]
         isolation = isolating_set(group_sums(places, released=True))
         if isolation is None or isolation.at_least > colluders:
             return

@@ -34,11 +34,11 @@ def cut_ranks(rows: Array, bins: int) -> Array:
 
 def cuts_from(quantiles: Array) -> Array:
     """Return ascending cuts from the values at `cut_ranks`, of their type. A value at a cut is in the upper bin."""
-    known = quantiles[np.isfinite(quantiles)]
-    values, repeats = np.unique(known, return_counts=True)
+    present = quantiles[np.isfinite(quantiles)]
+    values, repeats = np.unique(present, return_counts=True)
     # A frequent value gets a cut on each side. Otherwise it would share its bin with rare values above or below it.
     frequent = values[repeats > 1]
-    cuts = np.unique(np.r_[known[1:-1], frequent, np.nextafter(frequent, np.inf)])
+    cuts = np.unique(np.r_[present[1:-1], frequent, np.nextafter(frequent, np.inf)])
     most_cuts = max(len(quantiles) - 2, 2)  # A flag needs two, since either of its values may be the rare one.
     excess = max(len(cuts) - most_cuts, 0)
     return cuts[(excess + 1) // 2 : len(cuts) - excess // 2]
@@ -46,8 +46,8 @@ def cuts_from(quantiles: Array) -> Array:
 
 def cuts_of(values: Array, bins: int) -> Array:
     """Return float32 cuts for at most `bins` bins of about equal size, if all `values` are here; NaN is missing."""
-    known = np.sort(values[~np.isnan(values)].astype(np.float32))
-    return cuts_from(known[cut_ranks(np.array([len(known)]), bins)[0]] if len(known) else known)
+    present = np.sort(values[~np.isnan(values)].astype(np.float32))
+    return cuts_from(present[cut_ranks(np.array([len(present)]), bins)[0]] if len(present) else present)
 
 
 def slots_of(values: Array, cuts: Array) -> Array:

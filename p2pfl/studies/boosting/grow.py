@@ -3,7 +3,6 @@
 Gradients are integers. So the model depends neither on the order of the rows, nor on who has them.
 """
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -11,13 +10,24 @@ import numpy as np
 from p2pfl.core.study import Array, SumRequest, Sums
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.forest import Node
-from p2pfl.studies.boosting.splits import FREE, Bounds, Rules, best_split, weight
+from p2pfl.studies.boosting.splits import FREE, Bounds, Rules, Split, best_split, weight
+
+_HESSIANS, _ROWS = 1, 2
+"""Places in a leaf's `total`, after the gradients."""
 
 
 class _Leaf(NamedTuple):
-    """A leaf that may still be split: its tree's class, its own rows, and its pooled sums."""
+    """A leaf that may still be split.
 
-    kind: int
+    Attributes:
+        tree: the place of its tree, which is that of its class.
+        node: its entry in that tree.
+        rows: the places of this member's rows in it.
+        total: the pooled sums of gradients, hessians and ones, int64 [3].
+        bounds: of its weight.
+    """
+
+    tree: int
     node: Node
     rows: Array
     total: Array
@@ -40,36 +50,51 @@ def grow(
     """
     trees: list[list[Node]] = [[] for _ in roots]
 
-    def leaf(kind: int, rows: Array, total: Array, bounds: Bounds) -> _Leaf:
-        trees[kind].append(Node(rate * float(weight(total, rules, bounds)), float(total[1] / rules.unit)))
-        return _Leaf(kind, trees[kind][-1], rows, total, bounds)
+    def add_leaf(tree: int, rows: Array, total: Array, bounds: Bounds) -> _Leaf:
+        node = Node(rate * float(weight(total, rules, bounds)), float(total[_HESSIANS] / rules.unit))
+        trees[tree].append(node)
+        return _Leaf(tree, node, rows, total, bounds)
+
+    def add_children(parent: _Leaf, split: Split) -> tuple[_Leaf, _Leaf]:
+        """Split a leaf, and return its children: first the one with fewer rows over all members."""
+        parent.node.divide(split, data.cuts[split.column], len(trees[parent.tree]))
+        bins = data.by_column[split.column]
+        if parent.rows is not everybody:
+            bins = bins.take(parent.rows)
+        is_category = isinstance(data.cuts[split.column], int)
+        is_missing_left = split.goes_left[-1]
+        is_threshold = not is_missing_left and not is_category
+        is_left = bins <= split.bin if is_threshold else split.goes_left.take(bins)  # Comparing is faster.
+        left_bounds, right_bounds = split.bounds
+        left = add_leaf(parent.tree, parent.rows.compress(is_left), split.left, left_bounds)
+        right = add_leaf(parent.tree, parent.rows.compress(~is_left), parent.total - split.left, right_bounds)
+        return (left, right) if left.total[_ROWS] <= right.total[_ROWS] else (right, left)
 
     everybody = np.arange(slopes.shape[1], dtype=np.int32)
-    leaves = [leaf(kind, everybody, each[: data.layout.starts[1]].sum(0), FREE) for kind, each in enumerate(roots)]
-    histograms: Sequence[Array] = [*roots]
+    first_column = slice(data.layout.starts[1])  # Each row is in one of its bins, so these add up to the total.
+    # `leaves` are those of the current level in all trees, and `histograms` has the pooled one of each.
+    leaves = [add_leaf(tree, everybody, root[first_column].sum(0), FREE) for tree, root in enumerate(roots)]
+    histograms: list[Array] = [*roots]
     for level in range(depth):
         children: list[_Leaf] = []
-        parents = []
-        for (kind, node, rows, total, bounds), histogram in zip(leaves, histograms, strict=True):
-            if (split := best_split(data.layout, histogram, rules, bounds)) is None:
-                margins[kind][rows] += node.value
-                continue
-            node.divide(split, data.cuts[split.column], len(trees[kind]))
-            bins = data.by_column[split.column] if rows is everybody else data.by_column[split.column].take(rows)
-            is_cut = not split.goes_left[-1] and not isinstance(data.cuts[split.column], int)
-            is_left = bins <= split.bin if is_cut else split.goes_left.take(bins)  # Comparing is faster.
-            left = leaf(kind, rows.compress(is_left), split.left, split.bounds[0])
-            right = leaf(kind, rows.compress(~is_left), total - split.left, split.bounds[1])
-            children += (left, right) if left.total[2] <= right.total[2] else (right, left)
-            parents.append(histogram)
+        of_parents = []
+        for leaf, histogram in zip(leaves, histograms, strict=True):
+            split = best_split(data.layout, histogram, rules, leaf.bounds)
+            if split is None:
+                margins[leaf.tree][leaf.rows] += leaf.node.value
+            else:
+                children += add_children(leaf, split)
+                of_parents.append(histogram)
         leaves = children
         if not leaves or level + 1 == depth:
             break
         # Only the child with fewer rows over all members is summed. The other is its parent less this one.
-        sums = yield SumRequest(
-            "level", np.stack([data.histogram(each.rows, slopes[each.kind]) for each in leaves[::2]])
-        )
-        histograms = [each for part, whole in zip(sums, parents, strict=True) for each in (part, whole - part)]
-    for kind, node, rows, *_ in leaves:
-        margins[kind][rows] += node.value
+        smaller_children = leaves[::2]
+        own_histograms = [data.histogram(child.rows, slopes[child.tree]) for child in smaller_children]
+        of_smaller = yield SumRequest("level", np.stack(own_histograms))
+        histograms = []
+        for smaller, parent in zip(of_smaller, of_parents, strict=True):
+            histograms += [smaller, parent - smaller]
+    for leaf in leaves:
+        margins[leaf.tree][leaf.rows] += leaf.node.value
     return trees

@@ -81,8 +81,10 @@ def best_split(
         allowed: bool [bins], the bins at which a split may be. None for all.
     """
     total, left, right = _sides(layout, sums)
-    is_allowed = (np.minimum(left[..., 2], right[..., 2]) >= rules.leaf_rows) & ~layout.is_missing
-    is_allowed &= np.minimum(left[..., 1], right[..., 1]) >= rules.leaf_weight * rules.unit
+    fewer_rows = np.minimum(left[..., 2], right[..., 2])
+    lower_hessian = np.minimum(left[..., 1], right[..., 1])
+    is_allowed = (fewer_rows >= rules.leaf_rows) & ~layout.is_missing
+    is_allowed &= lower_hessian >= rules.leaf_weight * rules.unit
     if allowed is not None:
         is_allowed &= allowed
     if any(rules.monotone):
@@ -92,6 +94,7 @@ def best_split(
         is_allowed &= (directions * rise >= 0) | np.roll(layout.is_missing, -1)
     gains = _worth(left, rules, bounds) + _worth(right, rules, bounds) - _worth(total, rules, bounds)
     gains = np.where(is_allowed, gains, 0)
+    # `gains` is [ways, bins], and in the second way missing values go left.
     missing_left, at = divmod(int(gains.argmax()), len(sums))
     best = (missing_left, at)
     if gains[best] <= rules.least_gain:

@@ -173,7 +173,7 @@ def _verify_levels(
     if not any(is_small.any() for is_small in small):
         return
     if not merge_rare:
-        refused = _named(listed, small)
+        refused = _marked_levels(listed, small)
         merging = "or if no member has many, join them with the reference by --merge-rare"
         raise NoAnswer(f"too few rows have {_listing(refused)}; {how_to_leave_out(refused, where)}, {merging}")
     # A level is also small if one member has hundreds of rows, and the others two. It would falsify the reference.
@@ -181,12 +181,12 @@ def _verify_levels(
     large = yield from filled_cells_of(
         member, [is_small & (own >= many) for is_small, own in zip(small, own_counts, strict=True)]
     )
-    if refused := _named(listed, large):
+    if refused := _marked_levels(listed, large):
         problem = f"one member has many rows with {_listing(refused)}, and the others too few, so it is not rare"
         raise NoAnswer(f"{problem}; {how_to_leave_out(refused, where)}")
 
 
-def _named(listed: Mapping[Factor, Indicators], marks: Sequence[Array]) -> dict[Factor, list[str]]:
+def _marked_levels(listed: Mapping[Factor, Indicators], marks: Sequence[Array]) -> dict[Factor, list[str]]:
     """Return the names of the marked levels, for the factors that have any."""
     pairs = zip(listed.items(), marks, strict=True)
     return {
@@ -236,7 +236,7 @@ def _reference_note(reference: str, rare: Sequence[str]) -> str:
 def _verify_intervals(member: StudyMember, intervals: Mapping[Factor, Indicators], rows: Rows) -> Sums[None]:
     """Refuse a spline with few rows between two knots, or beyond the last."""
     small = yield from small_cells_of(member, [_rows_in(indicators, rows) for indicators in intervals.values()])
-    if refused := _named(intervals, small):
+    if refused := _marked_levels(intervals, small):
         splines = ", ".join(map(str, refused))
         raise NoAnswer(f"too few rows have {_listing(refused)}; give {splines} a lower df, or fewer knots")
 

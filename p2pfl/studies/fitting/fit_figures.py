@@ -26,14 +26,14 @@ def constant_of(family: Family, y: Array, weights: Weights | None) -> Sums[float
     if family is POISSON:
         counts, place = np.unique(y, return_inverse=True)
         perfect_fits = [count * math.log(count or 1) - count - math.lgamma(count + 1) for count in counts.tolist()]
-        own = prior @ np.array(perfect_fits)[place]
+        own_part = prior @ np.array(perfect_fits)[place]
     elif family is GAMMA:
-        own = -prior @ np.log(y)
+        own_part = -prior @ np.log(y)
     elif family is LINEAR and weights:
-        own = np.log(prior).sum() / 2
+        own_part = np.log(prior).sum() / 2
     else:
         return 0.0
-    return float((yield from total_of("constant", own)))
+    return float((yield from total_of("constant", own_part)))
 
 
 def likelihood_figures(

@@ -172,6 +172,8 @@ def fit_glm(
     Raises:
         NoAnswer: a rule of disclosure refuses the model, or it has no finite estimate.
     """
+    # Newton's method finds *parameters* of the whitened columns, and `to_coefficients` leads back to the given ones.
+    # A shared intercept is the first parameter. Members' own intercepts are none: the fit is then *within* members.
     is_within = options.member_intercepts
     # An endless intercept fits a member's rows perfectly, whatever the slopes are. So they drop out of all sums.
     is_idle = is_within and not has_finite_intercept(family, outcome.values)
@@ -298,7 +300,8 @@ def _errors(
         return _Errors(maximum.covariance / options.mean_weight)
 
     bread = maximum.covariance
-    if family.has_dispersion and (options.clusters is not None or not options.robust):
+    is_robust_without_clusters = options.robust and options.clusters is None
+    if family.has_dispersion and not is_robust_without_clusters:
         # R takes the expected information. In these families each row has the expected weight 1, and its score is its
         # Pearson residual.
         gram, squares = yield from add_up("dispersion", (z * weights) @ z.T, weights @ by_row.score**2)

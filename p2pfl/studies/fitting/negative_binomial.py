@@ -133,7 +133,8 @@ def _joint_maximum(member: StudyMember, counts: _Counts, start: Array, first_the
         value, gradient, information = yield from add_up("newton", *own)
         # Far from its maximum, the likelihood is not concave in log theta. A step of about 1 then goes uphill.
         information[-1, -1] = max(information[-1, -1], abs(gradient[-1]))
-        if not whitening_basis(information)[1].all():
+        _, is_positive = whitening_basis(information)
+        if not is_positive.all():  # Then log theta steps by itself, apart from the coefficients.
             information[-1, :-1] = 0
             information[:-1, -1] = 0
         return [value, gradient, information]

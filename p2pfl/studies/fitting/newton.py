@@ -78,7 +78,8 @@ def maximum_of(
         gain = math.fsum(step * gradient)  # Newton's decrement, squared: twice the rise that the step promises.
         length = np.abs(step).max()
         # Under separation, steps stay long while they gain nothing. Going on would expose the rows at the border.
-        if gain < 1e-5 and length > 1e-3 and length**2 > 1e3 * gain:
+        is_separated = gain < 1e-5 and length > 1e-3 and length**2 > 1e3 * gain
+        if is_separated:
             raise _no_finite_estimate(names, to_coefficients, step, is_at_start=number == 0)
         # A gain of 1e-16 is a step of 1e-8 standard errors. With very many rows, rounding keeps the gain above that.
         if gain < 1e-16 or length < 1e-11:

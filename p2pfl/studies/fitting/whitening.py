@@ -148,7 +148,7 @@ def _own_means(
 
 def _white_columns(x: Array, gram: Array, is_left_out: Array, rows: int) -> Sums[tuple[Array, Array, Array]]:
     """Return z, the basis and the used columns of `Whitened`, given centered columns and their pooled covariance."""
-    while True:
+    while True:  # Each pass leaves out one more column, or returns.
         basis, is_used = whitening_basis(np.where(is_left_out[:, None] | is_left_out, 0.0, gram))
         z = basis.T @ x
         # Rounding can leave a trace of a column that follows from others. The first such column goes, and the rest

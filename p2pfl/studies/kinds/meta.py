@@ -132,7 +132,7 @@ class MetaAnalysis(Study):
 
         is_open = counts >= self._fewest_fits(member)
         open_names = list(itertools.compress(names, is_open))
-        known = own
+        known = own  # the fits that this member may see
         if self.show_members:
             known = yield from _fits_of_all(member, own)
             pooled = run_alone(self._pooled(open_names, counts[is_open], known.of(is_open)))

@@ -165,12 +165,14 @@ class Survival(Study):
         self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, Array]
     ) -> Sums[dict[str, Estimate]]:
         """Return the estimates of each group that has enough events, given its pooled rows and both kinds of events."""
-        levels = [level for level in groups if HIDDEN_COUNT not in counts[level] and counts[level][1:].any()]
+        rows = {level: size for level, (size, _, _) in counts.items()}
+        all_events = {level: events + competing for level, (_, events, competing) in counts.items()}
+        levels = [level for level in groups if HIDDEN_COUNT not in counts[level] and all_events[level]]
         if not levels:
             raise self._too_few_events()
         drawn = [groups[level] for level in levels]
-        sizes = np.array([[counts[level][0], counts[level][1:].sum()] for level in levels])
-        if self.every_event and sizes[:, 1].max() > MAX_EVENTS:
+        sizes = np.array([[rows[level], all_events[level]] for level in levels])
+        if self.every_event and max(all_events[level] for level in levels) > MAX_EVENTS:
             raise NoAnswer(f"--every-event takes at most {MAX_EVENTS:,} events; leave it out")
         method = exact_estimates if self.every_event else interval_estimates
         estimates = yield from method(member, drawn, sizes, self._given_times(), has_competing=bool(self.competing))
@@ -243,7 +245,7 @@ class Survival(Study):
 
     def _tables_at_times(self, column: Column, levels: list[str], estimates: Mapping[str, Estimate]) -> list[Table]:
         """Return the survival at the given times, and with competing events the incidence."""
-        hidden: list[list[Cell]] = [[HIDDEN] * 5] * 3
+        hidden: list[list[Cell]] = [[HIDDEN] * 5] * 3  # `cells_at` for a group without curves: survival, and two causes
         survival = []
         incidence = []
         for level in levels:

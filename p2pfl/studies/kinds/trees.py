@@ -124,7 +124,7 @@ class Trees(Study):
         held = objective.first_predictions(y[is_held], weights[is_held])
         rules = self._rules(member, objective)
         rounds, losses = yield from self._boost(member, rows, is_held, rules, training, held)
-        if not share:
+        if not share:  # Without held-out rows, the answer gives the last loss of the training rows.
             losses[len(rounds)] = int((yield from total_of("loss", training.loss(), np.int64)))
 
         trees = objective.in_target_units([tree for trees in rounds for tree in trees])
@@ -186,7 +186,8 @@ class Trees(Study):
             roots, loss = yield from add_up("root", own_roots, held.loss(), kind=np.int64)
             losses.append(int(loss))
             best = losses.index(min(losses)) if self.patience else len(rounds)
-            if is_complete or 0 < self.patience <= len(rounds) - best:
+            has_lost_patience = 0 < self.patience <= len(rounds) - best
+            if is_complete or has_lost_patience:
                 return rounds[: max(best, 1)], losses
             trees = yield from grow(binned, slopes, roots, rules, self.depth, self.rate, training.margins)
             rounds.append(trees)

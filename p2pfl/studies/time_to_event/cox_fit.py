@@ -61,8 +61,9 @@ def fit_cox(
         NoAnswer: there is no finite estimate.
     """
     at_zero = yield from _pooled_likelihood(risk_sets, columns.z, np.zeros(len(columns.z)))
-    varies = np.diag(at_zero[2]) > LEAST_INFORMATION * events
-    _, is_informed = whitening_basis(at_zero[2] * np.outer(varies, varies), LEAST_INFORMATION)
+    _, _, information = at_zero
+    varies = np.diag(information) > LEAST_INFORMATION * events
+    _, is_informed = whitening_basis(information * np.outer(varies, varies), LEAST_INFORMATION)
     if not is_informed.any():
         problem = f"{', '.join(names)} does not vary among the rows that are compared, those of one member or stratum"
         raise NoAnswer(f"there is no estimate: {problem}; choose other columns")

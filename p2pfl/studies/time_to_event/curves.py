@@ -104,6 +104,8 @@ def _variance(group: FollowUp, table: LifeTable, share: Array, direct: _Influenc
     A row's influence on the curve is its `direct` one, plus `share` times that on the log of the survival.
     """
     points = len(table.times)
+    # For each row: the point at which its end counts, how many points pass before it enters (`missed`), how many until
+    # it has left (`seen`), and the point from which its influence stays as it is (`last`).
     place = table.times.searchsorted(group.time)
     status = np.where(place < points, group.status, CENSORED)
     missed = table.times.searchsorted(group.start, "right")

@@ -38,7 +38,7 @@ class Estimate(NamedTuple):
             return [[HIDDEN] * 5 for _ in curves]
         at_risk = shown(self.rows_at_risk[at])
         point = self.survival.times.searchsorted(time, "right") - 1
-        if point < 0:
+        if point < 0:  # Before the first event, survival is 1 and incidence 0, without any error.
             return [[at_risk, 1.0, 0.0, 1.0, 1.0], *([at_risk, 0.0, 0.0, 0.0, 0.0] for _ in self.incidences)]
         if not at_risk and time > self.survival.times[-1] and self.survival.share[-1] > 0:
             return [[0, None, None, None, None] for _ in curves]  # Nobody was observed for so long.
@@ -86,7 +86,7 @@ def interval_estimates(
             curves[at] = yield from _curves(group, table, has_competing=has_competing)
     if not tables:
         return {}
-    survivals = [each[0] for each in curves.values()]
+    survivals = [survival for survival, *_ in curves.values()]
     medians = yield from interval_medians(member, [groups[at] for at in tables], list(tables.values()), survivals)
     estimates = {}
     for at, median in zip(tables, medians, strict=True):
